@@ -27,8 +27,10 @@ from geartrain.perf.compute.device_profile import BUILTIN_PROFILES_DIR, DevicePr
 from geartrain.perf.compute.kernel_classes import COMPUTE_BOUND, KernelClass
 from geartrain.perf.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
 
-SHARE, HALF = 0.658, 1000.0
-HOST, LAUNCH = 40e-6, 4e-6
+SHARE = 0.658
+HALF = 1000.0
+HOST = 40e-6
+LAUNCH = 4e-6
 """Host seconds of a kernel, and how many of them are the launch itself."""
 
 KERNEL_OVERHEAD = 5e-6
@@ -65,7 +67,8 @@ DEVICES = {
 def make(name: str) -> DeviceProfile:
     """The profile of one of `DEVICES`."""
     measured = DEVICES[name]
-    sheet, rate = load_device(measured.sheet), SHARE * measured.peak
+    sheet = load_device(measured.sheet)
+    rate = SHARE * measured.peak
     changed = {
         "flops": {**sheet.flops, "fp32": measured.peak},
         "memory_bandwidth": measured.memory_rate,

@@ -113,7 +113,8 @@ class StepTimer:
         return [self._train(ctx, waiter) for _ in range(self.repeats)]
 
     def _train(self, ctx: Context, waiter: IdleHostWaiter) -> list[float]:
-        times, mark_step = [], ctx.mark_step
+        times = []
+        mark_step = ctx.mark_step
 
         def mark_and_time(step: int, phase: str, **values: Any) -> None:
             if phase == "begin" and (step == 0 or self.repeats == 1):
@@ -137,7 +138,8 @@ def measure_step(name: str, ranks: int, quick: bool) -> float:
 
 def min_window_median(steps: Sequence[float]) -> float:
     """Return the lowest median over windows of `WINDOW_SECONDS`, each of at least one step."""
-    medians, window = [], list[float]()
+    medians = []
+    window = list[float]()
     for seconds in steps:
         window.append(seconds)
         if sum(window) >= WINDOW_SECONDS:

@@ -255,9 +255,11 @@ def held_out_errors(folder: Path, quick: bool) -> Outputs:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path)
-    kernels, collectives = {}, {}
+    kernels = {}
+    collectives = {}
     for gpu, gpu_kernels, gpu_collectives, _ in fit_gpus(parser.parse_args().folder):
-        kernels[gpu], collectives[gpu] = gpu_kernels, gpu_collectives
+        kernels[gpu] = gpu_kernels
+        collectives[gpu] = gpu_collectives
     adjust_for_training(kernels)
     write_coefficients(KERNEL_EFFICIENCY_FILE, kernels)
     write_coefficients(NCCL_EFFICIENCY_FILE, collectives)

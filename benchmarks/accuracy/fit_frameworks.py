@@ -260,7 +260,8 @@ def held_out_errors(path, quick):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("csv")
-    unfitted, unfitted_rows = {}, []
+    unfitted = {}
+    unfitted_rows = []
     for name, rows, timing, predictions in fit_frameworks(
         rows_with_reliable_measurements(read_run_table(parser.parse_args().csv))
     ):

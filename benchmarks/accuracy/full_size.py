@@ -56,7 +56,9 @@ def simulate_recipe(recipe: str, ranks: int, folder: Path) -> tuple[dict[str, An
     options = f"--shapes-only --gpu h100-96gb-500w --ranks {ranks} --json"
     command = f"-m geartrain simulate {options} -m torchtitan.train --module full_size_recipes --config {recipe}"
     env = {"PYTHONPATH": f"{ROOT}{os.pathsep}{Path(__file__).parent}", "HF_HUB_OFFLINE": "1", "HF_HOME": str(folder)}
-    start, peak, report = children_cpu_seconds(), 0, folder / "report.json"
+    start = children_cpu_seconds()
+    peak = 0
+    report = folder / "report.json"
     with report.open("w") as stdout:
         process = psutil.Popen([PYTHON, *command.split()], cwd=folder, env=os.environ | env, stdout=stdout)
         while process.poll() is None:

@@ -52,7 +52,8 @@ from torch.testing._internal.distributed import distributed_test
 class TestNccl(distributed_test.TestDistBackend, distributed_test.DistributedTest._DistTestBase): ...
 """
 SCRIPT = os.path.abspath(__file__)
-CPU_SECONDS_PER_TEST, WALL_SECONDS_PER_TEST = 5, 60
+CPU_SECONDS_PER_TEST = 5
+WALL_SECONDS_PER_TEST = 60
 CLUSTER = """
 name = "test"
 source = "chosen: small GPUs, because some tests fill the memory"
@@ -98,13 +99,15 @@ def run_single_process_test(test: Any) -> tuple[str, str]:
 def run_distributed_test(test: Any, rank: int, store_file: str) -> None:
     """Do what a process spawned by the test would do. Raise `SkipTest` or another error unless it passes."""
     skips = sys.modules["torch.testing._internal.common_distributed"].TEST_SKIPS
-    test_class, (errors, error_pipe) = type(test), multiprocessing.Pipe()
+    test_class = type(test)
+    (errors, error_pipe) = multiprocessing.Pipe()
     marked = any(getattr(owner, "__unittest_skip__", False) for owner in (test, getattr(test, test._testMethodName)))
     if marked or int(test.world_size) > torch.cuda.device_count():
         raise unittest.SkipTest
     try:
         if hasattr(test_class, "_run_test_given_id"):
-            test_class.rank, test_class.world_size = rank, required_ranks(test)
+            test_class.rank = rank
+            test_class.world_size = required_ranks(test)
             test_class._init_pg(rank, test_class.world_size, store_file)
             test_class._run_test_given_id(test.id())
         else:
@@ -124,7 +127,9 @@ def run_rank(path: Path, names: list[str]) -> None:
     """Run the named tests in this rank and record their outcomes. Without names, list the file's tests."""
     del sys.argv[1:]
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # PyTorch logs each failure
-    tests, rank, size = load_tests(path), int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    tests = load_tests(path)
+    rank = int(os.environ["RANK"])
+    size = int(os.environ["WORLD_SIZE"])
     if not names:
         Path("tests.json").write_text(json.dumps({name: required_ranks(test) for name, test in tests.items()}))
     for index, name in enumerate(names):
@@ -191,12 +196,14 @@ def main() -> None:
     parser.add_argument("--sample", type=int, help="number of random tests per file (default: all)")
     parser.add_argument("--seed", type=int, default=0, help="seed of the sample")
     parser.add_argument("--log", type=argparse.FileType("w"), default=os.devnull, help="write each result as JSON")
-    options, total = parser.parse_args(), Counter[str]()
+    options = parser.parse_args()
+    total = Counter[str]()
     default_to_loopback()
     checkout = options.checkout and options.checkout.resolve()
     for file in options.files if checkout else ["installed_tests.py"]:
         with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
-            path, counts = checkout / "test" / file if checkout else Path(folder, file), Counter[str]()
+            path = checkout / "test" / file if checkout else Path(folder, file)
+            counts = Counter[str]()
             if not checkout:
                 path.write_text(INSTALLED_TESTS)
             os.environ.update(BACKEND="nccl", TEMP_DIR=folder)

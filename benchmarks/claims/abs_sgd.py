@@ -20,10 +20,12 @@ LEARNING_RATES_BY_MOMENTUM = {0.9: (0.1, 0.2, 0.05, 0.025, 0.0125, 0.00625), 0.0
 def count_steps(lr: float, momentum: float, delay: int, seed: int, max_steps: int) -> float:
     """Return the SGD steps of 64 samples until ten losses average 0.2, or infinity if `max_steps` are too few."""
     task = Digits()
-    model, batches = task.build_model(seed), task.batches(0, 1, 64, seed)
+    model = task.build_model(seed)
+    batches = task.batches(0, 1, 64, seed)
     parameters = list(model.parameters())
     optimizer = torch.optim.SGD(parameters, lr=lr, momentum=momentum)
-    losses, pending_gradients = [], []
+    losses = []
+    pending_gradients = []
     for step in range(1, max_steps + 1):
         loss = task.compute_loss(model, batches.take()).mean
         losses.append(loss.item())

@@ -14,7 +14,8 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tuning import format_mean, tuned_metric
 from geartrain.models.tasks.digits import Digits
 
-BASE_BATCH, BASE_STEPS = 8, 384
+BASE_BATCH = 8
+BASE_STEPS = 384
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,12 +17,15 @@ from geartrain.training.task.evaluation import evaluate_metrics
 from geartrain.training.trainer import Trainer
 
 ENGINE = SimulatedEngine(DEFAULT_COMPUTE)
-BATCH, MAX_SAMPLES, TARGET_ACCURACY = 8, 640, 0.99
+BATCH = 8
+MAX_SAMPLES = 640
+TARGET_ACCURACY = 0.99
 
 
 def plain_samples_to_target(task: gt.Task, batch: int, max_samples: int, lr_scale: float, seed: int) -> float:
     """Return the samples that a plain PyTorch loop needs, evaluating after every `BATCH` of them."""
-    model, batches = task.build_model(seed), task.batches(0, 1, batch, seed)
+    model = task.build_model(seed)
+    batches = task.batches(0, 1, batch, seed)
     optimizer = task.build_optimizer(model)
     optimizer.param_groups[0]["lr"] *= lr_scale
     for samples in range(batch, max_samples + 1, batch):
@@ -70,7 +73,9 @@ def samples(quick: bool) -> Outputs:
 
 
 def throughput(quick: bool) -> Outputs:
-    task, batch, clusters = dynamic_models.trees(width=128), 4 if quick else 16, ("dgx-a100", "ethernet-10g")
+    task = dynamic_models.trees(width=128)
+    batch = 4 if quick else 16
+    clusters = ("dgx-a100", "ethernet-10g")
     options = ("max_in_flight=1", "max_in_flight=4", "max_in_flight=8,grads_per_update=16")
     runs = [("single", 1), *((f"ampnet:num_microbatches={batch},{text}", 4) for text in options), ("ddp", 4)]
     yield Header("strategy", "workers", *(f"`{cluster}`" for cluster in clusters))

@@ -92,7 +92,10 @@ class _ResampledBatches:
     """Batches sampled with replacement from a per-worker random stream."""
 
     def __init__(self, inputs: Tensor, targets: Tensor, share: int, weight: float, seed: int) -> None:
-        self._inputs, self._targets, self._share, self._weight = inputs, targets, share, weight
+        self._inputs = inputs
+        self._targets = targets
+        self._share = share
+        self._weight = weight
         self._generator = torch.Generator().manual_seed(seed)
 
     def take(self, num_samples: int | None = None) -> Batch:
@@ -149,7 +152,8 @@ class Row:
 def train(delay: int, step: str, task: DigitsSubset, updates: int, seed: int) -> tuple[dict[str, float], Tensor, float]:
     """Train once and return the metrics, weights and mean staleness."""
     strategy = AsyncSGD(lr_schedule="static" if step == "reduced" else "constant")
-    workers, main = delay + 1, TrainAndEvaluate(strategy, task, updates, seed)
+    workers = delay + 1
+    main = TrainAndEvaluate(strategy, task, updates, seed)
     services = strategy.roles(workers).services
     record = SimulatedEngine().run(main, load_cluster("ethernet-1g"), workers=workers, services=services, seed=seed)
     ages = [age for mark in record.logs[-1].steps for age in mark.values["staleness"]]

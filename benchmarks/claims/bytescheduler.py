@@ -21,7 +21,8 @@ SETUPS = {
 def step_times(quick: bool) -> Outputs:
     yield Header("model, network", *CANDIDATES, "largest error of `predict`")
     for label, (workload, cluster) in ({"AlexNet": ("alexnet", "ethernet-25g")} if quick else SETUPS).items():
-        times, errors = [], []
+        times = []
+        errors = []
         for strategies in CANDIDATES.values():
             setup = {"workload": workload, "cluster": cluster, "workers": 2 if quick else 4, "batch": 128}
             best = min((gt.Run(strategy=text, **setup) for text in strategies), key=lambda run: run.predict().step_time)

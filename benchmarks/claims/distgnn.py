@@ -66,7 +66,8 @@ def time_pyg(graph, adjacency, steps):
 
 def speed(quick):
     task = get_task("packages-graph")
-    graph, steps = task.graph_source.load(), 1 if quick else 12
+    graph = task.graph_source.load()
+    steps = 1 if quick else 12
     csr = import_graph_library().utils.to_torch_csr_tensor(graph.edge_index, size=graph.num_nodes)
     yield Header("", "CPU time of the busiest rank", "elapsed")
     for label, adjacency in (("`edge_index`", graph.edge_index), ("CSR adjacency", csr)):
@@ -96,7 +97,8 @@ def memory(quick):
 
 
 def accuracy(quick):
-    task, lr_scales = get_task("packages-graph"), (1,) if quick else (1, 3, 10, 30)
+    task = get_task("packages-graph")
+    lr_scales = (1,) if quick else (1, 3, 10, 30)
     options = {"cluster": "ethernet-100g", "steps": 2 if quick else 30, "evaluate_every": 1 if quick else 5}
     variants = ("partitioner=libra", "partitioner=metis", "exchange=forward", "exchange=delayed", "exchange=none")
 

@@ -13,7 +13,11 @@ from geartrain.perf.cluster import Cluster, load_cluster
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import Host
 
-STEPS, BATCH, WIDTH, LAYERS, SLOWDOWN = 6, 8, 128, 8, 1e4
+STEPS = 6
+BATCH = 8
+WIDTH = 128
+LAYERS = 8
+SLOWDOWN = 1e4
 OFFLOAD = "fsdp:cpu_offload=true"
 
 

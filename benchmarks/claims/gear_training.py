@@ -26,8 +26,13 @@ from geartrain.strategies import parse
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
 
-WORKERS, BATCH, TARGET_ACCURACY, MAX_STEPS = 4, 64, 0.95, 120
-SEEDS, BASE_LR, LR_SCALES = (0, 1, 2), 1e-3, (1, 2, 4, 8, 16)
+WORKERS = 4
+BATCH = 64
+TARGET_ACCURACY = 0.95
+MAX_STEPS = 120
+SEEDS = (0, 1, 2)
+BASE_LR = 1e-3
+LR_SCALES = (1, 2, 4, 8, 16)
 EXACT_BASELINES = (
     [
         f"ddp:bucket_size={size},exchange={exchange}"
@@ -106,7 +111,9 @@ def draw_accuracy(trials: Sequence[SeedGroup], bandwidth: str) -> alt.LayerChart
     """Return a chart of accuracy against training time, which leaves out gathering the weights for evaluation."""
     series = []
     for color, trial in enumerate(trials):
-        step_time, points, band = fmean(run.mean.step_time for run in trial.runs if run.mean), [], []
+        step_time = fmean(run.mean.step_time for run in trial.runs if run.mean)
+        points = []
+        band = []
         for evaluations in zip(*(run.evaluations for run in trial.runs), strict=False):
             seconds = (evaluations[0][0] + 1) * step_time
             accuracies = [metrics["accuracy"] for _, metrics in evaluations]
@@ -163,7 +170,8 @@ def compare_strategies(cluster: Cluster, quick: bool) -> list[SeedGroup]:
 
 def format_trial(trial: SeedGroup) -> tuple[str, str]:
     """Return the seconds to the target and the milliseconds per step."""
-    step, target = trial.statistics("step_time"), trial.statistics("time_to_target")
+    step = trial.statistics("step_time")
+    target = trial.statistics("time_to_target")
     return (
         f"{target.mean:.2f} ± {target.std:.2f}" if target else "not reached",
         f"{1e3 * step.mean:.1f}" if step else "-",
@@ -172,7 +180,8 @@ def format_trial(trial: SeedGroup) -> tuple[str, str]:
 
 def time_to_accuracy(quick: bool) -> Outputs:
     slow, fast = (parse_cluster(CLUSTER.format(bandwidth=bandwidth)) for bandwidth in ("100 Mbit/s", "1 Gbit/s"))
-    slow_trials, fast_trials = compare_strategies(slow, quick), compare_strategies(fast, quick)
+    slow_trials = compare_strategies(slow, quick)
+    fast_trials = compare_strategies(fast, quick)
     yield Header("strategy", "100 Mbit/s", "ms per step", "1 Gbit/s", "ms per step")
     for on_slow, on_fast in zip(slow_trials, fast_trials, strict=True):
         name = on_slow.cell.strategy.name.replace("ddp", "ddp")

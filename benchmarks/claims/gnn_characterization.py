@@ -33,7 +33,8 @@ def scaling_rows(label, task, worker_counts=(1, 2, 4), **options):
 
 
 def sampled_edges_per_cpu_second(graph):
-    sampler, rng = NeighborSampler(graph.edge_index, graph.num_nodes, (25, 10)), np.random.default_rng(0)
+    sampler = NeighborSampler(graph.edge_index, graph.num_nodes, (25, 10))
+    rng = np.random.default_rng(0)
     batches = torch.randperm(graph.num_nodes).split(1024)
     start = time.process_time()
     edges = sum(sampler.sample(seeds, rng)[1].shape[1] for seeds in batches)

@@ -48,7 +48,8 @@ class StepTimer:
 
     def _time_steps(self, ctx: Context, strategy: str, threads: int, batch: int) -> float:
         torch.set_num_threads(threads)
-        worker, batches = parse(strategy).bind(ctx, self.task), self.task.batches(0, 1, batch, ctx.seed)
+        worker = parse(strategy).bind(ctx, self.task)
+        batches = self.task.batches(0, 1, batch, ctx.seed)
         assert isinstance(worker, Worker)
         worker.step(batches)  # records the graph
         return median_time(lambda: worker.step(batches), max(5, 20 // batch)).wall

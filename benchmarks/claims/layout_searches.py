@@ -31,7 +31,8 @@ def dt_fm(quick: bool) -> Outputs:
     yield Header("scenario", "`dt_fm`", "stages", "its mesh in 3 random orders, mean", uniform_title)
     for scenario in ("worldwide",) if quick else ("datacenter", "spot", "two-sites", "regional", "worldwide"):
         experiment = LayoutExperiment(model, load_cluster(f"dtfm-{scenario}"), ranks, batch)
-        placed, evaluator = experiment.search(gt.DTFM()), experiment.new_evaluator()
+        placed = experiment.search(gt.DTFM())
+        evaluator = experiment.new_evaluator()
         orders = [np.random.default_rng(seed).permutation(ranks).tolist() for seed in range(3)]
         shuffled = np.mean([evaluator.evaluate(replace(placed.strategy, rank_order=order)).seconds for order in orders])
         uniform = experiment.best_uniform()

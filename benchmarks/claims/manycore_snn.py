@@ -19,7 +19,8 @@ WIDE_TASK = "spiking:hidden_size=2048,lr=0.0003"
 
 
 def chip(quick):
-    shape, cluster = SpikingStepShape(), load_cluster("ipu-gc200")
+    shape = SpikingStepShape()
+    cluster = load_cluster("ipu-gc200")
     dense = shape.dense_step_seconds(load_device("a100"))
     speedup_title = f"speed-up over a dense A100 ({format_ms(dense)})"
     yield Header("activity", "step on the chip", speedup_title, "simulated step on 4 tiles")
@@ -64,7 +65,8 @@ def memory(quick):
 
 
 def accuracy(quick):
-    task, lr_scales = get_task("spiking"), (1,) if quick else (0.1, 0.3, 1, 3)
+    task = get_task("spiking")
+    lr_scales = (1,) if quick else (0.1, 0.3, 1, 3)
     options = {"cluster": "dgx-a100", "batch": 32, "steps": 2 if quick else 150, "evaluate_every": 2 if quick else 25}
 
     def trials():

@@ -50,7 +50,8 @@ def step_times(quick: bool) -> Outputs:
 
 
 def accuracy(quick: bool) -> Outputs:
-    task, images = Digits().with_lr_scale(2), 256 if quick else 10_240
+    task = Digits().with_lr_scale(2)
+    images = 256 if quick else 10_240
     yield Header("batch of the convolutions", "batch of the head", "steps", "accuracy")
     for strategy, workers, batch in (
         ("single", 1, 64),

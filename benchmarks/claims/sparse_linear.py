@@ -70,7 +70,8 @@ class TimedTrainers(CloudpickleMixin):
         return [self.time_epoch(ctx, *run) for run in self.runs]
 
     def time_epoch(self, ctx, strategy, task, batch):
-        steps, ends = math.ceil(task.problem.num_samples / batch), []
+        steps = math.ceil(task.problem.num_samples / batch)
+        ends = []
         options = {"steps": EPOCHS * steps + 1, "batch": batch, "on_step": lambda *_: ends.append(ctx.clock.now())}
         Trainer(strategy=strategy, task=task, **options)(ctx)
         return float(np.median(np.diff(ends[::steps])))
@@ -78,7 +79,8 @@ class TimedTrainers(CloudpickleMixin):
 
 def time_real_epochs(task, workers):
     """Return the seconds per epoch of HybridSGD and of SymSGD, with default options."""
-    cluster, batch = load_cluster("local"), workers * task.batch_per_worker
+    cluster = load_cluster("local")
+    batch = workers * task.batch_per_worker
     strategies = [
         kind().resolve_task_options(task, Placement(cluster, workers), batch) for kind in (gt.HybridSGD, gt.SymSGD)
     ]
@@ -145,7 +147,8 @@ def grids(quick):
 
 
 def accuracy(quick):
-    task, lr_scales = get_task("sparse-linear"), (1,) if quick else LR_SCALES
+    task = get_task("sparse-linear")
+    lr_scales = (1,) if quick else LR_SCALES
     options = {"cluster": "ethernet-100g", "batch": 4096, "steps": 2 if quick else 22, "evaluate_every": 2}
     strategies = ["symsgd", *(f"hybridsgd:replicas={count}" for count in (1, 2, 4))]
 

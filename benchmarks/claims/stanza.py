@@ -22,7 +22,8 @@ TUNING_CANDIDATES = (
     [f"ddp:bucket_size={size}MiB" for size in (1, 5, 25, 100)],
     [f"stanza:num_microbatches={count}" for count in (1, 2, 4, 8)],
 )
-CLUSTER, WORKERS = load_cluster("ethernet-10g"), 8
+CLUSTER = load_cluster("ethernet-10g")
+WORKERS = 8
 
 
 def choose_tuned_strategies(workload: str, batch: int) -> list[str]:

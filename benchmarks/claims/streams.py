@@ -16,7 +16,8 @@ from geartrain.training.trainer import Trainer
 from tests.strategies.regression_task import Regression
 
 CLUSTER = load_cluster("ethernet-1g")
-SAMPLES, DATASETS = 16_384, 3
+SAMPLES = 16_384
+DATASETS = 3
 METHODS = ("streams", "streams:accelerated=true", "streams:rounds=2", "streams:rounds=2,accelerated=true")
 
 # Batch, c and the mean errors of 200 runs after 1e3, 1e4, 1e5 and 1e6 samples, from the authors' stored results.

@@ -45,7 +45,8 @@ class AllReduceTimer:
             "our ring": ring_all_reduce,
             "gloo": lambda tensor, group: dist.all_reduce(tensor, group=group),
         }[self.implementation]
-        tensor, repeats = torch.ones(self.nbytes // 4), 5
+        tensor = torch.ones(self.nbytes // 4)
+        repeats = 5
         seconds = time_after_barriers(lambda: reduce(tensor, ctx.workers), ctx.workers, repeats)
         assert bool((tensor == ctx.num_workers ** (1 + repeats)).all()), "the sums are wrong"
         dist.send(torch.zeros(1), group=control, group_dst=ctx.num_workers)

@@ -25,7 +25,8 @@ def accuracy_table_and_figure(trials, target, path):
     yield Header("strategy", "workers", "learning rate / default", "step", "test accuracy", f"time to {target}")
     series = []
     for runs in trials:
-        first, step_time = runs[0], fmean(run.step_time for run in runs)
+        first = runs[0]
+        step_time = fmean(run.step_time for run in runs)
         curve = [
             (step * step_time, fmean(run.evaluations[step]["accuracy"] for run in runs)) for step in first.evaluations
         ]

@@ -116,7 +116,8 @@ class DigitsMLP(Digits):
         if not self.private_data:
             return super().batches(rank, num_workers, batch, seed)
         dataset = super().batches(0, 1, 1437, seed).take()
-        inputs, targets = dataset.inputs.chunk(num_workers)[rank], dataset.targets.chunk(num_workers)[rank]
+        inputs = dataset.inputs.chunk(num_workers)[rank]
+        targets = dataset.targets.chunk(num_workers)[rank]
         return _SiteBatches(
             inputs, targets, rank=0, num_workers=1, batch=batch // num_workers, seed=seed, sites=num_workers
         )

@@ -23,7 +23,8 @@ TEST_SEEDS = (1, 2, 3)
 
 def best_rate(objective: Callable[[float], Any], start: float) -> float:
     """Double or halve the learning rate until neither neighbor has a lower objective, and return it."""
-    objective, best = cache(objective), start
+    objective = cache(objective)
+    best = start
     for factor in (2.0, 0.5):
         while objective(best) > objective(best * factor):
             best *= factor

@@ -41,7 +41,8 @@ class LayoutExperiment:
 
     def best_uniform(self, space: LayoutSearchSpace | None = None) -> EvaluatedLayout | None:
         """Return the best layout of a grid over degrees, ZeRO stages, schedules, checkpointing and micro-batches."""
-        evaluator, space = self.new_evaluator(), space or LayoutSearchSpace()
+        evaluator = self.new_evaluator()
+        space = space or LayoutSearchSpace()
         for layout in filter(space.supports, self._enumerate_grid(space)):
             counts = [count for count in divisors(layout.batch // layout.dp) if count >= layout.pp]
             for checkpoint in space.checkpoints if counts else ():
@@ -52,7 +53,8 @@ class LayoutExperiment:
         return evaluator.best
 
     def _enumerate_grid(self, space: LayoutSearchSpace) -> Iterator[CandidateLayout]:
-        ranks, per_node = self._spec.ranks, self._spec.cluster.nodes[0].devices_per_node
+        ranks = self._spec.ranks
+        per_node = self._spec.cluster.nodes[0].devices_per_node
         for pp, tp in product([1, 2, 4, 8, 16], divisors(max(2, per_node))):
             dp, remainder = divmod(ranks, pp * tp)
             if remainder:
@@ -69,7 +71,8 @@ class LayoutExperiment:
 
 def _tune_microbatches(strategy: Parallel, counts: list[int], evaluator: LayoutEvaluator) -> bool:
     """Try more micro-batches until that is slower than the best layout. Return whether memory was no obstacle."""
-    previous, always_fit = None, True
+    previous = None
+    always_fit = True
     for count in counts:
         variant = replace(strategy, num_microbatches=count)
         seconds = evaluator.evaluate(variant).seconds

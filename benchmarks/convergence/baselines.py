@@ -183,7 +183,8 @@ class Trial:
 
 def trial(comparison: Comparison, strategy_text: str, rate: float, seed: int) -> Trial:
     """Train on the simulated cluster until the target or the step limit is reached."""
-    strategy, task = parse(strategy_text), comparison.make_task(rate)
+    strategy = parse(strategy_text)
+    task = comparison.make_task(rate)
     services = strategy.roles(comparison.workers).services
     placement = Placement(comparison.cluster, comparison.workers, services)
     if strategy.effect == "exact" and comparison.workers > 1:  # apply the planner's stages and batch split
@@ -219,7 +220,8 @@ def _summarize_run(record: RunRecord) -> Trial:
     logs = [log for log in record.logs if log.role == "worker"]
     seconds = record.results[0]["time_to_target"] or math.inf
     start = min(log.steps[0].begin for log in logs)
-    losses, curve = list[float](), []
+    losses = list[float]()
+    curve = []
     for marks in zip(*(log.steps for log in logs), strict=False):
         losses.append(fmean(mark.values["loss"] for mark in marks if mark.values["loss"] is not None))
         elapsed = max(mark.end for mark in marks) - start
@@ -287,7 +289,8 @@ def time_to_target(name: str, quick: bool) -> Outputs:
     yield Header("strategy", "workers", "learning rate", "steps", "seconds (range)", "MB sent per worker")
     for text, workers in rows:
         if parse(text).effect == "exact":
-            rate, runs = exact_rate, retime_exact_trials(exact_runs, replace(comparison, workers=workers), text)
+            rate = exact_rate
+            runs = retime_exact_trials(exact_runs, replace(comparison, workers=workers), text)
         else:
             rate, runs = run_tuned_trials(comparison, text)
         label = f"`{text}` (baseline)" if (text, workers) in baselines else f"`{text}`"
@@ -298,7 +301,8 @@ def _format_trials(runs: Sequence[Trial]) -> tuple[str, str, str]:
     seconds = [run.seconds for run in runs]
     if math.inf in seconds:
         return "-", f"{seconds.count(math.inf)} of {len(runs)} seeds miss the target", "-"
-    steps, megabytes = fmean(len(run.curve) for run in runs), fmean(run.sent_bytes for run in runs) / 1e6
+    steps = fmean(len(run.curve) for run in runs)
+    megabytes = fmean(run.sent_bytes for run in runs) / 1e6
     return f"{steps:.0f}", f"{fmean(seconds):.3g} ({min(seconds):.3g} to {max(seconds):.3g})", f"{megabytes:.3g}"
 
 
@@ -310,7 +314,8 @@ def step_times(quick: bool) -> Outputs:
         request = PlanRequest(
             workload=workload, cluster=cluster, ranks=workers, batch=batch, num_simulated=0, uniform_only=True
         )
-        best, predictor = plan(request).best, Predictor(request)
+        best = plan(request).best
+        predictor = Predictor(request)
         yield f"`{name}` on `{cluster.name}`, global batch {batch}:"
         yield Header("strategy", "workers", "step ms", "speedup")
         yield f"`{best.strategy}` (baseline)", best.ranks, f"{best.analytical.step_time * 1e3:.0f}", "1.00"

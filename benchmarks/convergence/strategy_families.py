@@ -27,7 +27,8 @@ from geartrain.report.charts import COLORS, PALETTE
 from geartrain.report.rendering import render_svg
 from geartrain.strategies import parse
 
-WORKERS, BATCH = 4, 16
+WORKERS = 4
+BATCH = 16
 NETWORKS = {
     "data center": ("100 Gbit/s", "5 us"),
     "1 Gbit/s": ("1 Gbit/s", "50 us"),
@@ -179,7 +180,8 @@ class Experiment:
         return {family: [fastest(family, network) for network in networks] for family in families}
 
     def inexact_results(self, family: InexactFamily, networks: Sequence[str]) -> list[FamilyResult]:
-        strategy, rate = family.strategy, self.tune(family.strategy, family.first_rate)
+        strategy = family.strategy
+        rate = self.tune(family.strategy, family.first_rate)
         runs = self.train_seeds(strategy, rate)
         return [self.retime(runs, strategy, network, rate, WORKERS) for network in networks]
 

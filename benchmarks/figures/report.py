@@ -13,7 +13,8 @@ from pathlib import Path
 
 from benchmarks.common.results import ROOT, File, Outputs
 
-WIDTH, MARGIN = 1280, 8
+WIDTH = 1280
+MARGIN = 8
 FLAGS = (
     "--headless",
     "--no-sandbox",

@@ -103,7 +103,8 @@ def strong_scaling() -> str:
 
 
 def all_reduces() -> str:
-    lines, figures = [], list(published("hw-scaling", "bus_bandwidth"))
+    lines = []
+    figures = list(published("hw-scaling", "bus_bandwidth"))
     for nodes in (4, 32, 512):
         selected = [result for result in figures if result.args["ranks"] == 8 * nodes]
         predicted = [(result.args["size"] / 2**20, bus_bandwidth(**result.args) / 1e9) for result in selected]

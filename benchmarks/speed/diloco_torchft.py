@@ -16,7 +16,8 @@ class AveragingWork:
     """The part of `dist.Work` that torchft's DiLoCo uses. Waiting turns the all-reduced sum into a mean."""
 
     def __init__(self, tensor: Tensor, group: dist.ProcessGroup) -> None:
-        self._tensor, self._group_size = tensor, group.size()
+        self._tensor = tensor
+        self._group_size = group.size()
         self._work = dist.all_reduce(tensor, group=group, async_op=True)
         self._future: torch.futures.Future[list[Tensor]] = torch.futures.Future()
 
@@ -35,7 +36,8 @@ class FailureFreeManager:
     _use_async_quorum = False
 
     def __init__(self, group: dist.ProcessGroup) -> None:
-        self._group, self._step = group, 0
+        self._group = group
+        self._step = 0
 
     def allreduce(self, tensor: Tensor, should_quantize: bool = False) -> AveragingWork:
         return AveragingWork(tensor, self._group)
@@ -61,7 +63,8 @@ class TorchftDiLoCo:
     def __init__(self, worker: Worker, group: dist.ProcessGroup, batch: Batch, seed: int) -> None:
         from torchft.local_sgd import DiLoCo
 
-        self.task, self.batch = WideMLP(), batch
+        self.task = WideMLP()
+        self.batch = batch
         self.model = self.task.build_model(seed)
         self.optimizer = self.task.build_optimizer(self.model)
         outer_optimizer = torch.optim.SGD(self.model.parameters(), lr=0.7, momentum=0.9, nesterov=True)

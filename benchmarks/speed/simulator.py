@@ -58,7 +58,8 @@ def train_plain_loops(workers: int, steps: int) -> None:
     task = Digits()
     for rank in range(workers):
         model = task.build_model(0)
-        optimizer, batches = task.build_optimizer(model), task.batches(rank, workers, BATCH * workers, 0)
+        optimizer = task.build_optimizer(model)
+        batches = task.batches(rank, workers, BATCH * workers, 0)
         for _ in range(steps):
             optimizer.zero_grad()
             loss = task.batch_loss(model, batches.take())
@@ -107,7 +108,8 @@ def prepare_predictions(count: int) -> Callable[[], object]:
         "powersgd",
         "top_k",
     )
-    clusters, workloads = ("ethernet-1g", "ethernet-10g", "v100x8-25g"), ("resnet50", "vgg16", "bert-large", "gpt2")
+    clusters = ("ethernet-1g", "ethernet-10g", "v100x8-25g")
+    workloads = ("resnet50", "vgg16", "bert-large", "gpt2")
     grid = islice(cycle(product(strategies, (2, 8, 16, 64), clusters, workloads)), count)
     specs = [
         RunSpec(

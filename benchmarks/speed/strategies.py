@@ -31,7 +31,10 @@ from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
 
-WIDTH, LOCAL_BATCH, PERIOD, SYNCHRONOUS_STEPS = 512, 32, 4, 8
+WIDTH = 512
+LOCAL_BATCH = 32
+PERIOD = 4
+SYNCHRONOUS_STEPS = 8
 
 
 @dataclass(frozen=True)
@@ -54,7 +57,8 @@ class WideMLP(Task):
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
         with fork_rng(rank):
-            inputs, targets = torch.randn(LOCAL_BATCH, WIDTH), torch.randint(10, (LOCAL_BATCH,))
+            inputs = torch.randn(LOCAL_BATCH, WIDTH)
+            targets = torch.randint(10, (LOCAL_BATCH,))
         return RepeatedBatch(Batch.pair(inputs, targets, 1 / num_workers))
 
 
@@ -81,7 +85,8 @@ class PyTorchDDP:
     bucket_cap_mb = 1
 
     def __init__(self, worker: Worker, group: dist.ProcessGroup, batch: Batch, seed: int) -> None:
-        self.task, self.batch = WideMLP(), batch
+        self.task = WideMLP()
+        self.batch = batch
         model = self.task.build_model(seed)
         self.model = nn.parallel.DistributedDataParallel(model, process_group=group, bucket_cap_mb=self.bucket_cap_mb)
         self.optimizer = self.task.build_optimizer(self.model)
@@ -108,7 +113,8 @@ class PyTorchPowerSGD(PyTorchDDP):
         for _ in range(2):  # the hook requires two uncompressed steps; both sides continue from their result
             self.step()
         (bucket,) = worker.step_hooks.exchange.buckets
-        state.q_memory_dict[0], state.p_memory_dict[0] = bucket.q_buffer.clone(), torch.empty(bucket.p_numel)
+        state.q_memory_dict[0] = bucket.q_buffer.clone()
+        state.p_memory_dict[0] = torch.empty(bucket.p_numel)
         saved = worker.state_dict()
         saved["model"] = self.model.module.state_dict()
         saved["optimizer"] |= optimizer_state_by_name(self.optimizer, dict(self.model.module.named_parameters()))

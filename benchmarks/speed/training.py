@@ -28,7 +28,11 @@ import geartrain as gt
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import format_ms
 
-WORKERS, BATCH, SEQ_LEN, HIDDEN_SIZE, VOCAB_SIZE = 2, 16, 64, 128, 256
+WORKERS = 2
+BATCH = 16
+SEQ_LEN = 64
+HIDDEN_SIZE = 128
+VOCAB_SIZE = 256
 WARMUP_STEPS = 4
 
 
@@ -101,7 +105,9 @@ def train_with_pytorch(strategy: str, steps: int) -> tuple[float, float]:
         mesh = init_device_mesh("cpu", (WORKERS,))
         for module in (*model.layers, model):
             fully_shard(module, mesh=mesh)
-    optimizer, timed_loss, data = torch.optim.AdamW(model.parameters()), TimedLoss(), make_data(steps)
+    optimizer = torch.optim.AdamW(model.parameters())
+    timed_loss = TimedLoss()
+    data = make_data(steps)
     for batch in DataLoader(data, BATCH // WORKERS, sampler=DistributedSampler(data, shuffle=False)):
         loss = timed_loss(model, batch)
         loss.backward()

@@ -68,8 +68,12 @@ class EngineBenchmarkRunner(BenchmarkRunner):
     """
 
     def __init__(self, engine: Engine, cluster: Cluster, num_ranks: int) -> None:
-        self._engine, self._cluster = engine, cluster
-        self.engine, self.num_ranks, self.is_main_process, self.is_local = engine.name, num_ranks, True, True
+        self._engine = engine
+        self._cluster = cluster
+        self.engine = engine.name
+        self.num_ranks = num_ranks
+        self.is_main_process = True
+        self.is_local = True
         # Timings do not depend on tensor values, so use meta tensors if the engine supports them.
         self._meta = "meta" in engine.capabilities
         self.has_virtual_clock = "virtual_time" in engine.capabilities
@@ -88,9 +92,14 @@ class LauncherBenchmarkRunner(BenchmarkRunner):
     """Runs benchmarks inside a job started by a launcher such as torchrun; this process is one rank."""
 
     def __init__(self, ctx: Context) -> None:
-        self._ctx, self._signing_key = ctx, derive_key(load_secret(), "calibration")
-        self.engine, self.num_ranks, self.has_virtual_clock = "real", ctx.num_workers, False
-        self.is_main_process, self.is_local, self.has_shaped_links = ctx.rank == 0, False, False
+        self._ctx = ctx
+        self._signing_key = derive_key(load_secret(), "calibration")
+        self.engine = "real"
+        self.num_ranks = ctx.num_workers
+        self.has_virtual_clock = False
+        self.is_main_process = ctx.rank == 0
+        self.is_local = False
+        self.has_shaped_links = False
 
     def run(self, program: RankBenchmarkFn) -> list[Any]:
         results: list[Any] = [None] * self.num_ranks

@@ -8,7 +8,8 @@ import torch
 
 from geartrain.training.core.context import Context
 
-KiB, MiB = 2**10, 2**20
+KiB = 2**10
+MiB = 2**20
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -182,7 +182,8 @@ def _time_rank_pairs(
 
 
 def _fit_topology(data: CalibrationData, times: dict[RankPair, RoundTripTimes], budget: MeasurementBudget) -> None:
-    site, nodes = data.benchmark_runner, data.host_infos[0].nodes
+    site = data.benchmark_runner
+    nodes = data.host_infos[0].nodes
     data.links = estimate_links(times)
     data.link_tolerance = (
         INFINITE_TOLERANCE if data.is_loopback else tolerance_from_noise(data.links, site.has_virtual_clock)

@@ -33,10 +33,9 @@ The value is a heuristic.
 
 _SIMULATED_SAME_DEVICE_REL_TOL = 1e-6
 _BUSY_LOAD_PER_CORE = 0.5  # load per core above which a warning is added; chosen
-_SIGNIFICANT_DIGITS, _SIMULATED_SIGNIFICANT_DIGITS = (
-    4,
-    9,
-)  # significant digits; under a virtual clock the rest is rounding error
+# significant digits; under a virtual clock the rest is rounding error
+_SIGNIFICANT_DIGITS = 4
+_SIMULATED_SIGNIFICANT_DIGITS = 9
 
 
 def round_for_cluster_file(value: float, exact: bool) -> float:
@@ -184,10 +183,12 @@ def _build_node_groups(data: CalibrationData) -> tuple[tuple[NodeGroup, ...], di
         else:
             runs.append([rank])
     any_number = len(runs) == 1 and (data.topology_fit is None or data.topology_fit.homogeneous)
-    groups, origins = [], {}
+    groups = []
+    origins = {}
     for index, ranks in enumerate(runs):
         device, device_origins = _device_spec_from_measurements(data, ranks)
-        prefix, host = f"nodes[{index}]", _host_spec_for_rank(data, ranks[0])
+        prefix = f"nodes[{index}]"
+        host = _host_spec_for_rank(data, ranks[0])
         groups.append(
             NodeGroup(
                 name="node" if len(runs) == 1 else f"group{index}",
@@ -230,7 +231,8 @@ def _devices_per_node_provenance(data: CalibrationData) -> str:
 
 def _ranks_have_same_device(data: CalibrationData, rank: int, other: int) -> bool:
     """Return whether two ranks have the same device. CPU ranks on one host always do."""
-    first, second = data.devices[rank], data.devices[other]
+    first = data.devices[rank]
+    second = data.devices[other]
     if data.is_single_host and first.name == second.name == "cpu":
         return True
     tolerance = _SIMULATED_SAME_DEVICE_REL_TOL if data.benchmark_runner.has_virtual_clock else _SAME_DEVICE_REL_TOL
@@ -310,7 +312,8 @@ def _describe_measured_rank_pairs(data: CalibrationData) -> str:
     """Describe which rank pairs the network benchmark timed, how, and how much repeated timings varied."""
     if not data.links:
         return "no pairs"
-    num_pairs, links = data.num_ranks * (data.num_ranks - 1), data.links.values()
+    num_pairs = data.num_ranks * (data.num_ranks - 1)
+    links = data.links.values()
     coverage = f"all {num_pairs} ordered pairs"
     if len(data.links) < num_pairs:
         coverage = (

@@ -93,7 +93,8 @@ def prepare_collective(ctx: Context, kind: CollectiveKind, size: int) -> Callabl
 
     `size` is in bytes, as defined in `geartrain.perf.comm.collectives`.
     """
-    group, numel = ctx.workers, size // _ELEMENT_BYTES
+    group = ctx.workers
+    numel = size // _ELEMENT_BYTES
     full = torch.zeros(numel, device=ctx.device)
     shard = torch.zeros(numel // ctx.num_workers, device=ctx.device)
     match kind:

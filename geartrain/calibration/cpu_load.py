@@ -20,7 +20,9 @@ import torch.distributed as dist
 
 from geartrain.training.core.context import Context
 
-_PROBE_MATMUL_ROWS, _PROBE_REPEATS = 384, 3  # for the probe matmul; chosen, as are the following
+# for the probe matmul; chosen, as are the following
+_PROBE_MATMUL_ROWS = 384
+_PROBE_REPEATS = 3
 _MAX_SLOWDOWN_OF_IDLE_HOST = 1.25
 _POLL_INTERVAL = 0.05  # seconds
 
@@ -34,7 +36,8 @@ class IdleHostWaiter:
     """
 
     def __init__(self, ctx: Context | None = None, timeout: float = 20.0) -> None:
-        self._ctx, self._time_left = ctx, timeout
+        self._ctx = ctx
+        self._time_left = timeout
         self._best_time = float("inf")
         self._matrix = torch.ones(_PROBE_MATMUL_ROWS, _PROBE_MATMUL_ROWS)
         self.wait()

@@ -39,11 +39,15 @@ from geartrain.training.core.context import Context
 
 _NUM_TRIALS = 5  # chosen, as are the following
 _TIMEOUT_BUDGET_MULTIPLE = 100  # multiple of the time budget of one measurement
-_MATMUL_ROWS, _NUM_MATMULS = 256, 10  # per compute round
-_ADD_TENSOR_BYTES, _TENSOR_ADDS_PER_ROUND = 256 * KiB, 60
+# per compute round
+_MATMUL_ROWS = 256
+_NUM_MATMULS = 10
+_ADD_TENSOR_BYTES = 256 * KiB
+_TENSOR_ADDS_PER_ROUND = 60
 _OVERLAPPED_ALL_REDUCE: CollectiveKindAndBytes = ("all_reduce", 16 * MiB)
 _MIN_SECONDS = 1e-6  # seconds
-_MIN_BYTES, _MAX_BYTES = KiB, 64 * MiB
+_MIN_BYTES = KiB
+_MAX_BYTES = 64 * MiB
 
 
 @dataclass(frozen=True)
@@ -75,11 +79,9 @@ class ContentionBenchmark:
     measurement_budget: MeasurementBudget
 
     def __call__(self, ctx: Context) -> list[ContentionTimings]:
-        compute_round, memory_round, idle_waiter = (
-            _make_compute_bound_load(),
-            _make_memory_bound_load(),
-            IdleHostWaiter(ctx, _TIMEOUT_BUDGET_MULTIPLE * self.measurement_budget.target_seconds),
-        )
+        compute_round = _make_compute_bound_load()
+        memory_round = _make_memory_bound_load()
+        idle_waiter = IdleHostWaiter(ctx, _TIMEOUT_BUDGET_MULTIPLE * self.measurement_budget.target_seconds)
         collectives = {
             spec: prepare_collective(ctx, *spec)
             for spec in [
@@ -122,7 +124,8 @@ class ContentionBenchmark:
 
     def _mean_time_per_call(self, ctx: Context, run_round: Callable[[], object]) -> float:
         run_round()
-        begin, count = ctx.clock.now(), 0
+        begin = ctx.clock.now()
+        count = 0
         while count < 3 or ctx.clock.now() - begin < self.measurement_budget.target_seconds:
             run_round()
             count += 1
@@ -155,7 +158,8 @@ class ContentionBenchmark:
     ) -> tuple[float, float]:
         tensor = torch.ones(_OVERLAPPED_ALL_REDUCE[1] // 4)
         idle_waiter.wait()
-        begin, count = ctx.clock.now(), 0
+        begin = ctx.clock.now()
+        count = 0
         for _ in range(num_repeats):
             work = dist.all_reduce(tensor, group=ctx.workers, async_op=True)
             while not work.is_completed():
@@ -166,7 +170,8 @@ class ContentionBenchmark:
 
 def _all_reduce_sizes_to_benchmark(budget: MeasurementBudget, num_ranks: int) -> list[CollectiveKindAndBytes]:
     """Return the all-reduces to benchmark: their sizes double and are divisible among the ranks."""
-    size, specs = _MIN_BYTES * num_ranks, list[CollectiveKindAndBytes]()
+    size = _MIN_BYTES * num_ranks
+    specs = list[CollectiveKindAndBytes]()
     while size <= min(_MAX_BYTES, budget.max_message_bytes):
         specs.append(("all_reduce", size))
         size *= 2
@@ -175,11 +180,9 @@ def _all_reduce_sizes_to_benchmark(budget: MeasurementBudget, num_ranks: int) ->
 
 def _make_compute_bound_load() -> Callable[[], None]:
     """Return a function that runs a few milliseconds of matmuls and in-cache additions."""
-    left, right, row = (
-        torch.ones(_MATMUL_ROWS, _MATMUL_ROWS),
-        torch.ones(_MATMUL_ROWS, _MATMUL_ROWS),
-        torch.ones(_ADD_TENSOR_BYTES // 4),
-    )
+    left = torch.ones(_MATMUL_ROWS, _MATMUL_ROWS)
+    right = torch.ones(_MATMUL_ROWS, _MATMUL_ROWS)
+    row = torch.ones(_ADD_TENSOR_BYTES // 4)
 
     def run_round() -> None:
         for _ in range(_NUM_MATMULS):

@@ -45,8 +45,13 @@ from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
-_NUM_BLOCKS, _HIDDEN_SIZE, _BATCH_SIZE, _CACHE_EVICTION_NUMEL = 10, 16, 4, 1 << 17  # chosen
-_TIMED_STEPS, _NUM_TRIALS = 40, 5
+# chosen
+_NUM_BLOCKS = 10
+_HIDDEN_SIZE = 16
+_BATCH_SIZE = 4
+_CACHE_EVICTION_NUMEL = 1 << 17
+_TIMED_STEPS = 40
+_NUM_TRIALS = 5
 _BACKWARD_OPS = (  # backward operations of other models
     "_embedding_bag_backward",
     "_log_softmax_backward_data",
@@ -196,7 +201,8 @@ def _time_ops_and_phases(
     task: SmallOpsTask, num_threads: int, device: torch.device, clock: ClockFn
 ) -> _OpAndPhaseTimings:
     recorded = record_step(Trainer(strategy=parse("single"), task=task, steps=2, batch=_BATCH_SIZE), 1)
-    tables, phases = [], []
+    tables = []
+    phases = []
     for _ in range(_NUM_TRIALS):
         tables.append(
             measure_operations(

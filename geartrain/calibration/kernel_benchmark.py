@@ -46,9 +46,11 @@ StageReporter = Callable[[str], AbstractContextManager[object]]
 
 aten: Any = torch.ops.aten
 _CACHE_REUSE_DISTANCE_BYTES = 8 << 20
-_MIN_BYTES, _MAX_BYTES = 1 << 10, 1 << 26
+_MIN_BYTES = 1 << 10
+_MAX_BYTES = 1 << 26
 _ROW_NUMEL = 256  # elements of a row that is normalised or summed; chosen
-_NUM_MATMULS, _NUM_CONVOLUTIONS = 40, 15
+_NUM_MATMULS = 40
+_NUM_CONVOLUTIONS = 15
 _MAX_FLOP = 1 << 31
 _CONV_KERNEL_SIZES = (1, 3, 5, 7)
 
@@ -230,10 +232,15 @@ def _matmul_and_conv_cases(budget: MeasurementBudget) -> list[KernelBenchmarkCas
 
     samples = []
     for index in range(_NUM_MATMULS // _shape_subsampling_factor(budget)):
-        m, n, k = extent(8, 4096), extent(8, 4096), extent(8, 4096)
+        m = extent(8, 4096)
+        n = extent(8, 4096)
+        k = extent(8, 4096)
         m = max(1, min(m, _MAX_FLOP // (2 * n * k)))
         if index % 4 == 3:
-            m, n, k, count = extent(16, 256), extent(16, 256), extent(16, 128), extent(4, 64)
+            m = extent(16, 256)
+            n = extent(16, 256)
+            k = extent(16, 128)
+            count = extent(4, 64)
             operands = (_meta_tensor(count, m, k), _meta_tensor(count, k, n))
             samples.append(
                 _make_benchmark_case(
@@ -253,7 +260,10 @@ def _matmul_and_conv_cases(budget: MeasurementBudget) -> list[KernelBenchmarkCas
 
 def _conv_cases(size: int, extent: Callable[[int, int], int]) -> Iterator[KernelBenchmarkCase]:
     """Yield the forward and backward kernels of a convolution of random shape, for benchmarking."""
-    images, in_channels, out_channels, image_size = extent(1, 32), extent(4, 256), extent(8, 256), extent(7, 64)
+    images = extent(1, 32)
+    in_channels = extent(4, 256)
+    out_channels = extent(8, 256)
+    image_size = extent(7, 64)
     images = max(1, min(images, _MAX_FLOP // (2 * in_channels * out_channels * image_size * image_size * size * size)))
     operands = (
         _meta_tensor(images, in_channels, image_size, image_size),
@@ -262,11 +272,13 @@ def _conv_cases(size: int, extent: Callable[[int, int], int]) -> Iterator[Kernel
     pads = [size // 2, size // 2]
     conv_args = ([1, 1], pads, [1, 1], False, [0, 0], 1)
     extents = (images * image_size * image_size, out_channels, in_channels * size * size, 1)
-    func, fit = aten.convolution.default, f"{size}x{size}/fp32"
+    func = aten.convolution.default
+    fit = f"{size}x{size}/fp32"
     yield _make_benchmark_case(
         "convolution", func, *operands, None, *conv_args, fit=f"convolution{fit}", extents=extents
     )
-    func, gradient = aten.convolution_backward.default, _meta_tensor(images, out_channels, image_size, image_size)
+    func = aten.convolution_backward.default
+    gradient = _meta_tensor(images, out_channels, image_size, image_size)
     rest = (None, *conv_args, [True, True, False])
     yield _make_benchmark_case(
         "convolution", func, gradient, *operands, *rest, fit=f"convolution_backward{fit}", extents=extents
@@ -295,7 +307,9 @@ def _memory_bound_cases_of_size(size: int) -> Iterator[KernelBenchmarkCase]:
     """Yield one benchmark case per operator, shaped so that its largest tensor has `size` bytes."""
     numel = size // 4
     rows = max(1, numel // _ROW_NUMEL)
-    flat, table, scale = _meta_tensor(numel), _meta_tensor(rows, _ROW_NUMEL), _meta_tensor(_ROW_NUMEL)
+    flat = _meta_tensor(numel)
+    table = _meta_tensor(rows, _ROW_NUMEL)
+    scale = _meta_tensor(_ROW_NUMEL)
     yield _make_benchmark_case("elementwise", aten.relu.default, flat)
     yield _make_benchmark_case("elementwise", aten.add.Tensor, flat, flat)
     yield _make_benchmark_case("elementwise", aten.mul.Tensor, flat, flat)

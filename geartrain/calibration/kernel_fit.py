@@ -69,7 +69,8 @@ def fit_matmul(matmuls: Sequence[MatmulTiming]) -> MatmulTimeFit:
                 candidate = [*halves[:dim], half, *halves[dim + 1 :]]
                 result = _fit_overhead_and_flop_time(matmuls, candidate)
                 if result[0] < best[0] - 1e-12:  # ignore rounding noise
-                    best, halves = result, candidate
+                    best = result
+                    halves = candidate
         if best[0] == previous_error:
             break
     _, overhead, per_flop = best

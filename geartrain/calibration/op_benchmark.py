@@ -235,9 +235,11 @@ def measure_page_fault_time(clock: ClockFn = time.perf_counter) -> float:
     for _ in range(5):
         with mmap.mmap(-1, _PAGE_FAULT_TEST_BYTES) as pages:
             block = torch.frombuffer(pages, dtype=torch.uint8)
-            before, begin = page_fault_count(), clock()
+            before = page_fault_count()
+            begin = clock()
             block.fill_(1)
-            new, faults = clock() - begin, page_fault_count() - before
+            new = clock() - begin
+            faults = page_fault_count() - before
             begin = clock()
             block.fill_(1)
             durations.append(max(0.0, new - (clock() - begin)) / max(1, faults))
@@ -273,7 +275,8 @@ class _RotatingTensorCopies:
     """Copies of a benchmark input, used in rotation so that it is not always in the CPU cache."""
 
     def __init__(self, copies: list[Tensor]) -> None:
-        self._copies, self._next = copies, 0
+        self._copies = copies
+        self._next = 0
 
     def next_copy(self) -> Tensor:
         self._next = (self._next + 1) % len(self._copies)
@@ -301,7 +304,8 @@ class _IndexTensorFactory:
     """Creates an integer tensor whose values are valid for the operation that takes it."""
 
     def __init__(self, shape: RecordedTensor, values: Callable[[int], Tensor]) -> None:
-        self.shape, self._values = shape, values
+        self.shape = shape
+        self._values = values
 
     def make(self, device: torch.device) -> Tensor:
         tensor = self._values(math.prod(self.shape.shape)).to(self.shape.dtype)

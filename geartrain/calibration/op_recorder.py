@@ -42,7 +42,9 @@ class OpRecorder(DispatchMode):
 
     def __init__(self, on_op: Callable[[ExecutedOp], None], snapshot: Callable[[Any], Any] | None = None) -> None:
         super().__init__()
-        self._on_op, self._snapshot, self._costs = on_op, snapshot, OpCostCache()
+        self._on_op = on_op
+        self._snapshot = snapshot
+        self._costs = OpCostCache()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}

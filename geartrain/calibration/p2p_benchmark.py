@@ -126,13 +126,16 @@ class _PingSender:
     """Sends messages to one rank and times the round trips."""
 
     def __init__(self, ctx: Context, target: int, budget: MeasurementBudget) -> None:
-        self._ctx, self._target, self._budget = ctx, target, budget
+        self._ctx = ctx
+        self._target = target
+        self._budget = budget
         self._reply = _byte_buffer(ctx, PING_BYTES)
 
     def measure_round_trips(self) -> RoundTripTimes:
         budget = self._budget
         if budget.is_deterministic:
-            ping, large = self._time_round_trips(1, PING_BYTES), self._time_round_trips(1, budget.max_message_bytes)
+            ping = self._time_round_trips(1, PING_BYTES)
+            large = self._time_round_trips(1, budget.max_message_bytes)
             return RoundTripTimes(ping[0], ping[0], budget.max_message_bytes, large[0], large[0], 1, 1)
         warm = min(self._time_round_trips(_WARMUP_PINGS, PING_BYTES))
         pings = self._time_round_trips(budget.repeats_for_duration(warm, budget.max_pings), PING_BYTES)
@@ -152,7 +155,8 @@ class _PingSender:
             dist.send(header, group=self._ctx.workers, group_dst=self._target)
 
     def _time_round_trips(self, count: int, size: int) -> list[float]:
-        ctx, message = self._ctx, _byte_buffer(self._ctx, size)
+        ctx = self._ctx
+        message = _byte_buffer(self._ctx, size)
         self._send_header(count, size)
         # Wait until the receiver has its buffer: filling it on a slow device would count as link time.
         dist.recv(self._reply, group=ctx.workers, group_src=self._target)
@@ -205,7 +209,8 @@ class SharedLinkBenchmark:
         return (min(alone), min(together)) if ctx.rank == self.timed_rank_pair[0] else None
 
     def _time_once(self, ctx: Context, pairs: Sequence[RankPair]) -> float:
-        message, reply = _byte_buffer(ctx, self.message_bytes), _byte_buffer(ctx, PING_BYTES)
+        message = _byte_buffer(ctx, self.message_bytes)
+        reply = _byte_buffer(ctx, PING_BYTES)
         dist.barrier(group=ctx.workers)
         for source, target in pairs:
             if ctx.rank == source:

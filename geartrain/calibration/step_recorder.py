@@ -134,7 +134,8 @@ class _CacheReuseTracker:
     def register_storages(self, tensors: Sequence[Tensor]) -> None:
         """Record an allocation for each tensor whose storage is new."""
         for tensor in tensors:
-            storage_id, storage = _storage_id(tensor), tensor.untyped_storage()
+            storage_id = _storage_id(tensor)
+            storage = tensor.untyped_storage()
             if storage_id not in self.block_ids and storage.nbytes():
                 self.num_blocks += 1
                 self.block_ids[storage_id] = self.num_blocks
@@ -146,7 +147,8 @@ class _CacheReuseTracker:
             self.last_access[_storage_id(tensor)] = self.bytes_moved
 
     def pop_allocation_events(self) -> tuple[tuple[int, int], ...]:
-        events, self.memory_events = tuple(self.memory_events), []
+        events = tuple(self.memory_events)
+        self.memory_events = []
         return events
 
     def _on_free(self, storage_id: int, nbytes: int) -> None:
@@ -199,7 +201,8 @@ class _OpCollector:
     def _describe_tensor(self, tensor: Tensor) -> Any:
         if tensor.layout is not torch.strided:
             return tensor
-        distance, zeros = self._memory.reuse_distance(tensor), 0.0
+        distance = self._memory.reuse_distance(tensor)
+        zeros = 0.0
         if tensor.device.type != "meta" and tensor.is_floating_point() and tensor.numel():
             zeros = 1.0 - int(tensor.count_nonzero()) / tensor.numel()
         return RecordedTensor(tuple(tensor.shape), tensor.stride(), tensor.dtype, distance, zeros)
@@ -228,7 +231,9 @@ class _OpRecordingProgram:
         if ctx.rank != 0:
             self.trainer(ctx)
             return None
-        log, begin, mark = _OpCollector(), 0, ctx.mark_step
+        log = _OpCollector()
+        begin = 0
+        mark = ctx.mark_step
 
         def recording_mark_step(step: int, phase: Literal["begin", "end"], **values: Any) -> None:
             nonlocal begin

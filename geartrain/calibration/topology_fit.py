@@ -240,7 +240,8 @@ def _fit_latencies(links: Mapping[RankPair, MeasuredLink], num_nodes: int) -> li
     """
     if num_nodes == 2:
         return [statistics.fmean(link.latency for link in links.values())] * 2
-    coefficients, measured = np.zeros((len(links), num_nodes)), np.zeros(len(links))
+    coefficients = np.zeros((len(links), num_nodes))
+    measured = np.zeros(len(links))
     for row, ((a, b), link) in enumerate(links.items()):
         coefficients[row, a] = coefficients[row, b] = 0.5
         measured[row] = link.latency
@@ -251,12 +252,11 @@ def _max_relative_errors(
     links: Mapping[RankPair, MeasuredLink], node_links: list[dict[str, float]]
 ) -> tuple[float, float]:
     """Return the largest relative bandwidth and latency errors of the fitted links."""
-    rates, latencies = [0.0], [0.0]
+    rates = [0.0]
+    latencies = [0.0]
     for (a, b), link in links.items():
-        rate, latency = (
-            min(node_links[a]["up"], node_links[b]["down"]),
-            (node_links[a]["latency"] + node_links[b]["latency"]) / 2,
-        )
+        rate = min(node_links[a]["up"], node_links[b]["down"])
+        latency = (node_links[a]["latency"] + node_links[b]["latency"]) / 2
         rates.append(abs(rate / link.bandwidth - 1))
         latencies.append(abs(latency - link.latency) / max(link.latency, 1e-12))
     return max(rates), max(latencies)

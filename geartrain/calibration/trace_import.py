@@ -41,7 +41,9 @@ from geartrain.perf.compute.kernel_classes import KernelClass, kernel_class
 from geartrain.perf.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
 from geartrain.perf.compute.matmul_dims import equivalent_matmul_dims
 
-_CPU_EVENT_OVERHEAD_US, _GPU_EVENT_OVERHEAD_US = 2.0, 4.0  # profiler overhead per event, given by the source
+# profiler overhead per event, given by the source
+_CPU_EVENT_OVERHEAD_US = 2.0
+_GPU_EVENT_OVERHEAD_US = 4.0
 _MAX_GAP_BETWEEN_OPS_US = 200.0
 _MIN_MATMULS_TO_FIT = 5  # needed for a fit
 _ITEMSIZES = {

@@ -29,7 +29,9 @@ _CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(
 
 
 _TERMINAL_SIZE_VARS = ("COLUMNS", "LINES", "TERMINAL_WIDTH")
-_MIN_TERMINAL_SIZE, _MAX_TERMINAL_SIZE = 20, 10_000  # the narrowest readable and the widest plausible terminal
+# the narrowest readable and the widest plausible terminal
+_MIN_TERMINAL_SIZE = 20
+_MAX_TERMINAL_SIZE = 10_000
 
 
 class _EscapingConsole(Console):
@@ -132,7 +134,8 @@ def output_to_stderr() -> Iterator[None]:
     """Redirect stdout to stderr for this process and its children."""
     sys.stdout.flush()
     saved_fd = os.dup(1)
-    saved_stdout, sys.stdout = sys.stdout, sys.stderr
+    saved_stdout = sys.stdout
+    sys.stdout = sys.stderr
     try:
         os.dup2(2, 1)
         yield

@@ -70,7 +70,8 @@ def cli_flags_to_python_names(text: str, *, bare_names: bool = False) -> str:
     """
 
     def rewrite(match: re.Match[str]) -> str:
-        flag, value = match["flag"], match["value"]
+        flag = match["flag"]
+        value = match["value"]
         if flag is None:
             return match[0]
         if flag in _PYTHON_BY_SWITCH:

@@ -29,7 +29,8 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
-_MAX_LISTED_NAMES, _NUM_SIMILAR_NAMES = 32, 8
+_MAX_LISTED_NAMES = 32
+_NUM_SIMILAR_NAMES = 8
 
 
 class GeartrainError(Exception):
@@ -58,11 +59,14 @@ class UnknownNameError(ConfigurationError, ValueError):
 
     def __init__(self, kind: str, given: str, known: Iterable[str]) -> None:
         names = sorted(known)
-        self.kind, self.given, self.known = kind, given, tuple(names)
+        self.kind = kind
+        self.given = given
+        self.known = tuple(names)
         suggestion = closest_name(given, names)
         hint = f"; did you mean {suggestion!r}?" if suggestion else ""
         if given.endswith(".py"):
-            hint, advice = "", f"to use a definition in that file, add its name: {given}:NAME"
+            hint = ""
+            advice = f"to use a definition in that file, add its name: {given}:NAME"
         elif len(names) > _MAX_LISTED_NAMES:
             similar = _similar_names(given, names, _NUM_SIMILAR_NAMES, cutoff=0)
             forms = [name for name in names if ":" in name and name.rpartition(":")[2].isupper()]
@@ -115,7 +119,8 @@ class InsufficientMemoryError(ConfigurationError):
 
     def __init__(self, message: str, *, required_bytes: int, available_bytes: int) -> None:
         super().__init__(message)
-        self.required_bytes, self.available_bytes = required_bytes, available_bytes
+        self.required_bytes = required_bytes
+        self.available_bytes = available_bytes
 
     @property
     def missing_bytes(self) -> int:
@@ -148,7 +153,8 @@ class RunError(GeartrainError):
 
     def __init__(self, message: str, *, rank: int | None = None, step: int | None = None) -> None:
         super().__init__(message)
-        self.rank, self.step = rank, step
+        self.rank = rank
+        self.step = step
         self.record: object | None = None
 
 

@@ -207,7 +207,8 @@ def validate_json(
 
 
 def _describe_validation_error(details: ErrorDetails) -> str:
-    kind, message = details["type"], details["msg"].removeprefix("Value error, ")
+    kind = details["type"]
+    message = details["msg"].removeprefix("Value error, ")
     if kind == "json_invalid":
         return message.replace("Invalid JSON", "it is not JSON")
     if kind == "missing":

@@ -195,7 +195,8 @@ def lock_folder(folder: Path) -> Iterator[None]:
     """
     from filelock import FileLock, Timeout  # slow to import
 
-    lock_file, holder_file = folder / LOCK_FILE, folder / _LOCK_HOLDER_FILE
+    lock_file = folder / LOCK_FILE
+    holder_file = folder / _LOCK_HOLDER_FILE
     check_no_symlinks(lock_file)
     check_no_symlinks(holder_file)
     lock = FileLock(lock_file, thread_local=False)

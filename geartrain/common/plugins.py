@@ -32,7 +32,10 @@ class PluginRegistry(Mapping[str, _Entry]):
     def __init__(
         self, builtin: Mapping[str, _Entry], group: str, base: type[Any], make_entry: Callable[[type[Any]], _Entry]
     ) -> None:
-        self.builtin, self._group, self._base, self._make_entry = builtin, group, base, make_entry
+        self.builtin = builtin
+        self._group = group
+        self._base = base
+        self._make_entry = make_entry
         self._plugins: dict[str, _Entry] | None = None
 
     def __getitem__(self, name: str) -> _Entry:

@@ -22,7 +22,9 @@ MAX_RANKS = 2**17
 MAX_SEED = 2**32 - 1
 """The largest seed that every random generator takes, numpy's old one included."""
 
-_BYTES_PER_THREAD, _BYTES_PER_PROCESS = 150_000, 20_000_000  # measured on a nearly idle rank
+# measured on a nearly idle rank
+_BYTES_PER_THREAD = 150_000
+_BYTES_PER_PROCESS = 20_000_000
 _THREADS_PER_PROCESS = 6  # measured
 _MEMORY_MAPS_PER_THREAD = 3  # memory mappings; measured: 22,397 threads with a `max_map_count` of 65,530
 
@@ -52,8 +54,10 @@ def check_memory(required_bytes: float, label: str, advice: str) -> None:
 def check_can_start_ranks(count: int, *, simulated: bool) -> None:
     """Raise `ConfigurationError` if this machine cannot start `count` ranks as threads (simulated) or processes."""
     check_int_range("ranks", count, maximum=MAX_RANKS)
-    label, advice = f"{count:,} ranks", "take fewer ranks" if simulated else "use fewer ranks, or simulate them"
-    threads, max_threads = count * (1 if simulated else _THREADS_PER_PROCESS), min(_thread_limits(), default=None)
+    label = f"{count:,} ranks"
+    advice = "take fewer ranks" if simulated else "use fewer ranks, or simulate them"
+    threads = count * (1 if simulated else _THREADS_PER_PROCESS)
+    max_threads = min(_thread_limits(), default=None)
     if max_threads is not None and threads > max_threads:
         raise ConfigurationError(
             f"{label} need {threads:,} threads, and this machine allows {max_threads:,}.\n  {advice}"

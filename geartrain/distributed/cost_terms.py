@@ -135,7 +135,8 @@ def slowest_worker_compute(
         batch_sizes = local_batch_sizes(placement, batch)
     times_by_config: dict[tuple[Device, float, int], tuple[StepTimes, float]] = {}
     for rank, samples in enumerate(batch_sizes):
-        device, speed = placement.device(rank), placement.speed(rank)
+        device = placement.device(rank)
+        speed = placement.speed(rank)
         if (device, speed, samples) not in times_by_config:
             times = step_times(workload, device, samples, compute_model, buckets=buckets)
             times_by_config[device, speed, samples] = (times, speed)
@@ -340,7 +341,8 @@ def grad_ready_times(compute: StepComputeTimes, workload: Workload, groups: Sequ
         groups: Lists of indices into `workload.parameters`.
     """
     layer_of = {p.index: k for k, layer in enumerate(workload.layers) for p in layer.parameters}
-    layer_ready_times, ready_time = [0.0] * len(workload.layers), compute.forward
+    layer_ready_times = [0.0] * len(workload.layers)
+    ready_time = compute.forward
     for k in reversed(range(len(workload.layers))):
         ready_time += compute.backward[k]
         layer_ready_times[k] = ready_time
@@ -354,7 +356,8 @@ def plan_buckets(workload: Workload, size: int | None) -> tuple[list[list[int]],
     Returns:
         Each bucket's indices into `workload.parameters`, and each bucket's element count.
     """
-    parameters, element = workload.parameters, workload.element_size
+    parameters = workload.parameters
+    element = workload.element_size
     groups = assign_buckets([p.numel * element for p in parameters], [0] * len(parameters), size)
     return groups, [sum(parameters[index].numel for index in group) for group in groups]
 

@@ -82,7 +82,10 @@ class ElasticRun:
     def __init__(
         self, main: Trainer, cluster: Cluster, workers: int, seed: int, run_generation: GenerationRunner
     ) -> None:
-        self._main, self._cluster, self._workers, self._run_generation = main, cluster, workers, run_generation
+        self._main = main
+        self._cluster = cluster
+        self._workers = workers
+        self._run_generation = run_generation
         self._full_placement = self._placement_without_nodes(frozenset())
         self._nodes = set(self._full_placement.nodes)
         self._fault_schedule = FaultSchedule(cluster, self._full_placement.num_nodes, seed)
@@ -101,7 +104,8 @@ class ElasticRun:
         checkpoint = read_checkpoint_metadata(config.resume) if config.resume else None
         start_time, absent_nodes = self._next_runnable_time(checkpoint.moment if checkpoint else 0.0, checkpoint)
         while True:
-            placement, previous = self._placement_without_nodes(absent_nodes), checkpoint
+            placement = self._placement_without_nodes(absent_nodes)
+            previous = checkpoint
             resume_config = replace(config, resume=checkpoint.path if checkpoint else None, resume_time=start_time)
             outcome = self._run_generation(replace(self._main, checkpoints=resume_config), placement, start_time)
             if outcome.node_failure is None and outcome.exit_step is None:
@@ -150,10 +154,8 @@ class ElasticRun:
 
     def _next_runnable_time(self, now: float, checkpoint: CheckpointMetadata | None) -> tuple[float, frozenset[int]]:
         """Return the earliest time from `now` with enough nodes to train, and the nodes absent then."""
-        absent_nodes, changes = (
-            set(self._fault_schedule.nodes_absent_at_start()),
-            self._fault_schedule.membership_changes(),
-        )
+        absent_nodes = set(self._fault_schedule.nodes_absent_at_start())
+        changes = self._fault_schedule.membership_changes()
         next_change = next(changes, None)
         for _ in range(MAX_MEMBERSHIP_CHANGES):
             while next_change is not None and next_change.time <= now:

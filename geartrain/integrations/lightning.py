@@ -76,7 +76,8 @@ class GeartrainStrategy(DDPStrategy):
     @contextmanager
     def block_backward_sync(self) -> Iterator[None]:
         """Mark the backward passes inside this block as gradient accumulation, so that they do not synchronize."""
-        previous, self._accumulating = self._accumulating, True
+        previous = self._accumulating
+        self._accumulating = True
         try:
             yield
         finally:
@@ -226,7 +227,8 @@ class _BackwardSyncControl:
 
     @contextmanager
     def _set_accumulating(self, enabled: bool) -> Iterator[None]:
-        previous, self.accumulating = self.accumulating, enabled
+        previous = self.accumulating
+        self.accumulating = enabled
         try:
             yield
         finally:

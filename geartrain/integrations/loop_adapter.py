@@ -78,8 +78,10 @@ class TrainingLoopAdapter:
             skip_unused=self._skip_unused,
             last_backward=last_backward,
         )
-        self.optimizer, self._attach_context = attach_context.__enter__(), attach_context
-        self._ctx, self._model = ctx, model
+        self.optimizer = attach_context.__enter__()
+        self._attach_context = attach_context
+        self._ctx = ctx
+        self._model = model
         reason = (
             self._incompatibility_reason(uses_grad_scaler=uses_grad_scaler, clips_gradients=clips_gradients)
             if ctx.num_workers > 1
@@ -91,7 +93,8 @@ class TrainingLoopAdapter:
 
     def _incompatibility_reason(self, *, uses_grad_scaler: bool, clips_gradients: bool) -> str | None:
         """Return why the strategy conflicts with gradient scaling or clipping, or None if it does not."""
-        step_hooks, name = attached(self._attached_optimizer), self.strategy.name
+        step_hooks = attached(self._attached_optimizer)
+        name = self.strategy.name
         if uses_grad_scaler and (step_hooks.owns_step or not step_hooks.sums_gradients):
             return (
                 f"{name} does not work with float16 mixed precision: a gradient scaler skips steps by the gradients "
@@ -141,7 +144,8 @@ class TrainingLoopAdapter:
             self._swapped = None
 
     def _synchronized_model_tensors(self) -> list[tuple[Tensor, Tensor]]:
-        ctx, pairs = self._ctx, []
+        ctx = self._ctx
+        pairs = []
         if self._replicas_can_differ:
             attached(self._attached_optimizer).state_dict()  # waits for in-flight communication
             for parameter in trainable_parameters(self._model):
@@ -164,14 +168,17 @@ class TrainingLoopAdapter:
 
     def detach_strategy(self) -> None:
         """Complete in-flight communication and detach the strategy. All workers then have the same model."""
-        attach_context, self._attach_context = self._attach_context, None
+        attach_context = self._attach_context
+        self._attach_context = None
         if attach_context is not None:
             attach_context.__exit__(None, None, None)
         self.optimizer = None
 
     def abort(self) -> None:
         """Detach the strategy after a failure, without communicating. Does nothing after `detach_strategy`."""
-        attach_context, self._attach_context, self.optimizer = self._attach_context, None, None
+        attach_context = self._attach_context
+        self._attach_context = None
+        self.optimizer = None
         if attach_context is not None:
             error = RuntimeError("training has broken off")
             attach_context.__exit__(RuntimeError, error, None)

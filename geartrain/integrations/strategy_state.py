@@ -50,7 +50,9 @@ class StrategyStateStore:
 
     def __init__(self, folder: Path, ctx: Context, strategy: Strategy, model: nn.Module) -> None:
         check_no_symlinks(folder)
-        self._folder, self._ctx, self._strategy = folder, ctx, strategy
+        self._folder = folder
+        self._ctx = ctx
+        self._strategy = strategy
         self._model_digest = _weights_digest(model)
 
     def _saved_worker_folders(self) -> dict[tuple[int, int], Path]:
@@ -74,7 +76,8 @@ class StrategyStateStore:
 
     def read(self) -> dict[str, Any] | None:
         """Return this worker's state, or None if there is none. If one worker fails, all raise `StrategyError`."""
-        state, problem = None, ""
+        state = None
+        problem = ""
         try:
             state = self._read_local_state()
         except ConfigurationError as error:
@@ -96,7 +99,8 @@ class StrategyStateStore:
         return int(count)
 
     def _read_local_state(self) -> dict[str, Any] | None:
-        ctx, saved = self._ctx, self._saved_worker_folders()
+        ctx = self._ctx
+        saved = self._saved_worker_folders()
         if not saved:
             return None
         if list(saved) != [(rank, len(saved)) for rank in range(len(saved))]:
@@ -110,7 +114,8 @@ class StrategyStateStore:
             return self._strategy.reshard_state(states, ctx.rank, ctx.num_workers)
 
     def _read_and_verify_state(self, folder: Path) -> dict[str, Any]:
-        path, description = folder / _MANIFEST_FILE, "strategy state"
+        path = folder / _MANIFEST_FILE
+        description = "strategy state"
         content = read_checksummed_json(path, description)
         manifest = validate_data(_StateManifest, content, repr(str(path)), description, StrategyError)
         if manifest.strategy != str(self._strategy):

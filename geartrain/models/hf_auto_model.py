@@ -72,7 +72,8 @@ def auto_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset:
     if text_config is not None:
         if type(config) in transformers.MODEL_FOR_ZERO_SHOT_IMAGE_CLASSIFICATION_MAPPING:
             raise TaskError(f"{source} needs both text and images; supply them in a function, as path/file.py:function")
-        config, source = text_config, f"{source}, with text input only"
+        config = text_config
+        source = f"{source}, with text input only"
     preset = language_model_preset(values, source)
     options = dict(preset.options)
     if hasattr(config, "num_channels") and not hasattr(config, "vocab_size"):

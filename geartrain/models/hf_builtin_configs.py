@@ -28,7 +28,8 @@ def _load_named_configs() -> dict[str, HFConfig]:
     configs = dict[str, HFConfig]()
     for name, table in tables.items():
         base = configs[table.pop("based_on")].config if "based_on" in table else {}
-        hub_names, num_parameters = table.pop("hub_names"), table.pop("num_parameters")
+        hub_names = table.pop("hub_names")
+        num_parameters = table.pop("num_parameters")
         configs[name] = HFConfig(config={**base, **table}, num_parameters=num_parameters, hub_names=hub_names)
     return configs
 

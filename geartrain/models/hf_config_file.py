@@ -174,7 +174,8 @@ def block_hf_hub_requests() -> Iterator[None]:
     """Make all requests to the Hugging Face Hub fail inside the block, before a connection is opened."""
     from huggingface_hub import constants
 
-    previous, constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE, True
+    previous = constants.HF_HUB_OFFLINE
+    constants.HF_HUB_OFFLINE = True
     try:
         yield
     finally:

@@ -54,7 +54,8 @@ def _fused_attention(
     if window < seq_len:
         compressed_keys = key.shape[2] - seq_len
         keys_per_query = window - window**2 // (2 * seq_len) + compressed_keys // 2
-        key, value = key[:, :, :keys_per_query], value[:, :, :keys_per_query]
+        key = key[:, :, :keys_per_query]
+        value = value[:, :, :keys_per_query]
     if (sinks := settings.get("s_aux")) is not None:
         key = key + sinks.sum()  # gives the sinks a gradient
     causal = window >= seq_len and getattr(module, "is_causal", True)

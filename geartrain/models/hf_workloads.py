@@ -144,7 +144,8 @@ def _gpt2_preset_from_config(config: Config, source: str) -> ModelPreset | None:
 
 
 def _llama_preset_from_config(config: Config, source: str) -> ModelPreset | None:
-    heads, hidden_size = config["num_attention_heads"], config["hidden_size"]
+    heads = config["num_attention_heads"]
+    hidden_size = config["hidden_size"]
     standard = {"attention_bias": False, "mlp_bias": False, "hidden_act": "silu", "sliding_window": None}
     if _config_differs_from(config, head_dim=hidden_size // heads, **standard):
         return None

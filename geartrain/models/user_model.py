@@ -39,7 +39,8 @@ def user_workload(path: Path, function: str, options: WorkloadOptions | None = N
             names the line.
         UnknownNameError: If the file has no such function.
     """
-    options, reference = options or WorkloadOptions(), f"{path}:{function}"
+    options = options or WorkloadOptions()
+    reference = f"{path}:{function}"
     factory = load_user_function(path, function, "model", TaskError)
     model = as_model(_call_factory(factory, options, reference), reference)
     return trace_model(model, options, name=name or reference, source=str(path))

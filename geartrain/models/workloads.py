@@ -69,7 +69,8 @@ def get_workload(text: str, *devices: Device) -> Workload:
     check_devices_support_dtype(options.dtype, devices)
     preset = find_preset(name)
     if preset is None and _is_unprefixed_hf_name(name):
-        name, text = HF_PREFIX + name, HF_PREFIX + text
+        name = HF_PREFIX + name
+        text = HF_PREFIX + text
     if not (name.startswith(HF_PREFIX) or (preset and preset.is_transformer)):
         devices = ()  # Other models are the same on all devices, so they are traced only once.
     return _build_workload(text, default_transformer_dtype(devices), _source_mtime(name))

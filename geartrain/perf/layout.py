@@ -264,11 +264,13 @@ class ParallelLayout:
     def index(self, rank: int, axes: Collection[str]) -> int:
         """Return the index of global rank `rank` within its process group along the mesh axes `axes`."""
         position = rank if self.rank_order is None else self.rank_order.index(rank)
-        index, stride = 0, 1
+        index = 0
+        stride = 1
         for name, size in reversed(self.mesh):
             position, coordinate = divmod(position, size)
             if name in axes:
-                index, stride = index + coordinate * stride, stride * size
+                index = index + coordinate * stride
+                stride = stride * size
         return index
 
     def rank_grid(self) -> np.typing.NDArray[np.int64]:
@@ -282,7 +284,8 @@ class ParallelLayout:
 
     def group_array(self, axes: Collection[str], stage: int | None = None) -> np.typing.NDArray[np.int64]:
         """Return the process groups along the mesh axes `axes` as an array of shape `(groups, ranks per group)`."""
-        names, grid = [name for name, _ in self.mesh], self.rank_grid()
+        names = [name for name, _ in self.mesh]
+        grid = self.rank_grid()
         if stage is not None and "pp" in names:
             grid = grid.take([stage], axis=names.index("pp"))
         dims = sorted(range(len(names)), key=lambda dim: names[dim] in axes)
@@ -319,7 +322,8 @@ class ParallelLayout:
         return plan if plan.tensor else replace(plan, sequence_parallel=False, vocab_parallel=False)
 
     def _check_schedule(self) -> None:
-        pp, count = self.pp, self.num_microbatches
+        pp = self.pp
+        count = self.num_microbatches
         if self.schedule not in get_args(PipelineScheduleName):
             raise StrategyError(f"schedule={self.schedule} is not one of {', '.join(get_args(PipelineScheduleName))}")
         if count < 1:
@@ -377,7 +381,8 @@ def check_parallel_degrees(
     Raises:
         StrategyError: With the broken constraint and the nearest valid degrees.
     """
-    divides, product = divides or {}, math.prod(degrees.values())
+    divides = divides or {}
+    product = math.prod(degrees.values())
     problems = [
         f"{axis}={degrees[axis]} does not divide the {count} {what}"
         for axis, (count, what) in divides.items()

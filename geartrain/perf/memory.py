@@ -96,7 +96,8 @@ def worker_memory(
         post_backward_temporaries: Bytes of temporaries between backward and the optimizer step.
         extra: The strategy's own state in bytes per category. Zeros are omitted.
     """
-    size, state = workload.gradient_bytes, workload.gradient_bytes * workload.optimizer_state * optimizer
+    size = workload.gradient_bytes
+    state = workload.gradient_bytes * workload.optimizer_state * optimizer
     resident = {"parameters": size + workload.frozen_bytes, "gradients": size, "optimizer": round(state)}
     step_memory = workload.memory
     if step_memory is None:
@@ -131,7 +132,8 @@ def server_memory(workload: Workload, shard: int, *, gradients: int, state: int,
         state: Bytes of optimizer state.
         extra: Other state in bytes per category.
     """
-    size, step_memory = workload.gradient_bytes, workload.memory
+    size = workload.gradient_bytes
+    step_memory = workload.memory
     update_bytes = round(step_memory.update * shard / size) if step_memory is not None and state else 0
     serving = {
         "parameters": shard,

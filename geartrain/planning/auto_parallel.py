@@ -76,7 +76,8 @@ class AutoParallelSearchRunner:
         return None
 
     def _run_search(self, search: LayoutSearch) -> PlanCandidate | None:
-        spec, limit = self._spec, default_memory_limit(self._placement)
+        spec = self._spec
+        limit = default_memory_limit(self._placement)
         evaluator = LayoutEvaluator(spec.workload, self._placement, spec.batch, spec.framework_compute_model, limit)
         self._predict.progress(f"{spec.cluster.name} with {spec.ranks} worker(s): the search of {search.name}")
         problem = "none of its layouts fits with a safe margin"

@@ -102,7 +102,8 @@ def _batch_plans_for_strategy(predict: Predictor, strategy: Strategy, ranks: int
 
 
 def _plan_batch_if_fits(predict: Predictor, strategy: Strategy, ranks: int, batch: int) -> BatchPlan | None:
-    request, baseline = predict.request, predict(strategy, ranks, batch)
+    request = predict.request
+    baseline = predict(strategy, ranks, batch)
     if baseline is None:
         return None
     samples = max(local_batch_sizes(baseline.spec.placement(), batch))

@@ -24,7 +24,9 @@ from geartrain.perf.workload.spec import Kernel, Workload
 from geartrain.planning.knapsack import LayerChoice
 
 _CONV_OP_NAME = "aten.convolution.default"
-_INPUT_TILE, _OUTPUT_TILE, _FILTER_SIZE = 6, 4, 3
+_INPUT_TILE = 6
+_OUTPUT_TILE = 4
+_FILTER_SIZE = 3
 """Side lengths of the input tile, output tile and filter of Winograd F(4x4, 3x3)."""
 
 
@@ -70,7 +72,9 @@ def iter_convolutions(workload: Workload, samples: int) -> Iterator[ConvShape]:
 
 def _conv_shape(kernel: Kernel, samples: int, element_size: int) -> ConvShape | None:
     shapes = [[fixed + samples * per_sample for fixed, per_sample in shape] for shape in kernel.shapes]
-    (_, channels, height, width), weights, (*_, out_height, out_width) = shapes[0], shapes[1], shapes[-1]
+    (_, channels, height, width) = shapes[0]
+    weights = shapes[1]
+    (*_, out_height, out_width) = shapes[-1]
     if weights[1] != channels:  # grouped convolution
         return None
     return ConvShape(
@@ -132,7 +136,8 @@ def _winograd_cost(conv: ConvShape) -> tuple[str, float, int]:
 
 
 def _fft_cost(conv: ConvShape) -> tuple[str, float, int]:
-    height, width = conv.height + conv.filter_height - 1, conv.width + conv.filter_width - 1
+    height = conv.height + conv.filter_height - 1
+    width = conv.width + conv.filter_width - 1
     spectrum = height * (width // 2 + 1)
     pairs = conv.samples * conv.channels + conv.samples * conv.filters + conv.channels * conv.filters
     transforms = pairs * 2.5 * height * width * math.log2(height * width)

@@ -44,7 +44,8 @@ class ConvergenceStats:
     @staticmethod
     def read(folder: Path) -> ConvergenceStats:
         """Read step counts from a comparison folder. Raises `ConfigurationError` if none are comparable."""
-        grid, rows = read_comparison_config(folder), _read_comparison_results(folder)
+        grid = read_comparison_config(folder)
+        rows = _read_comparison_results(folder)
         options = grid["asked"]
         if options.get("target_loss") is None and options.get("target_metric") is None:
             raise ConfigurationError(

@@ -100,7 +100,8 @@ def _explain_batch_size(predict: Predictor, best: PlanCandidate, tried: Sequence
 
 def _suggest_faster_convolutions(best: PlanCandidate) -> Iterator[str]:
     """Yield a note if the free memory would allow faster convolution algorithms."""
-    spec, memory = best.analytical.spec, best.analytical.peak_memory
+    spec = best.analytical.spec
+    memory = best.analytical.peak_memory
     layers = list(iter_convolutions(spec.workload, -(-best.batch // best.ranks)))
     if not layers or memory.limit is None:
         return
@@ -145,7 +146,8 @@ def _explain_server_count(predict: Predictor, best: PlanCandidate) -> Iterator[s
     count = required_servers(predict, best.ranks, best.batch, best.checkpointing)
     if count is None:
         return
-    size, bandwidth = predict.request.workload.gradient_bytes, _server_bandwidth(predict, best.ranks)
+    size = predict.request.workload.gradient_bytes
+    bandwidth = _server_bandwidth(predict, best.ranks)
     warning = "; more than there are workers: the network is too slow for servers" if count > best.ranks else ""
     yield (
         f"servers: hiding the traffic of {best.ranks} workers ({format_size(size)} each way) behind "
@@ -166,7 +168,8 @@ def _simulation_notes(best: PlanCandidate) -> Iterator[str]:
     if best.simulated is None:
         return
     if not best.fully_simulated:
-        messages, simulated_spec = best.analytical.messages_per_rank * best.ranks, best.simulated.spec
+        messages = best.analytical.messages_per_rank * best.ranks
+        simulated_spec = best.simulated.spec
         microbatch_counts = [accumulation_steps(strategy) or 1 for strategy in (simulated_spec.strategy, best.strategy)]
         fewer = (
             f", and {microbatch_counts[0]} of {microbatch_counts[1]} passes"

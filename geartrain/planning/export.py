@@ -46,7 +46,8 @@ class ModelAndClusterNames:
 
 def as_command(plan: Plan, names: ModelAndClusterNames) -> str:
     """Return the command that simulates the plan or, for rented GPUs and other frameworks, repeats its prediction."""
-    best, request = plan.best, plan.request
+    best = plan.best
+    request = plan.request
     command = "predict" if request.gpu or request.framework else "compare"
     argv = ["geartrain", command, f"--{names.kind}", names.model_with_checkpointing(best.checkpointing)]
     argv += ["--gpu", request.gpu] if request.gpu else ["--cluster", names.cluster]

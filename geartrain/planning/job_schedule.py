@@ -64,7 +64,8 @@ def schedule_trials(times: TrialTimes, num_gpus: int) -> tuple[list[ScheduledTri
     choices = [(trial, gpus) for count, trial in counts for gpus in _aligned_gpu_ranges(count, num_gpus)]
     # There is a binary variable for each choice. The last variable is the makespan, relative to that of the queue.
     is_makespan = np.arange(len(choices) + 1) == len(choices)
-    chosen_once, excess_load = np.zeros((len(times), len(choices) + 1)), np.tile(-1.0 * is_makespan, (num_gpus, 1))
+    chosen_once = np.zeros((len(times), len(choices) + 1))
+    excess_load = np.tile(-1.0 * is_makespan, (num_gpus, 1))
     for column, (trial, gpus) in enumerate(choices):
         chosen_once[trial, column] = 1
         excess_load[gpus, column] = times[trial][len(gpus)] / schedule_makespan(queue)
@@ -87,7 +88,8 @@ def _aligned_gpu_ranges(count: int, num_gpus: int) -> list[range]:
 
 def _assign_earliest_free_gpus(times: TrialTimes, choices: Mapping[int, Sequence[range]]) -> list[ScheduledTrial]:
     """Schedule training jobs in the order of `choices`, each on whichever of its allowed GPU ranges is free first."""
-    free_at, schedule = dict[int, float](), {}
+    free_at = dict[int, float]()
+    schedule = {}
     for trial, ranges in choices.items():
         start, index = min((max(free_at.get(gpu, 0.0) for gpu in gpus), index) for index, gpus in enumerate(ranges))
         schedule[trial] = ScheduledTrial(ranges[index], start, start + times[trial][len(ranges[index])])

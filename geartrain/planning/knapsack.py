@@ -60,7 +60,8 @@ class _PartialSolution:
     parent: _PartialSolution | None = None
 
     def choices(self) -> tuple[LayerChoice, ...]:
-        selected, node = [], self
+        selected = []
+        node = self
         while node.parent is not None:
             assert node.choice is not None, "only the root has no choice"
             selected.append(node.choice)
@@ -130,7 +131,8 @@ def _lagrange_multiplier(layers: Sequence[Sequence[LayerChoice]], budget: int) -
     if fits(0.0):
         return 0.0
     # At the upper bound one byte outweighs the total time, so each layer picks its smallest choice.
-    low, high = 0.0, 1.0 + sum(max(choice.seconds for choice in layer) for layer in layers)
+    low = 0.0
+    high = 1.0 + sum(max(choice.seconds for choice in layer) for layer in layers)
     for _ in range(_BISECTION_STEPS):
         middle = (low + high) / 2
         low, high = (low, middle) if fits(middle) else (middle, high)

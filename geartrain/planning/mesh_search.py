@@ -43,7 +43,9 @@ class MeshSearch:
     """Searches the allowed combinations of parallelism for `ranks` devices and a global batch of `batch` samples."""
 
     def __init__(self, predict: Predictor, ranks: int, batch: int) -> None:
-        self._predict, self._ranks, self._batch = predict, ranks, batch
+        self._predict = predict
+        self._ranks = ranks
+        self._batch = batch
         self._space = predict.request.layout_space
         self._workload = predict.request.workload
         self._devices_per_node = predict.request.cluster.nodes[0].devices_per_node
@@ -213,12 +215,14 @@ class MeshSearch:
         """
         if layout.dp_shard * layout.cp == 1:  # nothing is sharded, so all ZeRO stages are the same
             layout = replace(layout, sharding=self._space.shardings[0])
-        best, bound = None, to_beat.ranking_score / _MIN_SPEEDUP if to_beat else math.inf
+        best = None
+        bound = to_beat.ranking_score / _MIN_SPEEDUP if to_beat else math.inf
         for mode in self._space.checkpoints:
             trials = self._shrink_microbatches(replace(layout, activation_checkpoint=mode, pipeline_rounds=1))
             for index, candidate in enumerate(trials):
                 if candidate.layout in self._fitting and candidate.ranking_score < bound:
-                    best, bound = candidate, candidate.ranking_score / _MIN_SPEEDUP
+                    best = candidate
+                    bound = candidate.ranking_score / _MIN_SPEEDUP
                 if candidate.effective_time_per_sample >= bound:
                     if index == 0:  # too slow even with the largest micro-batches, and recomputation only adds time
                         return best

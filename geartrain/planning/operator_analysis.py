@@ -73,7 +73,8 @@ def analyze_operators(
     """
     check_int_range("streams", streams, minimum=1)
     check_int_range("max_workspace", max_workspace or 0, minimum=0, maximum=2**62)
-    device, graph = load_device(gpu), _trace_operator_graph(model, inputs, backward)
+    device = load_device(gpu)
+    graph = _trace_operator_graph(model, inputs, backward)
     if max_workspace is None:
         candidates = [
             [kernel_scheduling.estimate_resource_usage(op.cost, op.numel, device, DEFAULT_COMPUTE)]

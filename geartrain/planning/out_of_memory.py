@@ -59,7 +59,8 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
             f"no way to train {request.workload.name} on {request.cluster.name} was found:{listed}"
         )
     memory = leanest.peak_memory
-    limit, device = memory.limit or 0, leanest.spec.placement().device(memory.rank).name
+    limit = memory.limit or 0
+    device = leanest.spec.placement().device(memory.rank).name
     largest = sorted(memory.kinds.items(), key=lambda item: -item[1])[:_MAX_LISTED_MEMORY_CATEGORIES]
     lines = [
         f"{request.workload.name} does not fit on {request.ranks} x {device}",

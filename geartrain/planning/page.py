@@ -79,7 +79,8 @@ def _runner_up_figures(job: JobEstimate) -> Iterator[FigureView]:
     candidates = (best, *job.plan.runners_up)
     bars = []
     for candidate in candidates[:_MAX_CHARTED_LAYOUTS]:
-        step, seconds = candidate.analytical, candidate.effective_time_per_sample * best.batch
+        step = candidate.analytical
+        seconds = candidate.effective_time_per_sample * best.batch
         parts = (step.compute + step.codec, step.exposed_communication, step.wait + step.bubble)
         segments = [part * seconds / step.step_time for part in parts]
         bars.append(

@@ -39,7 +39,8 @@ from geartrain.run.run import Run
 from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 from geartrain.training.task.definition import Task
 
-_DEFAULT_CLUSTER, _DEFAULT_CLUSTER_WORKERS = "ethernet-10g", 8
+_DEFAULT_CLUSTER = "ethernet-10g"
+_DEFAULT_CLUSTER_WORKERS = 8
 _GC_THRESHOLD = 50_000  # with the default, scanning cached step graphs takes a fifth of a large search
 
 
@@ -157,7 +158,8 @@ class PlanOptions:
 
     def build_request(self, hardware: str | Cluster, workers: int, uniform_only: bool) -> PlanRequest:
         """Return the planner's input for `workers` devices of a GPU type or a cluster."""
-        cluster, gpu = _build_cluster(hardware, workers), hardware if isinstance(hardware, str) else None
+        cluster = _build_cluster(hardware, workers)
+        gpu = hardware if isinstance(hardware, str) else None
         if _is_heterogeneous(cluster, workers) and not self.emit:
             cluster = arguments.resolve_cluster(cluster, "speed")
         spec = Run(
@@ -247,7 +249,8 @@ def _plan_on_all_hardware(
     With `single_pcie_servers`, the search for a GPU count stops at one server if that has no fast GPU interconnect.
     Their list prices are those of separate machines, which do not come with a network to train across.
     """
-    plans, errors = list[Plan](), dict[str, ConfigurationError]()
+    plans = list[Plan]()
+    errors = dict[str, ConfigurationError]()
     for item, count in product(hardware, counts or [0]):
         compares_rentals = isinstance(item, str) and len(hardware) * len(counts or ()) != 1
         request_for = partial(options.build_request, item, uniform_only=compares_rentals)
@@ -292,7 +295,8 @@ def _summarize_error(error: ConfigurationError) -> str:
 
 def _plan_with_megatron(job: JobEstimate, progress: ProgressFn) -> JobEstimate | None:
     """Plan the same job with Megatron-LM's kernels. Return None if it cannot run there, or a framework was chosen."""
-    request, best = job.plan.request, job.plan.best
+    request = job.plan.request
+    best = job.plan.best
     if request.framework is not None or not request.workload.sequence_blocks:
         return None
     try:

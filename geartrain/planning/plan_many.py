@@ -185,7 +185,8 @@ def _best_plan_by_gpu_count(
     options: PlanOptions, gpu: str, workers: int, progress: ProgressFn
 ) -> dict[int, JobEstimate]:
     """Return a trial's best layout and its duration on each number of GPUs on which it fits."""
-    batch, jobs = options.batch or options.build_request(gpu, workers, uniform_only=True).batch, {}
+    batch = options.batch or options.build_request(gpu, workers, uniform_only=True).batch
+    jobs = {}
     if batch is None:
         raise ConfigurationError(f"{options.workload} has no customary batch size; give --batch")
     for count in trial_gpu_counts(workers):

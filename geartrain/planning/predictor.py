@@ -27,7 +27,8 @@ class Predictor:
     """
 
     def __init__(self, request: PlanRequest, progress: ProgressFn = lambda message: None) -> None:
-        self.request, self.progress = request, progress
+        self.request = request
+        self.progress = progress
         self._cache: dict[tuple[Strategy, int, int, str], Prediction | None] = {}
         self.rejected: dict[str, str] = {}
 

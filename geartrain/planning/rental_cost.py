@@ -18,7 +18,8 @@ from geartrain.run.predict.memory_remedy import larger_world_sizes
 from geartrain.run.predict.number_format import format_count, format_duration
 
 _SECONDS_PER_HOUR = 3600
-_DEFAULT_TOKENS, _DEFAULT_SAMPLES = 1e9, 1e6
+_DEFAULT_TOKENS = 1e9
+_DEFAULT_SAMPLES = 1e6
 _TOKEN_COUNT_PATTERN = re.compile(r"(\d+(?:\.\d*)?(?:e\+?\d{1,2})?) ?([kmbt]?)")
 _FACTOR_BY_SUFFIX = {"": 1, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 _SAME_COST_RATIO = 1.02
@@ -51,7 +52,8 @@ class JobEstimate:
     @property
     def hardware(self) -> str:
         """The devices as text, such as "64 x h100-sxm5"."""
-        request, ranks = self.plan.request, self.plan.best.ranks
+        request = self.plan.request
+        ranks = self.plan.best.ranks
         return f"{ranks} x {request.gpu}" if request.gpu else f"{request.cluster.name} with {ranks} worker(s)"
 
     @property
@@ -91,7 +93,8 @@ class JobEstimate:
     @property
     def hourly_gpu_price(self) -> GpuPrice | None:
         """The hourly price per worker's device, or None if it is unknown."""
-        request, step = self.plan.request, self.plan.best.analytical
+        request = self.plan.request
+        step = self.plan.best.analytical
         if self.user_price:
             return self.user_price
         if step.price is not None:
@@ -112,7 +115,8 @@ class JobEstimate:
 
     def as_json(self) -> dict[str, Any]:
         """Return the hardware, layout, duration and cost as plain values."""
-        best, price = self.plan.best, self.hourly_gpu_price
+        best = self.plan.best
+        price = self.hourly_gpu_price
         return {
             "gpu": self.plan.request.gpu,
             "ranks": best.ranks,
@@ -155,7 +159,8 @@ def plan_cheapest_gpu_count(
             ranks = min(counts[-1], ranks << math.ceil(math.log2(job.seconds / max_time)))
             required_speedup = _SAME_COST_RATIO
         elif layout and layout.activation_checkpoint == "full":
-            ranks, required_speedup = 2 * ranks, 2 * _SAME_COST_RATIO
+            ranks = 2 * ranks
+            required_speedup = 2 * _SAME_COST_RATIO
         else:
             break
         try:

@@ -62,7 +62,8 @@ def _shrink_for_simulation(candidate: PlanCandidate, predict: Predictor) -> Pred
     Micro-batches go first because they are identical. Returns the analytical prediction at the reduced size.
     """
     min_ranks = min(candidate.ranks, 2 * candidate.analytical.spec.cluster.nodes[0].devices_per_node)
-    analytical, num_microbatches = candidate.analytical, search_space.accumulation_steps(candidate.strategy) or 1
+    analytical = candidate.analytical
+    num_microbatches = search_space.accumulation_steps(candidate.strategy) or 1
     while num_microbatches % 2 == 0 and _has_too_many_messages(analytical):
         num_microbatches //= 2
         reduced_strategy = with_options(candidate.strategy, {"num_microbatches": str(num_microbatches)})
@@ -70,7 +71,9 @@ def _shrink_for_simulation(candidate: PlanCandidate, predict: Predictor) -> Pred
         if smaller is None:
             break
         analytical = smaller
-    ranks, batch, strategy = candidate.ranks, analytical.spec.batch, analytical.spec.strategy
+    ranks = candidate.ranks
+    batch = analytical.spec.batch
+    strategy = analytical.spec.strategy
     while ranks // 2 >= min_ranks and (ranks > MAX_SIMULATED_RANKS or _has_too_many_messages(analytical)):
         ranks //= 2
         smaller = predict(strategy, ranks, batch * ranks // candidate.ranks, candidate.checkpointing)

@@ -51,7 +51,8 @@ class PlanResult(Result):
     @property
     def run(self) -> Run:
         """The best training configuration found, as a `Run` that can be predicted, modified or trained."""
-        request, best = self.plan.request, self.plan.best
+        request = self.plan.request
+        best = self.plan.best
         is_task = self.names.kind == "task"
         return Run(
             task=self.names.model_name if is_task else None,

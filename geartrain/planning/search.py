@@ -59,7 +59,8 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
     candidates = search(predict, request.ranks, shortlist_batch_plans(tried))
     if not candidates:
         return _plan_with_per_layer_sharding(predict)
-    best_with_all, ranks = candidates[0], _choose_num_workers(predict, candidates[0])
+    best_with_all = candidates[0]
+    ranks = _choose_num_workers(predict, candidates[0])
     if ranks != request.ranks:
         tried = feasible_batch_plans(predict, ranks)
         candidates = search(predict, ranks, shortlist_batch_plans(tried))
@@ -386,10 +387,8 @@ def _split_by_faster_than_best(
         for candidate in _best_per_strategy(unknown)
         if candidate.effective_time_per_sample * _MIN_SPEEDUP_FOR_MORE_WORKERS < best.effective_time_per_sample
     ]
-    faster_names, max_ranks = (
-        {str(candidate.strategy) for candidate in faster},
-        max((candidate.ranks for candidate in unknown), default=0),
-    )
+    faster_names = {str(candidate.strategy) for candidate in faster}
+    max_ranks = max((candidate.ranks for candidate in unknown), default=0)
     slower = [
         candidate
         for candidate in unknown

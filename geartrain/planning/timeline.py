@@ -38,13 +38,15 @@ def step_timeline_figure(candidate: PlanCandidate) -> FigureView:
             "drawn as compute. The slowdown from overlapping is spread evenly."
         )
     else:
-        timeline, caption = None, f"{strategy.name} was predicted by a formula, which gives no timeline."
+        timeline = None
+        caption = f"{strategy.name} was predicted by a formula, which gives no timeline."
     return FigureView(_TITLE, caption, timeline=timeline_view(timeline) if timeline else None, width="double")
 
 
 def _analytical_timeline(spec: RunSpec, strategy: Parallel, step_time: float) -> RunTimeline:
     """Compute when the operators of each pipeline stage's first rank run, scaled to a step of `step_time` seconds."""
-    placement, compute_model = spec.placement(), spec.framework_compute_model
+    placement = spec.placement()
+    compute_model = spec.framework_compute_model
     strategy = replace(strategy, framework=spec.framework_spec_string)
     layout = strategy.resolve_options(spec.workload, placement, spec.batch, compute_model).layout(spec.ranks)
     model = partition_workload(spec.workload, layout, spec.framework_spec_string)

@@ -170,7 +170,10 @@ def display_unit(quantity: str, value: float) -> tuple[float, str]:
 def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: str = "") -> alt.LayerChart:
     """Return a line chart with a legend, and a shaded band for each series that has one."""
 
-    points, markers, bands, thin_lines = [], [], [], set()
+    points = []
+    markers = []
+    bands = []
+    thin_lines = set()
     for index, line in enumerate(series):
         keys: dict[str, Any] = {"line": index, "name": line.name, "variant": line.dash_legend_label}
         rows = [{**keys, "x": px, "y": py} for px, py in line.points if _is_drawable(x, px) and _is_drawable(y, py)]
@@ -230,9 +233,12 @@ def line_chart(series: Sequence[LineSeries], x: ChartAxis, y: ChartAxis, title: 
 
 def stacked_time_chart(bars: Sequence[StackedTimeBar], colors: Mapping[str, str] = PHASE_COLORS) -> alt.LayerChart:
     """Return horizontal stacked bars of durations. `colors` maps segment names to colors in stacking order."""
-    segments, labels, estimates = [], [], []
+    segments = []
+    labels = []
+    estimates = []
     for row, bar in enumerate(bars):
-        total, full_name = sum(bar.segments), bar.name + bar.label_suffix
+        total = sum(bar.segments)
+        full_name = bar.name + bar.label_suffix
         limit = _MAX_LABEL_LENGTH - len(bar.label_suffix)
         name = bar.name if len(bar.name) <= limit else bar.name[: limit - 1] + "…"
         label = (BEST_RUN_LABEL_PREFIX if bar.is_best else "") + name + bar.label_suffix
@@ -324,7 +330,8 @@ def heatmap_chart(
         axis |= {"grid": len(labels) <= 16, "tickBand": "extent", "zindex": 0}
         return {"field": field, "type": "ordinal", "scale": {"domain": list(range(len(labels)))}, "axis": axis}
 
-    x, y = position("column", columns, x_title), position("row", rows, y_title)
+    x = position("column", columns, x_title)
+    y = position("row", rows, y_title)
     color = _color_encoding("category", colors) if colors else alt.value(PALETTE[0])
     rect = {"type": "rect", "stroke": COLORS["card"], "strokeWidth": 0.5}
     layers = [
@@ -332,7 +339,8 @@ def heatmap_chart(
             [vars(cell) for cell in cells], rect, x=x, y=y, color=color, opacity=_unscaled_encoding("opacity")
         )
     ]
-    cell_width, cell_height = (WIDTH_PIXELS - 60) / len(columns), min(34, WIDTH_PIXELS / len(rows))
+    cell_width = (WIDTH_PIXELS - 60) / len(columns)
+    cell_height = min(34, WIDTH_PIXELS / len(rows))
     longest = max((len(line) for cell in cells for line in cell.label.splitlines()), default=0)
     if cell_width >= 6 * longest and cell_height >= 12 * max((cell.label.count("\n") + 1 for cell in cells), default=1):
         labels = [
@@ -411,7 +419,9 @@ def stack_charts(charts: Mapping[str, alt.LayerChart]) -> alt.VConcatChart:
     panels = []
     for title, chart in charts.items():
         panel = chart.copy(deep=False)
-        panel.title, panel.config, panel.autosize = title, alt.Undefined, alt.Undefined
+        panel.title = title
+        panel.config = alt.Undefined
+        panel.autosize = alt.Undefined
         panels.append(panel)
     stacked: alt.VConcatChart = alt.vconcat(*panels, config=_theme()).resolve_scale(
         color="independent", shape="independent", strokeDash="independent"

@@ -72,10 +72,8 @@ def step_breakdown_figure(group: RunGroup) -> FigureView:
 
 def scaling_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
     """Return figures of step time and throughput against the number of workers."""
-    time_title, throughput_title = (
-        _figure_title("Step time vs. workers", group),
-        _figure_title("Throughput vs. workers", group),
-    )
+    time_title = _figure_title("Step time vs. workers", group)
+    throughput_title = _figure_title("Throughput vs. workers", group)
     runs = sorted(group.averaged_over_seeds().timed_runs, key=lambda run: run.workers)
     if all(len({run.workers for run in runs if run.strategy == name}) < 2 for name in styles.strategies):
         return [FigureView(time_title, "Shown if a strategy ran with at least two worker counts.")]

@@ -24,7 +24,8 @@ _LEGEND = {"compute": "training", "wait": "lost work or restart", "background": 
 
 def fault_figure(run: SavedRun) -> FigureView | None:
     """Return the timeline of a run's faults and restarts, or None if it had neither."""
-    faults, restarts = run.raw_json.get("events", []), run.raw_json.get("restarts", [])
+    faults = run.raw_json.get("events", [])
+    restarts = run.raw_json.get("restarts", [])
     if not faults and not restarts:
         return None
     run_end = max((float(rank.get("time") or 0.0) for rank in run.ranks), default=0.0)
@@ -65,14 +66,16 @@ def _training_intervals(steps: Sequence[JsonObject]) -> Iterator[TimelineInterva
             sequences.append([])
         sequences[-1].append(step)
     for sequence in sequences:
-        first, last = sequence[0], sequence[-1]
+        first = sequence[0]
+        last = sequence[-1]
         tooltip = f"step {first['step']}" if first is last else f"steps {first['step']} to {last['step']}"
         yield _interval_from_seconds(first["begin"], last["end"], "compute", tooltip)
 
 
 def _downtime_intervals(restarts: Sequence[JsonObject]) -> Iterator[TimelineInterval]:
     for restart in restarts:
-        time, reason = restart["time"], restart["why"]
+        time = restart["time"]
+        reason = restart["why"]
         if restart["lost_work"] > 0:
             yield _interval_from_seconds(time - restart["lost_work"], time, "wait", f"lost work: {reason}")
         if restart["resumed"] > time:

@@ -30,7 +30,8 @@ from geartrain.perf.trace.run_files import (
 )
 from geartrain.report.schemas import RunSchema, RunSummarySchema, StepSchema, TraceSchema
 
-COMPARISON_FILE, VALIDATION_FILE = "compare.json", "validation.json"
+COMPARISON_FILE = "compare.json"
+VALIDATION_FILE = "validation.json"
 
 JsonObject = Mapping[str, Any]
 
@@ -188,7 +189,8 @@ def corruption_warnings(runs: Sequence[SavedRun]) -> list[str]:
 
 def _read_runs_recursively(folder: Path) -> tuple[list[SavedRun], list[TaskError]]:
     """Return the valid runs under `folder`, and the errors of the corrupt ones."""
-    runs, errors = [], []
+    runs = []
+    errors = []
     for path in sorted(folder.rglob(RUN_FILE)):
         try:
             runs.append(read_run(path.parent))
@@ -203,7 +205,9 @@ def read_run(folder: Path) -> SavedRun:
         raw = read_checksummed_json(folder / RUN_FILE, "record of a run", RunSchema, require_checksum=False)
     except ConfigurationError as error:
         raise TaskError(f"{error}\n  {_RERUN_HINT}") from error
-    summary, config, ranks = raw.get("summary", {}), raw.get("config", {}), raw.get("ranks", [])
+    summary = raw.get("summary", {})
+    config = raw.get("config", {})
+    ranks = raw.get("ranks", [])
     rows = list(read_step_records(folder))
     return SavedRun(
         **_parse_run_summary(summary),
@@ -315,7 +319,8 @@ def loss_curve(ranks: Sequence[JsonObject], rows: Sequence[JsonObject]) -> list[
     worker_rows = [row for row in rows if row.get("rank") not in non_workers]
     origin = min((row.get("begin") or 0.0 for row in worker_rows), default=0.0)
     for row in worker_rows:
-        loss, step = row.get("loss"), row.get("step")
+        loss = row.get("loss")
+        step = row.get("step")
         if loss is None or step is None or not math.isfinite(loss):
             continue
         samples = row.get("items", row.get("samples"))
@@ -330,7 +335,8 @@ def _consensus_distance_curve(rows: Sequence[JsonObject]) -> list[tuple[float, f
     """Return the mean distance of the replicas from the average model, for each step that logged it."""
     distances_by_step: dict[float, list[float]] = defaultdict(list)
     for row in rows:
-        distance, step = row.get("consensus_distance"), row.get("step")
+        distance = row.get("consensus_distance")
+        step = row.get("step")
         if distance is not None and step is not None:
             distances_by_step[step].append(distance)
     return [(step, sum(distances) / len(distances)) for step, distances in sorted(distances_by_step.items())]

@@ -100,7 +100,9 @@ def report_html(runs: Sequence[SavedRun], validations: Sequence[SavedValidation]
     """
     validated = {folder for validation in validations for folder in validation.run_folders}
     runs = [run for run in runs if run.folder is None or run.folder.resolve() not in validated]
-    groups, styles, checks = group_runs(runs), LineStyles.from_runs(runs), compare_paired_runs(runs)
+    groups = group_runs(runs)
+    styles = LineStyles.from_runs(runs)
+    checks = compare_paired_runs(runs)
     rankings = [ranking_figure(group) for group in groups if group.averaged_over_seeds().completed_runs]
     # The first run is expanded, so start with the fastest of the largest.
     on_disk = sorted((run for run in runs if run.folder), key=lambda run: (-run.workers, run.step_time or float("inf")))

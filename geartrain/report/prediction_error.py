@@ -115,7 +115,8 @@ def _parse_predicted_vs_measured(
 ) -> Iterator[PredictedVsMeasured]:
     """Parse the saved validation cases, skipping those that lack a predicted or a measured time."""
     for entry in entries:
-        predicted, measured = entry["simulated"], entry["measured"]
+        predicted = entry["simulated"]
+        measured = entry["measured"]
         if not predicted or not measured or not measured["step_time"]:
             continue
         name_parts = [

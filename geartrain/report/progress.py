@@ -48,7 +48,9 @@ class CallbackProgress:
     """Reports progress to a user's callback."""
 
     def __init__(self, total: int, callback: Callable[[ProgressUpdate], None]) -> None:
-        self._total, self._done, self._callback = total, 0, callback
+        self._total = total
+        self._done = 0
+        self._callback = callback
 
     def start(self, what: str) -> None:
         self._callback(ProgressUpdate(self._done, self._total, what))
@@ -62,7 +64,8 @@ class BarProgress:
     """Shows a progress bar over the runs of a comparison, with the estimated time remaining."""
 
     def __init__(self, progress: RichProgress, task: TaskID) -> None:
-        self._progress, self._task = progress, task
+        self._progress = progress
+        self._task = task
 
     def start(self, what: str) -> None:
         self._progress.update(self._task, description=what)
@@ -75,7 +78,9 @@ class LineProgress:
     """Prints one line for each finished run."""
 
     def __init__(self, total: int, console: Console) -> None:
-        self._total, self._done, self._console = total, 0, console
+        self._total = total
+        self._done = 0
+        self._console = console
 
     def start(self, what: str) -> None:
         return

@@ -40,10 +40,12 @@ def ranking_figure(group: RunGroup) -> FigureView:
 
     If none reached it, the chart ranks the runs at the largest world size by step time. Seeds are averaged.
     """
-    has_seeds, group = group.has_multiple_seeds, group.averaged_over_seeds()
+    has_seeds = group.has_multiple_seeds
+    group = group.averaged_over_seeds()
     runs = [run for run in _sort_comparable_runs(group) if run in group.completed_runs]
     if group.runs_reaching_target:
-        title, caption = "Time to target", "Training time until each run reached the target, shortest first."
+        title = "Time to target"
+        caption = "Training time until each run reached the target, shortest first."
         bars = [
             _time_to_target_bar(run, is_best=run is runs[0] and not group.runs_tied_on_time_to_target) for run in runs
         ]

@@ -112,7 +112,8 @@ class Result(ABC):
         Raises:
             TaskError, OutputError: If the folder cannot be written to, or already has these files.
         """
-        path, files = Path(folder), self.files()
+        path = Path(folder)
+        files = self.files()
         with use_argument_names_in_errors(), output_folder(path, files, overwrite=overwrite):
             write_files_into_folder(path, files)
         return path

@@ -56,7 +56,8 @@ def rank_breakdown_figure(run: SavedRun) -> FigureView:
     totals = {int(row.get("rank", index)): row for index, row in enumerate(run.ranks)}
     if not totals:
         return FigureView(title, "The folder has no per-rank times.")
-    ranks, names = select_ranks_to_display(run.ranks), rank_names(run.ranks)
+    ranks = select_ranks_to_display(run.ranks)
+    names = rank_names(run.ranks)
     if len(ranks) > _MAX_RANK_BARS:
         ranks.sort(key=lambda rank: (totals[rank].get("wait") or 0.0, rank))
         middle = len(ranks) // 2
@@ -81,7 +82,8 @@ def link_traffic_figure(run: SavedRun) -> FigureView:
         )
     # After resuming with other workers, the log and its byte counts start at a later step.
     first_step = min((row["step"] for row in read_step_records(run.folder)), default=0) if run.folder else 0
-    links, steps = sorted(run.link_bytes.items(), key=lambda item: -item[1]), max(run.steps - first_step, 1)
+    links = sorted(run.link_bytes.items(), key=lambda item: -item[1])
+    steps = max(run.steps - first_step, 1)
     bars = [
         (name, nbytes / steps, f"{name}\n{format_size(nbytes / steps)} per step, {format_size(nbytes)} in total")
         for name, nbytes in links[:MAX_PLOTTED_LINKS]
@@ -96,10 +98,8 @@ def link_traffic_figure(run: SavedRun) -> FigureView:
 def rank_wait_heatmap(run: SavedRun) -> FigureView:
     """Return a heatmap of how long each rank waited for each other rank."""
     title = "Wait time between ranks"
-    ranks, names = (
-        select_ranks_to_display(run.ranks) or sorted({rank for rank, _, _ in run.waits}),
-        rank_names(run.ranks),
-    )
+    ranks = select_ranks_to_display(run.ranks) or sorted({rank for rank, _, _ in run.waits})
+    names = rank_names(run.ranks)
     positions: dict[int | None, int] = {rank: index for index, rank in enumerate(ranks)}
     other_column = len(ranks)
     waits: dict[tuple[int, int], float] = defaultdict(float)
@@ -110,7 +110,8 @@ def rank_wait_heatmap(run: SavedRun) -> FigureView:
         return FigureView(title, "No rank waited for another one.")
 
     labels = [*(names.get(rank, f"rank {rank}") for rank in ranks), "another rank, a queue or a sleep"]
-    longest, cells = max(waits.values()), []
+    longest = max(waits.values())
+    cells = []
     for (row, column), seconds in sorted(waits.items(), key=lambda item: -item[1])[:MAX_WAIT_HEATMAP_CELLS]:
         factor, unit = display_unit("time", seconds)
         tooltip = f"{labels[row]} waited {format_table_time(seconds)} for {labels[column]}"
@@ -132,7 +133,8 @@ def staleness_figure(run: SavedRun) -> FigureView | None:
     number or a list of numbers, counted in weight updates.
     """
     rows = list(read_step_records(run.folder)) if run.folder else []
-    used, dropped = _staleness_values(rows, "staleness"), _staleness_values(rows, "dropped")
+    used = _staleness_values(rows, "staleness")
+    dropped = _staleness_values(rows, "dropped")
     if not used and not dropped:
         return None
     bin_width = math.ceil((int(max(used + dropped)) + 1) / MAX_HISTOGRAM_BINS)

@@ -66,7 +66,8 @@ class RunsTableView:
 
 def build_runs_table(runs: Sequence[SavedRun]) -> RunsTableView:
     """Return the report's tables with one row per run. Among comparable runs, the best is first and starred."""
-    ordered, best = sort_best_first(runs), best_runs(runs)
+    ordered = sort_best_first(runs)
+    best = best_runs(runs)
     main, extra = _select_columns(runs)
     failures: dict[str, list[str]] = {}
     for run in runs:

@@ -161,11 +161,10 @@ def _summarize_comparable_runs(group: RunGroup, is_averaged: bool) -> list[str]:
     """Describe which run reached the target loss or metric first, and which is fastest at the largest world size."""
     max_workers = max(run.workers for run in group.completed_runs)
     candidates = sorted((run for run in group.completed_runs if run.workers == max_workers), key=time_per_sample)
-    fastest, cluster_label = candidates[0], group.title or candidates[0].cluster or "this machine"
-    setup, speed = (
-        f"on {cluster_label} with {format_workers(max_workers)}",
-        f"{format_table_time(fastest.step_time or 0.0)} per step" + _throughput_suffix(fastest),
-    )
+    fastest = candidates[0]
+    cluster_label = group.title or candidates[0].cluster or "this machine"
+    setup = f"on {cluster_label} with {format_workers(max_workers)}"
+    speed = f"{format_table_time(fastest.step_time or 0.0)} per step" + _throughput_suffix(fastest)
     tied = [run for run in candidates[1:] if time_per_sample(run) < (1 + _TIE_TOLERANCE) * time_per_sample(fastest)]
     slower = [run for run in candidates[1:] if run not in tied]
     if len(candidates) == 1:

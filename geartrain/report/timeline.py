@@ -115,7 +115,8 @@ def rank_names(ranks: Sequence[JsonObject]) -> dict[int, str]:
     """Return a display name for each rank, such as "rank 3" or "rank 4 (server)"."""
     names = {}
     for i, rank in enumerate(ranks):
-        role, number = rank.get("role", "worker"), int(rank.get("rank", i))
+        role = rank.get("role", "worker")
+        number = int(rank.get("rank", i))
         names[number] = f"rank {number}" if role == "worker" else f"rank {number} ({role})"
     return names
 
@@ -139,12 +140,14 @@ def build_timeline(
     begin, end, steps, description = _select_time_window(
         events, max_intervals, MAX_TIMELINE_STEPS if max_steps is None else max_steps
     )
-    names, no_background = rank_names(ranks), all(event.kind != "background" for event in events)
+    names = rank_names(ranks)
+    no_background = all(event.kind != "background" for event in events)
     order = selected if ranks else sorted({event.pid for event in events})
     show_background = len(order) <= _MAX_RANKS_TO_SHOW_BACKGROUND_TASKS
     rows = {pid: TimelineRow(names.get(pid, f"rank {pid}")) for pid in order}
     for event in events:
-        first, last = max(event.begin, begin), min(event.end, end)
+        first = max(event.begin, begin)
+        last = min(event.end, end)
         if first < last and (event.kind != "background" or show_background):
             interval = TimelineInterval(first - begin, last - first, event.kind, _format_tooltip(event))
             rows[event.pid].intervals_of_kind(event.kind).append(interval)
@@ -235,12 +238,15 @@ def _select_time_window(
         numbers = numbers[1:]
     for count in range(min(max(max_steps, 1), len(numbers)), 0, -1):
         selected = [event for number in numbers[:count] for event in steps[number]]
-        begin, end = min(event.begin for event in selected), max(event.end for event in selected)
+        begin = min(event.begin for event in selected)
+        end = max(event.end for event in selected)
         description = f"step {numbers[0]}" if count == 1 else f"steps {numbers[0]} to {numbers[count - 1]}"
         if _count_events_in_window(events, begin, end) <= max_intervals:
             return begin, end, count, description
     if not numbers:
-        begin, end, description = min(e.begin for e in events), max(e.end for e in events), "the run"
+        begin = min(e.begin for e in events)
+        end = max(e.end for e in events)
+        description = "the run"
     fits = _count_events_in_window(events, begin, end) <= max_intervals
     while _count_events_in_window(events, begin, end) > max_intervals and end > begin + 1:
         end = begin + (end - begin) // 2
@@ -257,7 +263,8 @@ def _format_tooltip(event: _ChromeTraceEvent) -> str:
         return event.name + (f", loss {loss:.5g}" if isinstance(loss, int | float) else "")
     if event.kind != "in_flight":
         return event.name
-    nbytes, messages = event.args.get("bytes"), event.args.get("messages")
+    nbytes = event.args.get("bytes")
+    messages = event.args.get("messages")
     tooltip = event.name
     if isinstance(nbytes, int | float) and nbytes > 0:
         tooltip += f"\nsends {format_size(nbytes)} in {messages} message(s)"

@@ -99,7 +99,8 @@ def _unique_run_names(folders: Iterable[Path]) -> list[str]:
 
 
 def _to_exported_run(run: SavedRun, run_name: str) -> ExportedRun:
-    config, summary = run.raw_json.get("config", {}), run.raw_json.get("summary", {})
+    config = run.raw_json.get("config", {})
+    summary = run.raw_json.get("summary", {})
     run_config = {
         "strategy": run.strategy,
         "cluster": run.cluster,
@@ -181,10 +182,8 @@ def _export_csv(runs: Sequence[ExportedRun], target: str) -> None:
 
 
 def _export_parquet(runs: Sequence[ExportedRun], target: str) -> None:
-    arrow, parquet = (
-        _import_tracker_library("pyarrow", "pyarrow"),
-        _import_tracker_library("pyarrow.parquet", "pyarrow"),
-    )
+    arrow = _import_tracker_library("pyarrow", "pyarrow")
+    parquet = _import_tracker_library("pyarrow.parquet", "pyarrow")
     make_folder(Path(target))
     contents = {}
     for name, rows in _run_and_step_tables(runs).items():

@@ -85,7 +85,8 @@ def section_view(section: SavedValidationSection) -> ValidationSectionView:
 
     If checks failed unexpectedly, the table is initially expanded; if the table is long, its notes are instead.
     """
-    is_long, missed = len(section.rows) > MAX_EXPANDED_ROWS, f"{section.num_failed_checks} missed"
+    is_long = len(section.rows) > MAX_EXPANDED_ROWS
+    missed = f"{section.num_failed_checks} missed"
     return ValidationSectionView(
         title=section.title,
         accuracy=accuracy_view(section.checks) if section.checks else None,

@@ -53,7 +53,8 @@ class RealEngineFactory:
         require_posix("a run on real processes")
         self._max_workers = max_workers
         check_int_range("--max-restarts", max_restarts, minimum=0)
-        self._timeout, self._max_restarts = parse_timeout(timeout), max_restarts
+        self._timeout = parse_timeout(timeout)
+        self._max_restarts = max_restarts
 
     def __call__(self, cluster: Cluster) -> Engine:
         from geartrain.engines.real.engine import RealEngine, has_gpu_per_worker
@@ -86,7 +87,8 @@ class SimulatedEngineFactory:
     """
 
     def __init__(self, runs: Sequence[RunConfig], timings_file: Path | None, resume: bool) -> None:
-        self._task, self._timings_file = runs[0].task, timings_file
+        self._task = runs[0].task
+        self._timings_file = timings_file
         # Local batches differ by one sample if the batch does not divide evenly. The baseline uses the full batch.
         self._batch_sizes = sorted(
             {size for run in runs for size in (run.batch, *distinct_local_batch_sizes(run.batch, run.workers))}
@@ -200,7 +202,8 @@ def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
     """Return lines that describe how accurately the network and devices were emulated."""
     if not emulation:
         return []
-    delay, busy = emulation["delay"], emulation["host_busy"]
+    delay = emulation["delay"]
+    busy = emulation["host_busy"]
     pings = [
         f"{ping['from']} to {ping['to']} {format_time(ping['asked'])} asked, {format_time(ping['median'])} measured"
         for ping in delay["pings"]

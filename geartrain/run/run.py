@@ -178,7 +178,8 @@ def to_run_specs(runs: Sequence[Run]) -> list[RunSpec]:
 def _to_run_spec(
     run: Run, runs: Sequence[Run], workload_cache: dict[int, Workload], compute_model_cache: dict[int, ComputeModel]
 ) -> RunSpec:
-    task, workload = run.task, run.workload
+    task = run.task
+    workload = run.workload
     if task is not None:
         workload = workload_cache.get(id(task)) or workload_cache.setdefault(id(task), trace_task(task))
     assert workload is not None, "a run has a workload or a task"

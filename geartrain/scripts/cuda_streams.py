@@ -42,7 +42,8 @@ class _GpuExecutionUnit:
         intervals = self.busy_intervals
         if not seconds:
             return ready
-        seconds, self.preempted_seconds = seconds + self.preempted_seconds, 0.0
+        seconds = seconds + self.preempted_seconds
+        self.preempted_seconds = 0.0
         if intervals and intervals[-1][1] > ready:
             return self._schedule_in_idle_intervals(ready, seconds)
         end = ready + seconds
@@ -55,25 +56,32 @@ class _GpuExecutionUnit:
         return end
 
     def _schedule_in_idle_intervals(self, ready: float, seconds: float) -> float:
-        intervals, time, remaining, begin = self.busy_intervals, ready, seconds, ready
+        intervals = self.busy_intervals
+        time = ready
+        remaining = seconds
+        begin = ready
         first = last = bisect.bisect_left(intervals, ready, key=lambda interval: interval[1])
         while last < len(intervals) and intervals[last][0] - time < remaining:
             start, stop = intervals[last]
             remaining -= max(0.0, start - time)
-            begin, time = min(begin, start), max(time, stop)
+            begin = min(begin, start)
+            time = max(time, stop)
             last += 1
         intervals[first:last] = [(begin, time + remaining)]
         return time + remaining
 
     def preempt(self, ready: float, seconds: float) -> float:
         """Reserve this GPU execution unit from time `ready` on, preempting other work, and return the end time."""
-        intervals, begin, end = self.busy_intervals, ready, ready + seconds
+        intervals = self.busy_intervals
+        begin = ready
+        end = ready + seconds
         first = last = bisect.bisect_left(intervals, ready, key=lambda interval: interval[1])
         latest = end
         while last < len(intervals) and intervals[last][0] < end:
             start, stop = intervals[last]
             self.preempted_seconds += min(end, stop) - max(ready, start)
-            begin, latest = min(begin, start), max(latest, stop)
+            begin = min(begin, start)
+            latest = max(latest, stop)
             last += 1
         intervals[first:last] = [(begin, latest)]
         return end
@@ -104,7 +112,8 @@ class GpuTimeline:
     """
 
     def __init__(self, host: HostClock, on_idle: Callable[[Any, float, float], None] | None = None) -> None:
-        self.host, self._on_idle = host, on_idle
+        self.host = host
+        self._on_idle = on_idle
         self._busy_until = 0.0
         self.current: StreamKey = (0, 0)
         self.wait_causes: dict[StreamKey, Any] = {}
@@ -149,7 +158,8 @@ class GpuTimeline:
         """
         key = self.current if stream is None else stream
         if time > self._end_times.get(key, 0.0):
-            self._end_times[key], self.wait_causes[key] = time, cause
+            self._end_times[key] = time
+            self.wait_causes[key] = cause
 
     def synchronize(self, device: int | None = None) -> float:
         """Block the host until all streams of `device` (default: all) finish. Return the seconds blocked."""

@@ -71,7 +71,8 @@ class ScriptRun(Result):
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the report: step time, straggler, ranked causes and notes. `details` adds the times of each rank."""
-        diagnosis, record = self.diagnosis, self.record
+        diagnosis = self.diagnosis
+        record = self.record
         yield Paragraph(diagnosis.format_headline(self.time), "bold")
         yield Paragraph(self._describe_run(), label="Run")
         yield from diagnosis.straggler_paragraphs()
@@ -90,7 +91,8 @@ class ScriptRun(Result):
             yield Paragraph(note, "dim")
 
     def _describe_run(self) -> str:
-        diagnosis, num_ranks = self.diagnosis, self.record.world_size
+        diagnosis = self.diagnosis
+        num_ranks = self.record.world_size
         ranks = f"{num_ranks} {self.record.engine} rank{'' if num_ranks == 1 else 's'}"
         if diagnosis.step_time is None:
             return f"{ranks}; too few optimizer steps recorded for a step time"

@@ -67,7 +67,8 @@ class EarlyStoppingMonitor:
     """
 
     def __init__(self, targets: StoppingTargets, num_workers: int) -> None:
-        self._targets, self.live_workers = targets, set(range(num_workers))
+        self._targets = targets
+        self.live_workers = set(range(num_workers))
         self._losses: deque[float] = deque(maxlen=LOSS_SMOOTHING_STEPS)
         self._incomplete_steps: dict[int, dict[int, CoordinationMessage]] = {}
         self._start_time: float | None = None
@@ -151,7 +152,8 @@ class EarlyStoppingMonitor:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._losses.extend(state["losses"])
-        self._start_time, self._highest_step = state["begin"], state["furthest"]
+        self._start_time = state["begin"]
+        self._highest_step = state["furthest"]
         self._reached_at.update(state["reached"])
         self.evaluations.update(state["evaluations"])
         self.stop_step = state["stop"]

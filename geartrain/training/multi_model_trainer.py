@@ -29,8 +29,11 @@ class MultiModelTrainer:
     trainers: Sequence[Trainer]
 
     def __call__(self, ctx: Context) -> list[dict[str, Any]]:
-        alone, log = single_rank_context(ctx), ctx.control_plane.open_coordination_log("job queue")
-        records, requests, step_numbers = list[dict[str, Any]](), list[Any](), count()
+        alone = single_rank_context(ctx)
+        log = ctx.control_plane.open_coordination_log("job queue")
+        records = list[dict[str, Any]]()
+        requests = list[Any]()
+        step_numbers = count()
         while True:
             log.post(request := [ctx.rank, len(records)])  # the n-th request in the shared log gets the n-th model
             requests += log.read()
@@ -57,8 +60,11 @@ class SingleRankContext:
     """
 
     def __init__(self, parent: Context, model: int, step_numbers: Iterator[int] | None) -> None:
-        self._parent, self._step_numbers, self._step_number = parent, step_numbers, 0
-        self._log, open_log = RankLog(0, "worker"), parent.control_plane.open_coordination_log
+        self._parent = parent
+        self._step_numbers = step_numbers
+        self._step_number = 0
+        self._log = RankLog(0, "worker")
+        open_log = parent.control_plane.open_coordination_log
         self.control_plane = cast("Any", copy.copy(parent.control_plane))
         self.control_plane.open_coordination_log = lambda name: open_log(f"model {model} {name}")
         self.control_plane.current_rank_log = lambda: self._log

@@ -222,14 +222,18 @@ class _WorkerLoop:
     def __init__(
         self, trainer: Trainer, ctx: Context, worker: Worker, checkpoint_manager: CheckpointManager | None
     ) -> None:
-        self._trainer, self._ctx, self._worker, self._checkpoint_manager = trainer, ctx, worker, checkpoint_manager
+        self._trainer = trainer
+        self._ctx = ctx
+        self._worker = worker
+        self._checkpoint_manager = checkpoint_manager
         with uncharged():  # only the first rank in a process loads the dataset, so do not count that time
             self._batches = make_worker_batches(trainer, ctx)
             worker.prepare_data(self._batches)
         self._seeded_step_context = StepRngAndSyncBatchNorm(ctx, trainer.strategy, trainer.task)
         self._nonfinite_flag_param = worker.nonfinite_flag_param
         self._losses: list[float | None] = []
-        self._samples, self._paused_seconds = 0, 0.0
+        self._samples = 0
+        self._paused_seconds = 0.0
         if trainer.targets and ctx.uses_meta_tensors:
             raise ConfigurationError("a timing-only run (meta=True) has no loss and no metric; leave out the targets")
         needs_monitor = trainer.targets is not None or ctx.control_plane.elastic
@@ -245,7 +249,9 @@ class _WorkerLoop:
         return self._train()
 
     def _train(self) -> dict[str, Any]:
-        trainer, ctx, checkpoint_manager = self._trainer, self._ctx, self._checkpoint_manager
+        trainer = self._trainer
+        ctx = self._ctx
+        checkpoint_manager = self._checkpoint_manager
         first_step = self._resume()
         nonfinite_step = None
         for step in range(first_step, trainer.steps):
@@ -352,7 +358,9 @@ class _WorkerLoop:
 
     def _report_step(self, step: int, result: StepResult, begin: float) -> None:
         """Share this step's loss with the other workers, evaluate if due, and update the early-stopping decision."""
-        targets, monitor, coordination_log = self._targets, self._monitor, self._coordination_log
+        targets = self._targets
+        monitor = self._monitor
+        coordination_log = self._coordination_log
         if monitor is None or coordination_log is None:
             return
         end = self._now()
@@ -368,7 +376,9 @@ class _WorkerLoop:
 
         Outside simulation, the other workers pause too, so that waiting for it does not inflate their step times.
         """
-        monitor, coordination_log, ctx = self._monitor, self._coordination_log, self._ctx
+        monitor = self._monitor
+        coordination_log = self._coordination_log
+        ctx = self._ctx
         assert monitor is not None and coordination_log is not None
         pause_start = ctx.clock.now()
         if not ctx.control_plane.has_virtual_clock:

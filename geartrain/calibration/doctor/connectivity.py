@@ -16,7 +16,8 @@ _BANDWIDTH_TEST_SECONDS = 0.3  # per direction (heuristic)
 _WARMUP_SECONDS = 0.1  # excluded because of TCP slow start (heuristic)
 _CHUNK_BYTES = 1 << 18
 _MAX_PARALLEL_PROBES = 32  # heuristic
-_SEND_COMMAND, _RECEIVE_COMMAND = b"s", b"t"
+_SEND_COMMAND = b"s"
+_RECEIVE_COMMAND = b"t"
 _BANDWIDTH_REPLY_STRUCT = struct.Struct("d")
 
 
@@ -97,7 +98,8 @@ def measure_bandwidth(endpoint: ProbeEndpoint) -> tuple[float, float]:
 
 def _send_stream(sock: socket.socket) -> None:
     """Send filler data for the duration of a bandwidth test, then close the socket's sending side."""
-    chunk, deadline = bytes(_CHUNK_BYTES), time.monotonic() + _BANDWIDTH_TEST_SECONDS
+    chunk = bytes(_CHUNK_BYTES)
+    deadline = time.monotonic() + _BANDWIDTH_TEST_SECONDS
     while time.monotonic() < deadline:
         sock.sendall(chunk)
     sock.shutdown(socket.SHUT_WR)
@@ -105,12 +107,16 @@ def _send_stream(sock: socket.socket) -> None:
 
 def _receive_stream(sock: socket.socket) -> float:
     """Receive until end of stream and return the throughput in bytes/s, excluding the warmup."""
-    buffer, begin = bytearray(_CHUNK_BYTES), time.monotonic()
-    since, counted, last = begin, 0, begin
+    buffer = bytearray(_CHUNK_BYTES)
+    begin = time.monotonic()
+    since = begin
+    counted = 0
+    last = begin
     while received := sock.recv_into(buffer):
         last = time.monotonic()
         if last < begin + _WARMUP_SECONDS:
-            since, counted = last, 0
+            since = last
+            counted = 0
         else:
             counted += received
     return counted / (last - since) if last > since else 0.0

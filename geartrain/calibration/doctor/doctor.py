@@ -67,7 +67,9 @@ def diagnose_cluster(launched: LaunchEnv) -> DoctorReport | None:
     """
     requested = requested_interface()
     store, launch_info = rendezvous_processes(launched, _RENDEZVOUS_TIMEOUT)
-    rank, machine_by_rank, report = launched.rank, launch_info.machine_by_rank, None
+    rank = launched.rank
+    machine_by_rank = launch_info.machine_by_rank
+    report = None
     if machine_by_rank.index(machine_by_rank[rank]) == rank:  # one process checks each machine
         report = _MachineDiagnostics(store, launch_info, machine_by_rank[rank], requested).run()
     if rank:
@@ -84,7 +86,10 @@ class _MachineDiagnostics:
     """
 
     def __init__(self, store: Any, launch_info: LaunchTopology, index: int, requested: str) -> None:
-        self._store, self._launch_info, self._index, self._requested_interface = store, launch_info, index, requested
+        self._store = store
+        self._launch_info = launch_info
+        self._index = index
+        self._requested_interface = requested
         self._num_machines = launch_info.num_machines
 
     def run(self) -> DoctorReport | None:

@@ -73,10 +73,8 @@ def _interface_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tu
 
 def _port_problems(machines: Sequence[MachineInfo], unreachable: Mapping[tuple[int, int], str]) -> Iterator[str]:
     """Yield a message for each blocked connection between machines, or just one for a machine that is unreachable."""
-    isolated, misconfigured = (
-        _isolated_machines(len(machines), unreachable),
-        _machines_on_wrong_interface(machines, unreachable),
-    )
+    isolated = _isolated_machines(len(machines), unreachable)
+    misconfigured = _machines_on_wrong_interface(machines, unreachable)
     for index, machine in enumerate(machines):
         sources = [
             source

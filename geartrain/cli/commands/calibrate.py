@@ -524,7 +524,8 @@ def _describe_outputs(options: CalibrateOptions, table: Any) -> list[str]:
     """Return messages that list the files written."""
     if options.out is None:
         return ["no file written; use --out FILE.toml to write one"]
-    lines, path = [f"cluster: {options.out}"], _op_timings_path(options.out)
+    lines = [f"cluster: {options.out}"]
+    path = _op_timings_path(options.out)
     return lines if table is None else [*lines, f"times of operations: {path} (--compute table:{path})"]
 
 

@@ -44,7 +44,8 @@ def emulate(
 
     seconds = parse_timeout(timeout)
     start: StartMethod = "torchrun" if torchrun else "fork"
-    resolved_cluster, compute_model = load_cluster(cluster), parse_compute(compute) if compute else None
+    resolved_cluster = load_cluster(cluster)
+    compute_model = parse_compute(compute) if compute else None
 
     def run() -> RunRecord:
         record = emulate_script(

@@ -119,7 +119,8 @@ def _benchmark_device(options: ProfileOptions) -> DeviceProfile:
 
 
 def _summary_lines(profile: DeviceProfile) -> Iterator[str]:
-    device, overheads = profile.device, profile.overheads
+    device = profile.device
+    overheads = profile.overheads
     flops = ", ".join(f"{name} {format_flops(rate)}" for name, rate in device.flops.items())
     yield f"{device.name}: {flops}; memory {format_bandwidth(device.memory_bandwidth, 'B')}"
     execution_mode = "host and device in parallel" if profile.queued else "host and device in sequence"

@@ -48,7 +48,8 @@ def simulate(
     from geartrain.run.arguments import resolve_cluster_or_gpu
     from geartrain.scripts.ranks.run import simulate_script
 
-    resolved_cluster, compute_model = resolve_cluster_or_gpu(cluster, gpu, ranks), parse_compute(compute)
+    resolved_cluster = resolve_cluster_or_gpu(cluster, gpu, ranks)
+    compute_model = parse_compute(compute)
 
     def run() -> RunRecord:
         return simulate_script(

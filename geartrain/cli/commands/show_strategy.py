@@ -108,7 +108,8 @@ def describe_strategy(strategy: Strategy) -> dict[str, Any]:
 
 def _split_docstring(strategy: Strategy) -> tuple[list[str], dict[str, str]]:
     """Split a strategy's docstring into body paragraphs and sections keyed by heading."""
-    body, sections = [], {}
+    body = []
+    sections = {}
     for paragraph in (inspect.getdoc(type(strategy)) or "").split("\n\n"):
         heading = _DOCSTRING_HEADING_PATTERN.match(paragraph)
         if heading:

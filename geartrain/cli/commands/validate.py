@@ -38,7 +38,8 @@ from geartrain.planning.run_tables.columns import read_run_table
 from geartrain.planning.run_tables.predictions import predict_rows
 from geartrain.planning.run_tables.scores import rows_with_reliable_measurements
 
-NETWORK_SECTION, PUBLISHED_RESULTS_SECTION = "network", "published"
+NETWORK_SECTION = "network"
+PUBLISHED_RESULTS_SECTION = "published"
 ENGINES = ("emulated", "real")
 REPORT_SECTIONS = (NETWORK_SECTION, PUBLISHED_RESULTS_SECTION, *ENGINES)
 RESULT_FILE = "validation.json"
@@ -93,7 +94,8 @@ def _validate(options: ValidateOptions, out: Path | None, as_json: bool, details
 
 
 def _print_validation(sections: Collection[ValidationSection], interrupted: bool, details: bool) -> None:
-    missed, known = sum(section.missed for section in sections), sum(section.known_misses for section in sections)
+    missed = sum(section.missed for section in sections)
+    known = sum(section.known_misses for section in sections)
     if missed or known:
         answer = f"{missed + known} accuracy target(s) missed" + (f": {missed} new, {known} known" if known else "")
     else:
@@ -127,7 +129,8 @@ def _run_selected_validations(options: ValidateOptions, out: Path | None) -> tup
         if section is None:
             with stderr_progress(len(engine_cases)) as progress:
                 runs = run_cases(engine_cases, out, options.resume is not None, progress)
-            section, interrupted = accuracy_report_section(engine, grids, runs.outcomes), runs.interrupted
+            section = accuracy_report_section(engine, grids, runs.outcomes)
+            interrupted = runs.interrupted
         sections[engine] = section
         if interrupted:
             return sections, True

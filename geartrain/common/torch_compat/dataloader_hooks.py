@@ -66,7 +66,8 @@ def observe_multiprocess_loaders(
         on_epoch_start: Called with the iterator, its loader, and whether the workers were just started.
     """
     iterator_class: Any = _BaseDataLoaderIter
-    original_init, original_reset = iterator_class.__init__, iterator_class._reset
+    original_init = iterator_class.__init__
+    original_reset = iterator_class._reset
 
     def init(iterator: Any, loader: Any) -> None:
         original_init(iterator, loader)
@@ -78,7 +79,8 @@ def observe_multiprocess_loaders(
         if loader.num_workers:
             on_epoch_start(iterator, loader, first_iter)
 
-    iterator_class.__init__, iterator_class._reset = init, reset
+    iterator_class.__init__ = init
+    iterator_class._reset = reset
 
 
 def _wrap_method(owner: type, name: str, wrapper: MethodWrapper) -> None:

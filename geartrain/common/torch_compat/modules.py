@@ -79,7 +79,9 @@ def hook_fsdp_unshard(module: Any, start: Callable[[list[Tensor]], Callable[[], 
     If the unit has a single shard, that second call may return copies for FSDP to read in place of the shards.
     """
     group = module._get_fsdp_state()._fsdp_param_group
-    unshard, wait_for_unshard, pending = group.unshard, group.wait_for_unshard, list[Any]()
+    unshard = group.unshard
+    wait_for_unshard = group.wait_for_unshard
+    pending = list[Any]()
 
     def start_and_unshard(*args: Any, **kwargs: Any) -> None:
         if group._all_gather_result is None and not group.is_unsharded:
@@ -95,7 +97,8 @@ def hook_fsdp_unshard(module: Any, start: Callable[[list[Tensor]], Callable[[], 
         for param, shard in zip(group.fsdp_params, shards, strict=True):
             param._sharded_param_data = shard
 
-    group.unshard, group.wait_for_unshard = start_and_unshard, wait_and_substitute
+    group.unshard = start_and_unshard
+    group.wait_for_unshard = wait_and_substitute
 
 
 def run_fsdp_post_backward(root: Any) -> None:

@@ -24,7 +24,8 @@ def signed_object_collectives(key: bytes) -> Iterator[None]:
     ranks must use the same `key`.
     """
     c10d: Any = distributed_c10d
-    serialize, deserialize = c10d._object_to_tensor, c10d._tensor_to_object
+    serialize = c10d._object_to_tensor
+    deserialize = c10d._tensor_to_object
 
     def sign(*args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
         data, size = serialize(*args, **kwargs)
@@ -33,7 +34,8 @@ def signed_object_collectives(key: bytes) -> Iterator[None]:
 
     def verify(tensor: Tensor, size: Any, *args: Any, **kwargs: Any) -> Any:
         signed = tensor.cpu().numpy().tobytes()[: int(size)]
-        data, tag = signed[:-_HMAC_BYTES], signed[-_HMAC_BYTES:]
+        data = signed[:-_HMAC_BYTES]
+        tag = signed[-_HMAC_BYTES:]
         if not hmac.compare_digest(tag, hmac.digest(key, data, "sha256")):
             raise RunError(
                 "an object from another rank has no valid signature, so it was not unpickled.\n"
@@ -41,8 +43,10 @@ def signed_object_collectives(key: bytes) -> Iterator[None]:
             )
         return deserialize(tensor, len(data), *args, **kwargs)
 
-    c10d._object_to_tensor, c10d._tensor_to_object = sign, verify
+    c10d._object_to_tensor = sign
+    c10d._tensor_to_object = verify
     try:
         yield
     finally:
-        c10d._object_to_tensor, c10d._tensor_to_object = serialize, deserialize
+        c10d._object_to_tensor = serialize
+        c10d._tensor_to_object = deserialize

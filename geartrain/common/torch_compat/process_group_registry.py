@@ -125,7 +125,8 @@ def set_thread_group_table(table: ProcessGroupTable) -> None:
     Call this inside `per_thread_group_tables`.
     """
     local = c10d._world._local
-    local.table, local.registered = table, set()
+    local.table = table
+    local.registered = set()
     register_groups_in_thread(table)
 
 
@@ -264,7 +265,8 @@ def redirect_groups_to_backend(backend: str, store: Store, rank: int, world_size
     ) -> tuple[Any, Any]:
         if str(requested_backend) in ("fake", "threaded"):  # PyTorch's test backends do not leave the process
             return make(size, rank, ranks, requested_backend, store, name, *rest, **options)
-        device_id, options["device_id"] = options.get("device_id"), None
+        device_id = options.get("device_id")
+        options["device_id"] = None
         group, prefix_store = make(size, rank, ranks, dist.Backend(backend), store, name, *rest, **options)
         if isinstance(group, dist.ProcessGroup):
             config = BackendConfig(dist.Backend(requested_backend))
@@ -280,7 +282,8 @@ def redirect_groups_to_backend(backend: str, store: Store, rank: int, world_size
 
     c10d._new_process_group_helper = make_redirected
     c10d.default_pg_nccl_timeout = timedelta(minutes=10)  # missing in builds without NCCL
-    split_group, modules = c10d.split_group, (c10d, dist, dist.device_mesh)
+    split_group = c10d.split_group
+    modules = (c10d, dist, dist.device_mesh)
     for module in modules:
         vars(module)["split_group"] = _split_with_new_group
     try:

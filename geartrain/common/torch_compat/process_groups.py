@@ -110,8 +110,10 @@ class PythonProcessGroup(dist.ProcessGroup):
     def __init__(self, group_rank: int, group_size: int) -> None:
         initialise: Any = super().__init__
         initialise(group_rank, group_size)  # the form without a store, for groups in Python
-        self.group_rank, self.group_size = group_rank, group_size
-        self.registered_name, self._num_launched = "", 0
+        self.group_rank = group_rank
+        self.group_size = group_size
+        self.registered_name = ""
+        self._num_launched = 0
         self._coalesced_works: list[dist.Work] | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -166,7 +168,8 @@ class PythonProcessGroup(dist.ProcessGroup):
         return self._num_launched
 
     def allreduce(self, tensors: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _as_list(tensors), _as_collective_options(AllreduceOptions, opts, "reduceOp")
+        tensors = _as_list(tensors)
+        opts = _as_collective_options(AllreduceOptions, opts, "reduceOp")
         call = CollectiveCall(
             "all_reduce", [CollectiveBuffers((t,), (t,)) for t in tensors], opts.reduceOp, asynchronous=opts.asyncOp
         )
@@ -180,14 +183,16 @@ class PythonProcessGroup(dist.ProcessGroup):
         return self.launch(call, lambda group: group.allreduce_coalesced(tensors, opts))
 
     def broadcast(self, tensors: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _as_list(tensors), _as_collective_options(BroadcastOptions, opts, "rootRank")
+        tensors = _as_list(tensors)
+        opts = _as_collective_options(BroadcastOptions, opts, "rootRank")
         call = CollectiveCall(
             "broadcast", [CollectiveBuffers((t,), (t,)) for t in tensors], root=opts.rootRank, asynchronous=opts.asyncOp
         )
         return self.launch(call, lambda group: group.broadcast(tensors, opts))
 
     def reduce(self, tensors: Any, opts: Any = None, op: Any = None, timeout: Any = None) -> dist.Work:
-        tensors, opts = _as_list(tensors), _as_collective_options(ReduceOptions, opts, "rootRank")
+        tensors = _as_list(tensors)
+        opts = _as_collective_options(ReduceOptions, opts, "rootRank")
         if op is not None:
             opts.reduceOp = op
         call = CollectiveCall(
@@ -201,7 +206,8 @@ class PythonProcessGroup(dist.ProcessGroup):
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         if isinstance(inputs, Tensor):
-            outputs, inputs = [outputs], [inputs]
+            outputs = [outputs]
+            inputs = [inputs]
         opts = _as_collective_options(AllgatherOptions, opts)
         items = [CollectiveBuffers((src,), dst) for dst, src in zip(outputs, inputs, strict=True)]
         call = CollectiveCall("all_gather", items, asynchronous=opts.asyncOp)
@@ -226,7 +232,8 @@ class PythonProcessGroup(dist.ProcessGroup):
 
     def reduce_scatter(self, outputs: Any, input_lists: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(outputs, Tensor):
-            outputs, input_lists = [outputs], [input_lists]
+            outputs = [outputs]
+            input_lists = [input_lists]
         opts = _as_collective_options(ReduceScatterOptions, opts, "reduceOp")
         items = [CollectiveBuffers(src, (dst,)) for dst, src in zip(outputs, input_lists, strict=True)]
         call = CollectiveCall("reduce_scatter", items, opts.reduceOp, asynchronous=opts.asyncOp)
@@ -247,7 +254,8 @@ class PythonProcessGroup(dist.ProcessGroup):
 
     def gather(self, output_lists: Any, inputs: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(inputs, Tensor):
-            output_lists, inputs = ([output_lists] if output_lists else []), [inputs]
+            output_lists = [output_lists] if output_lists else []
+            inputs = [inputs]
         opts = _as_collective_options(GatherOptions, opts, "rootRank")
         recv_tensors = output_lists[0] if output_lists else ()
         call = CollectiveCall(
@@ -257,7 +265,8 @@ class PythonProcessGroup(dist.ProcessGroup):
 
     def scatter(self, outputs: Any, input_lists: Any, opts: Any = None, timeout: Any = None) -> dist.Work:
         if isinstance(outputs, Tensor):
-            outputs, input_lists = [outputs], ([input_lists] if input_lists else [])
+            outputs = [outputs]
+            input_lists = [input_lists] if input_lists else []
         opts = _as_collective_options(ScatterOptions, opts, "rootRank")
         send_tensors = input_lists[0] if input_lists else ()
         call = CollectiveCall(
@@ -307,7 +316,8 @@ class PythonProcessGroup(dist.ProcessGroup):
         self._coalesced_works = []
 
     def _end_coalescing(self, device: torch.device) -> dist.Work:
-        batch, self._coalesced_works = self._coalesced_works or [], None
+        batch = self._coalesced_works or []
+        self._coalesced_works = None
         return _CoalescedWork(batch)
 
     def _track_coalesced_work(self, work: dist.Work) -> dist.Work:

@@ -22,7 +22,9 @@ def intercept_os_exit(is_user_thread: Callable[[], bool] | None = None) -> Itera
     Args:
         is_user_thread: Returns whether the calling thread runs user code. By default, only the current thread does.
     """
-    original_exit, pid, thread = os._exit, os.getpid(), threading.get_ident()
+    original_exit = os._exit
+    pid = os.getpid()
+    thread = threading.get_ident()
 
     def raise_exit(status: int) -> NoReturn:
         in_user_code = is_user_thread() if is_user_thread else threading.get_ident() == thread

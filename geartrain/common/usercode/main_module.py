@@ -40,8 +40,11 @@ class MainModule:
             sys.argv = ["-m", *self.arguments]  # finding the module imports its packages, which may read the arguments
             spec = _find_runnable_module(self.name)
             loader: Any = spec.loader
-            code, path = loader.get_code(spec.name), str(spec.origin)
-            main.__spec__, main.__package__, main.__loader__ = spec, spec.parent, loader
+            code = loader.get_code(spec.name)
+            path = str(spec.origin)
+            main.__spec__ = spec
+            main.__package__ = spec.parent
+            main.__loader__ = loader
         else:
             path = str(Path(self.name).resolve())
             sys.path.insert(0, str(Path(path).parent))

@@ -92,7 +92,8 @@ def allow_code_from_data_files(enabled: bool = True) -> Iterator[None]:
 @contextmanager
 def _use_trust_policy(policy: _TrustPolicy) -> Iterator[None]:
     global _active_trust_policy
-    previous, _active_trust_policy = _active_trust_policy, policy
+    previous = _active_trust_policy
+    _active_trust_policy = policy
     try:
         yield
     finally:

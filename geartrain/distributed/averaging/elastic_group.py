@@ -36,7 +36,8 @@ class ElasticGroup:
         dedicated_group = ctx.group(self.ranks) if self._coordination_log else None
         self.group: dist.ProcessGroup = dedicated_group or ctx.workers
         self._entries: deque[CoordinationMessage] = deque()
-        self._alive, self._aborted = set(self.ranks), set[int]()
+        self._alive = set(self.ranks)
+        self._aborted = set[int]()
 
     @property
     def has_all_workers(self) -> bool:
@@ -55,7 +56,8 @@ class ElasticGroup:
 
     def _rebuild_group(self) -> None:
         """Agree on the survivors and create their process group."""
-        coordination_log, ctx = self._coordination_log, self._ctx
+        coordination_log = self._coordination_log
+        ctx = self._ctx
         assert coordination_log is not None, "only elastic runs lose workers"
         with uncharged():
             ctx.control_plane.abort_group(self.group)

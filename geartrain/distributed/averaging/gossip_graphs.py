@@ -43,7 +43,9 @@ NeighborLists = tuple[tuple[int, ...], ...]
 MAX_GRAPH_SIZE = 2048
 """Largest gossip graph to analyze. Chosen because larger ones take minutes."""
 
-_RING_RNG_STREAM, _PARTNER_RNG_STREAM, _MATCHING_RNG_STREAM = 1, 2, 3
+_RING_RNG_STREAM = 1
+_PARTNER_RNG_STREAM = 2
+_MATCHING_RNG_STREAM = 3
 
 
 def ring_neighbors(order: Sequence[int]) -> NeighborLists:
@@ -146,7 +148,8 @@ def expected_pairwise_mixing_matrix(graph: PairwiseGossipGraphName, size: int) -
     active = [worker for worker in range(size) if candidates[worker]]
     expected = np.eye(size)
     for worker in active:
-        others, weight = list(candidates[worker]), 0.5 / (len(active) * len(candidates[worker]))
+        others = list(candidates[worker])
+        weight = 0.5 / (len(active) * len(candidates[worker]))
         expected[worker, others] += weight
         expected[others, worker] += weight
         expected[others, others] -= weight

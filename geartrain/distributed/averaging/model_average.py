@@ -162,7 +162,8 @@ class FlatAllReduce(FlatTensors):
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter]) -> None:
         super().__init__(parameters)
-        self._ctx, self.members = ctx, ElasticGroup(ctx)
+        self._ctx = ctx
+        self.members = ElasticGroup(ctx)
         self._works: list[dist.Work] = []
         self._weight, self._repack = 0.0, self.pack_parameters
         self._weight_buffer: tuple[_FlatParameterGroup | None, Tensor] | None = None
@@ -175,7 +176,8 @@ class FlatAllReduce(FlatTensors):
             weight: This worker's weight. Weights sum to 1 over workers.
             repack: Refills the buffers if a lost worker forces a retry.
         """
-        self._weight, self._repack = weight, repack
+        self._weight = weight
+        self._repack = repack
         if self._ctx.num_workers > 1:
             self._launch_all_reduces()
 
@@ -189,10 +191,8 @@ class FlatAllReduce(FlatTensors):
         for flat_group in self._groups:
             flat = flat_group.flat.mul_(self._weight)
             if not weight_handled and flat.dtype in _FULL_PRECISION_DTYPES:
-                self._weight_buffer, weight_handled = (
-                    (flat_group, torch.cat([flat, flat.new_full((1,), self._weight)])),
-                    True,
-                )
+                self._weight_buffer = (flat_group, torch.cat([flat, flat.new_full((1,), self._weight)]))
+                weight_handled = True
                 flat = self._weight_buffer[1]
             self._start_all_reduce(flat)
         if not weight_handled:
@@ -251,7 +251,9 @@ class ModelAverage:
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter], *, keep_sent: bool = False) -> None:
         self._all_reduce = FlatAllReduce(ctx, parameters)
         self._sent = [torch.zeros_like(flat) for flat in self._all_reduce.flats] if keep_sent else []
-        self._weight_sum, self._num_steps, self._weight = 0.0, 0, 0.0
+        self._weight_sum = 0.0
+        self._num_steps = 0
+        self._weight = 0.0
         self._num_workers = ctx.num_workers
         self.in_flight = False
 
@@ -282,7 +284,8 @@ class ModelAverage:
         if self._num_steps:  # With no steps since the last average, reuse its weight.
             self._weight = self._weight_sum / self._num_steps
         self._all_reduce.start(self._weight, self._pack_parameters)
-        self._weight_sum, self._num_steps = 0.0, 0
+        self._weight_sum = 0.0
+        self._num_steps = 0
         self.in_flight = True
 
     def _pack_parameters(self) -> None:
@@ -338,7 +341,9 @@ class ModelAverage:
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._weight_sum, self._num_steps, self._weight = state["shares"], state["counted"], state["share"]
+        self._weight_sum = state["shares"]
+        self._num_steps = state["counted"]
+        self._weight = state["share"]
         if state["workers"] != self._num_workers:  # The saved weights would no longer sum to 1.
             self._weight_sum, self._num_steps, self._weight = 0.0, 0, 1 / self._num_workers
         self.in_flight = state["average"] is not None

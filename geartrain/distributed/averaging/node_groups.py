@@ -44,7 +44,9 @@ def intra_node_collective_cost(
     placement: Placement, kind: str, numel: int, workload: Workload
 ) -> tuple[float, list[Traffic]]:
     """Return the seconds and per-worker traffic of one collective within every node, run concurrently."""
-    sent, slowest, size = [Traffic()] * placement.num_workers, 0.0, workload.element_size
+    sent = [Traffic()] * placement.num_workers
+    slowest = 0.0
+    size = workload.element_size
     for workers in group_ranks_by_node(placement.nodes[: placement.num_workers]):
         seconds, rank_traffic = native_collective_cost(placement, kind, numel * size, size, ranks=workers)
         slowest = max(slowest, seconds)
@@ -72,13 +74,16 @@ class NodeAverageCost:
 
 def node_average_cost(placement: Placement, workload: Workload) -> NodeAverageCost:
     """Estimate the cost of averaging the workload's model across nodes."""
-    ranks_by_node, size = group_ranks_by_node(placement.nodes[: placement.num_workers]), workload.element_size
+    ranks_by_node = group_ranks_by_node(placement.nodes[: placement.num_workers])
+    size = workload.element_size
     if len(ranks_by_node) == 1:
         return NodeAverageCost(1, 0.0, 0.0, [Traffic()] * placement.num_workers)
     broadcast_time, broadcast_traffic = intra_node_collective_cost(
         placement, "broadcast", workload.num_parameters, workload
     )
-    sent, inter_node_time, rounds = [Traffic()] * placement.num_workers, 0.0, rotate_node_leaders(ranks_by_node)
+    sent = [Traffic()] * placement.num_workers
+    inter_node_time = 0.0
+    rounds = rotate_node_leaders(ranks_by_node)
     for turn, leaders in enumerate(rounds):
         seconds, rank_traffic = native_collective_cost(
             placement, "all_reduce", workload.gradient_bytes, size, ranks=leaders
@@ -119,16 +124,16 @@ class NodeAverage:
         self._nodes = list(ctx.nodes[: ctx.num_workers])
         ranks_by_node = group_ranks_by_node(self._nodes)
         local_ranks = next(workers for workers in ranks_by_node if ctx.rank in workers)
-        self.num_nodes, self.node_weight, self._local_size = (
-            len(ranks_by_node),
-            len(local_ranks) / ctx.num_workers,
-            len(local_ranks),
-        )
+        self.num_nodes = len(ranks_by_node)
+        self.node_weight = len(local_ranks) / ctx.num_workers
+        self._local_size = len(local_ranks)
         self.local_group = next(
             group for group in [ctx.group(workers) for workers in ranks_by_node] if group is not None
         )
         self._leader_groups = [ctx.group(leaders) for leaders in rotate_node_leaders(ranks_by_node)]
-        self._flat, self._works, self._turn = FlatTensors(parameters), list[dist.Work](), 0
+        self._flat = FlatTensors(parameters)
+        self._works = list[dist.Work]()
+        self._turn = 0
         self.in_flight = False
 
     def start(self) -> None:
@@ -148,8 +153,10 @@ class NodeAverage:
     def merge(self, local_weight: float) -> None:
         """Wait for the average and blend it into the model. `local_weight=0` replaces the model."""
         self.wait()
-        is_leader, turn = self._leader_groups[self._turn] is not None, self._turn
-        self._turn, self.in_flight = (turn + 1) % len(self._leader_groups), False
+        is_leader = self._leader_groups[self._turn] is not None
+        turn = self._turn
+        self._turn = (turn + 1) % len(self._leader_groups)
+        self.in_flight = False
         if is_leader:
             for parameter, average in self._flat.param_views():
                 parameter.lerp_(average, 1.0 - local_weight)
@@ -177,7 +184,8 @@ class NodeAverage:
         """Restore the state. Return False, restoring nothing, if the rank-to-node mapping has changed."""
         if state["nodes"] != self._nodes:
             return False
-        self._turn, self.in_flight = state["turn"], state["average"] is not None
+        self._turn = state["turn"]
+        self.in_flight = state["average"] is not None
         for flat, saved in zip(self._flat.flats, state["average"] or (), strict=self.in_flight):
             flat.copy_(saved)
         return True

@@ -80,7 +80,8 @@ class AveragingHooks(StepHooks):
     def __init__(
         self, ctx: Context, loop: TrainingLoop, schedule: PeriodicSchedule, *, keep_sent: bool = False
     ) -> None:
-        self._loop, self._schedule = loop, schedule
+        self._loop = loop
+        self._schedule = schedule
         self._average = ModelAverage(ctx, trainable_parameters(loop.model), keep_sent=keep_sent)
         self._step = 0
         self._apart = False  # whether the models may differ

@@ -29,7 +29,10 @@ class BackgroundCollectives:
     """
 
     def __init__(self, ctx: Context, group: dist.ProcessGroup, function: Collective, name: str = "collectives") -> None:
-        self._group, self._function, self._todo, self._done = group, function, ctx.queue(), ctx.queue()
+        self._group = group
+        self._function = function
+        self._todo = ctx.queue()
+        self._done = ctx.queue()
         self._pending = 0
         # As a daemon it does not keep a rank alive whose peers are gone.
         self._task = ctx.spawn(self._loop, name, daemon=True)

@@ -37,7 +37,8 @@ def hierarchical_all_reduce(flat: Tensor, group: dist.ProcessGroup, nodes: Seque
         group: Process group.
         nodes: Node of each group rank, as in `ctx.nodes`.
     """
-    all_ranks, ranks = as_subgroup(group), build_hierarchy(nodes)
+    all_ranks = as_subgroup(group)
+    ranks = build_hierarchy(nodes)
     folds = ranks.surplus_rank_pairs()
     for rank, delegate in folds:
         if rank == all_ranks.index:

@@ -44,7 +44,8 @@ def _all_reduce_on_power_of_two_ranks(
     flat: Tensor, group: dist.ProcessGroup, recursion: Callable[[Tensor, Subgroup], None]
 ) -> None:
     all_ranks = as_subgroup(group)
-    rank, (active_ranks, extras) = all_ranks.index, power_of_two_ranks(all_ranks.size)
+    rank = all_ranks.index
+    (active_ranks, extras) = power_of_two_ranks(all_ranks.size)
     if rank in extras:
         all_ranks.send(flat, rank + 1)
         all_ranks.recv(flat, rank + 1)
@@ -60,7 +61,8 @@ def _all_reduce_on_power_of_two_ranks(
 
 
 def _recursive_doubling(flat: Tensor, subgroup: Subgroup) -> None:
-    incoming, distance = torch.empty_like(flat), 1
+    incoming = torch.empty_like(flat)
+    distance = 1
     while distance < subgroup.size:
         partner = subgroup.index ^ distance
         subgroup.exchange(flat, partner, incoming, partner)

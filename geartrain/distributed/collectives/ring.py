@@ -43,8 +43,10 @@ def ring_reduce_scatter(output: Tensor, flat: Tensor, group: dist.ProcessGroup) 
         flat: 1-D tensor of any length. It is not modified.
         group: Process group.
     """
-    subgroup, parts = as_subgroup(group), split_chunks(flat, group.size())
-    size, rank = subgroup.size, subgroup.index
+    subgroup = as_subgroup(group)
+    parts = split_chunks(flat, group.size())
+    size = subgroup.size
+    rank = subgroup.index
     _check_chunk_shape(output, parts[rank], "output", rank, flat.numel())
     outgoing = parts[rank - 1]
     scratch = [torch.empty_like(parts[0]) for _ in range(min(2, size - 2))]
@@ -76,7 +78,9 @@ def ring_all_gather(output: Tensor, shard: Tensor, group: dist.ProcessGroup) -> 
 
 def reduce_scatter_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
     """Reduce-scatter `flat` so that rank r has the sum in chunk r + k and partial sums elsewhere."""
-    parts, rank, size = split_chunks(flat, subgroup.size), subgroup.index, subgroup.size
+    parts = split_chunks(flat, subgroup.size)
+    rank = subgroup.index
+    size = subgroup.size
     incoming = torch.empty_like(parts[0])
     for s in range(size - 1):
         target = parts[(rank + k - 2 - s) % size]
@@ -87,7 +91,9 @@ def reduce_scatter_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
 
 def all_gather_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
     """All-gather `flat` in place, with rank r contributing chunk r + k."""
-    parts, rank, size = split_chunks(flat, subgroup.size), subgroup.index, subgroup.size
+    parts = split_chunks(flat, subgroup.size)
+    rank = subgroup.index
+    size = subgroup.size
     for s in range(size - 1):
         _send_next_recv_previous(parts[(rank + k - s) % size], parts[(rank + k - 1 - s) % size], subgroup)
 

@@ -86,7 +86,8 @@ def average_over_survivors(tensors: Iterable[Tensor], group: dist.ProcessGroup, 
 
 def _all_reduce_via_root(tensor: Tensor, group: dist.ProcessGroup, alive: Sequence[int]) -> None:
     """Sum with sends and receives, which still work when the group contains a dead rank."""
-    root, rest = alive[0], alive[1:]
+    root = alive[0]
+    rest = alive[1:]
     if group.rank() != root:
         wait_all(post_send(tensor, root, group))
         wait_all(post_recv(tensor, root, group))

@@ -169,7 +169,8 @@ def pack_bytes(tensors: Sequence[Tensor]) -> Tensor:
 
 def unpack_bytes(buffer: Tensor, like: Sequence[Tensor]) -> tuple[Tensor, ...]:
     """Split a `pack_bytes` buffer into tensors matching `like`. They are views unless misaligned."""
-    views, begin = dict[int, Tensor](), 0
+    views = dict[int, Tensor]()
+    begin = 0
     for k in _order_by_element_size(like):
         part = buffer[begin : begin + like[k].nbytes]
         if part.storage_offset() % like[k].element_size():

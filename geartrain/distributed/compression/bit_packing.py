@@ -21,7 +21,8 @@ def pack(codes: Tensor, bits: int) -> Tensor:
     if bits == 8:
         return codes
     if 8 % bits:
-        codes, bits = _to_binary_digits(codes, bits), 1
+        codes = _to_binary_digits(codes, bits)
+        bits = 1
     per_byte = 8 // bits
     missing = -codes.numel() % per_byte
     if missing:

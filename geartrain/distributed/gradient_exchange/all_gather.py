@@ -42,9 +42,11 @@ class GatherSum(Exchange):
     def cost(
         self, payload: Payload, codec: Codec, spec: BucketSpec, placement: Placement, estimate_time: ComputeTimeFn
     ) -> ExchangeCost:
-        workers, buffer = placement.num_workers, pack_bytes(payload.sent)
+        workers = placement.num_workers
+        buffer = pack_bytes(payload.sent)
         seconds, sent = native_collective_cost(placement, "all_gather", workers * buffer.nbytes)
-        row, out = torch.empty_like(buffer), torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
+        row = torch.empty_like(buffer)
+        out = torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
 
         def decode_first() -> None:
             codec.decode(Payload(unpack_bytes(row, payload.sent), payload.shared), spec, out)
@@ -80,12 +82,17 @@ class _PendingAllGather(PendingExchange):
     def __init__(
         self, ctx: Context, work: dist.Work, gathered: Tensor, payload: Payload, codec: Codec, spec: BucketSpec
     ) -> None:
-        self._ctx, self._work, self._gathered = ctx, work, gathered
-        self._payload, self._codec, self._spec = payload, codec, spec
+        self._ctx = ctx
+        self._work = work
+        self._gathered = gathered
+        self._payload = payload
+        self._codec = codec
+        self._spec = spec
 
     def wait(self, out: Tensor) -> None:
         self._work.wait()
-        like, shared = self._payload.sent, self._payload.shared
+        like = self._payload.sent
+        shared = self._payload.shared
         with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "decode"):
             for rank, row in enumerate(self._gathered.chunk(self._ctx.num_workers)):
                 received = Payload(unpack_bytes(row, like), shared)

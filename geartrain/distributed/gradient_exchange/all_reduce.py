@@ -74,7 +74,11 @@ class _PendingAllReduce(PendingExchange):
     def __init__(
         self, ctx: Context, works: Sequence[dist.Work], payload: Payload, codec: Codec, spec: BucketSpec
     ) -> None:
-        self._ctx, self._works, self._payload, self._codec, self._spec = ctx, works, payload, codec, spec
+        self._ctx = ctx
+        self._works = works
+        self._payload = payload
+        self._codec = codec
+        self._spec = spec
 
     def wait(self, out: Tensor) -> None:
         for work in self._works:

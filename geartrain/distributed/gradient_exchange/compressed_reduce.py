@@ -82,7 +82,10 @@ class CompressedGradReducer(BucketExchange):
         overlap: bool,
         on_close: Callable[[], None] = lambda: None,
     ) -> None:
-        self._ctx, self._codec, self._specs, self._on_close = ctx, codec, tuple(specs), on_close
+        self._ctx = ctx
+        self._codec = codec
+        self._specs = tuple(specs)
+        self._on_close = on_close
         self._channel = exchange.open(ctx, overlap=overlap)
         self._generators = CodecRandomGenerators(ctx.rng(_CODEC_RNG_NAME), same_seed_generator(ctx))
         self._states: list[CodecState] = [codec.init_state(flat) for flat in specs]
@@ -91,7 +94,8 @@ class CompressedGradReducer(BucketExchange):
     @torch.no_grad()
     def start(self, flat: Tensor) -> None:
         """Start reducing the next bucket without blocking."""
-        index, codec = len(self._buckets), self._codec
+        index = len(self._buckets)
+        codec = self._codec
         bucket = _InFlightBucket(index, flat)
         self._buckets.append(bucket)
         if not flat.numel():
@@ -104,7 +108,8 @@ class CompressedGradReducer(BucketExchange):
             bucket.scales_work = start_all_reduce(bucket.scales, self._ctx.workers, dist.ReduceOp.MAX)
 
     def _encode_and_send(self, bucket: _InFlightBucket) -> None:
-        index, spec = bucket.index, self._specs[bucket.index]
+        index = bucket.index
+        spec = self._specs[bucket.index]
         with self._ctx.trace.span("compress"), cache_op_costs(self, "encode", index):
             payload, self._states[index] = self._codec.encode(
                 bucket.out, spec, self._states[index], self._generators, bucket.scales
@@ -125,7 +130,8 @@ class CompressedGradReducer(BucketExchange):
 
     def _wait_and_decode(self, bucket: _InFlightBucket, pending: PendingExchange) -> None:
         pending.wait(bucket.out)
-        codec, index = self._codec, bucket.index
+        codec = self._codec
+        index = bucket.index
         undelivered = pending.undelivered() if codec.keeps_residual else None
         with self._ctx.trace.span("decompress"), cache_op_costs(self, "conclude", index):
             codec.finalize(bucket.out)
@@ -197,7 +203,9 @@ def estimate_bucket_cost(
     """
     profile = _profile_cache.get_or_compute((codec, spec), lambda: _CodecCostProfile(codec, spec))
     cost = exchange.cost(profile.payload, codec, spec, placement, estimate_time)
-    scale_time, scale_comm_time, sent = None, 0.0, cost.sent
+    scale_time = None
+    scale_comm_time = 0.0
+    sent = cost.sent
     if profile.scales is not None:
         scale_time = estimate_time(profile.scale_ops)
         scale_comm_time, scale_traffic = native_collective_cost(
@@ -229,11 +237,13 @@ class _CodecCostProfile:
     """
 
     def __init__(self, codec: Codec, spec: BucketSpec) -> None:
-        self._codec, self._spec = codec, spec
+        self._codec = codec
+        self._spec = spec
         self._x = torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
         self._state = codec.init_state(spec)
         self.scales = codec.local_quantization_scales(self._x, spec, self._state)
-        encoding, decoding = AllocationTracker(), AllocationTracker()
+        encoding = AllocationTracker()
+        decoding = AllocationTracker()
         with encoding:
             self.encode_ops = record_op_costs(self._encode)
         with decoding:

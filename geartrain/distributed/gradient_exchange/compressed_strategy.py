@@ -112,7 +112,8 @@ class CompressionConfig:
 
     def check_compatibility(self, strategy: object) -> None:
         """Raise `IncompatibleComponents` if the compressor conflicts with the collective or the error feedback."""
-        codec, exchange = self.codec, self.exchange
+        codec = self.codec
+        exchange = self.exchange
         if codec.aggregation not in exchange.accepts:
             exchanges = [name for name, other in EXCHANGES.items() if codec.aggregation in other.accepts]
             codecs = [name for name, other in CODECS.items() if other.aggregation in exchange.accepts]
@@ -236,7 +237,8 @@ class CompressedStrategy(Strategy):
 
         blocking = not config.overlap and isinstance(config.exchange, GTopKTree)
         optimizer_fraction = 0.0 if config.feedback == "momentum_correction" and placement.num_workers > 1 else 1.0
-        size, overlap = config.bucket_size, config.overlap
+        size = config.bucket_size
+        overlap = config.overlap
         return bucketed_step_cost(
             workload,
             placement,

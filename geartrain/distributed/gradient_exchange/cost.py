@@ -75,7 +75,8 @@ def estimate_exchange_times(
     for ready_time, bucket in zip(ready, buckets, strict=True):
         now = max(now, ready_time + codec + (exposed if blocking else 0.0))
         spent = bucket.encode_time if bucket.scale_time is None else bucket.scale_time
-        now, codec = now + spent, codec + spent
+        now = now + spent
+        codec = codec + spent
         link_free_at = max(now, link_free_at) + (
             bucket.comm_time if bucket.scale_time is None else bucket.scale_comm_time
         )
@@ -86,11 +87,13 @@ def estimate_exchange_times(
     for k, bucket in enumerate(buckets):
         if bucket.scale_time is not None:
             now, exposed = max(now, ends[k]), exposed + max(0.0, ends[k] - now)
-            now, codec = now + bucket.encode_time, codec + bucket.encode_time
+            now = now + bucket.encode_time
+            codec = codec + bucket.encode_time
             link_free_at = ends[k] = max(now, link_free_at) + bucket.comm_time
     for end, bucket in zip(ends, buckets, strict=True):
         now, exposed = max(now, end), exposed + max(0.0, end - now)
-        now, codec = now + bucket.decode_time, codec + bucket.decode_time
+        now = now + bucket.decode_time
+        codec = codec + bucket.decode_time
     return ExchangeTimes(codec, sum(bucket.comm_time + bucket.scale_comm_time for bucket in buckets), exposed)
 
 

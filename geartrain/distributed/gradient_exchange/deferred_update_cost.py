@@ -13,7 +13,8 @@ from geartrain.training.user_loop.parameter_order import group_consecutive_by_si
 
 def bucket_parameters_by_module(workload: Workload, threshold: int | None, count: int | None) -> list[list[int]]:
     """Group consecutive modules into buckets, and return each bucket's indices into `workload.parameters`."""
-    parameters, modules = workload.parameters, list[list[int]]()
+    parameters = workload.parameters
+    modules = list[list[int]]()
     for index, parameter in enumerate(parameters):
         owner = parameter.name.rpartition(".")[0]
         if not modules or owner != parameters[modules[-1][0]].name.rpartition(".")[0]:

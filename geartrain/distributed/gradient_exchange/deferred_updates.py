@@ -49,13 +49,16 @@ class DeferredUpdateReducer(ABC):
 
     def __init__(self, ctx: Context, model: nn.Module, optimizer: Optimizer) -> None:
         reject_lbfgs(optimizer)
-        self._ctx, self._model, self._optimizer = ctx, model, optimizer
+        self._ctx = ctx
+        self._model = model
+        self._optimizer = optimizer
         self.parameters = trainable_parameters(model)
         self._first_use = ForwardParameterUseTracker(model, self._update_buckets_up_to)
         self._owned = parameters_per_module(model)
         self._used: set[nn.Parameter] = set()
         self._hyperparameters: list[dict[str, Any]] = []
-        self.weight, self.unused = 1.0, frozenset[nn.Parameter]()
+        self.weight = 1.0
+        self.unused = frozenset[nn.Parameter]()
         self.locally_unused = frozenset[nn.Parameter]()
 
     @abstractmethod
@@ -212,7 +215,9 @@ class DeferredUpdateHooks(StepHooks):
     defers_updates = True
 
     def __init__(self, ctx: Context, loop: TrainingLoop, reducer: DeferredUpdateReducer) -> None:
-        self._ctx, self._loop, self._reducer = ctx, loop, reducer
+        self._ctx = ctx
+        self._loop = loop
+        self._reducer = reducer
         self._open = self._exchanged = False
         self._needs_all_gradients = loop.needs_all_gradients()
 
@@ -243,7 +248,8 @@ class DeferredUpdateHooks(StepHooks):
         self._reducer.wait_after_backward()
         for parameter in parameters:
             parameter.grad = None
-        self._open, self._exchanged = False, True
+        self._open = False
+        self._exchanged = True
 
     def _begin_backward_once(self) -> None:
         if not self._open:

@@ -36,7 +36,8 @@ class BlockingCollectiveGradReducer(BucketExchange):
     """
 
     def __init__(self, ctx: Context, function: Collective, group: dist.ProcessGroup, task_name: str) -> None:
-        self._function, self._group = function, group
+        self._function = function
+        self._group = group
         self._background = BackgroundCollectives(ctx, group, function, task_name) if task_name else None
 
     def start(self, flat: Tensor) -> None:

@@ -128,7 +128,8 @@ class _GTopKChannel(ExchangeChannel):
 
         Works in place on the packed `buffer`, of which `values` and `indices` are views.
         """
-        subgroup, distance = as_subgroup(group), 1
+        subgroup = as_subgroup(group)
+        distance = 1
         incoming = torch.empty_like(buffer)
         while distance < subgroup.size and subgroup.index % (2 * distance) == 0:
             if subgroup.index + distance < subgroup.size:
@@ -155,8 +156,12 @@ class _PendingGTopK(PendingExchange):
         codec: Codec,
         spec: BucketSpec,
     ) -> None:
-        self._ctx, self._background, self._chosen = ctx, background, chosen
-        self._local, self._codec, self._spec = local, codec, spec
+        self._ctx = ctx
+        self._background = background
+        self._chosen = chosen
+        self._local = local
+        self._codec = codec
+        self._spec = spec
 
     def wait(self, out: Tensor) -> None:
         if self._background is not None:

@@ -145,7 +145,9 @@ class ShardOptimizer(OptimizerStep):
     ) -> None:
         super().__init__(task, model, norm_group=norm_group)
         check_optimizer_shardable(self.optimizer, scope, "this strategy")
-        self.shards, self.scaler = shards, None  # `TaskBackward` reports an overflow as unused parameters
+        # `TaskBackward` reports an overflow as unused parameters
+        self.shards = shards
+        self.scaler = None
         self._slices = dict(_slice_parameters(model, layout, shards))
         replacements: dict[nn.Parameter, list[nn.Parameter]] = {}
         for part in self._all_parameter_slices():
@@ -166,7 +168,8 @@ class ShardOptimizer(OptimizerStep):
             self._load_shard_gradients(shard)
 
     def _load_shard_gradients(self, shard: int) -> None:
-        slices, (_, gradient) = self._slices[shard], self.shards[shard]
+        slices = self._slices[shard]
+        (_, gradient) = self.shards[shard]
         with uncharged():  # the first element rules out most slices, with one device synchronization for all
             firsts = [1] * len(slices) if gradient.is_meta else gradient[[part.offset for part in slices]].tolist()
         for part, first in zip(slices, firsts, strict=True):
@@ -187,7 +190,8 @@ class ShardOptimizer(OptimizerStep):
     def step_shard(self, shard: int) -> None:
         """Step the optimizer on one shard. Only correct if the update does not need the other shards' gradients."""
         self._load_shard_gradients(shard)
-        groups, parameters = self.optimizer.param_groups, [part.parameter for part in self._slices[shard]]
+        groups = self.optimizer.param_groups
+        parameters = [part.parameter for part in self._slices[shard]]
         self.optimizer.param_groups = [
             {**group, "params": [p for p in parameters if self._group_index.get(p) == index]}
             for index, group in enumerate(groups)
@@ -215,15 +219,19 @@ def _slice_parameters(
 ) -> Iterator[tuple[int, list[_ParameterSlice]]]:
     """Yield each shard's index and the parameter slices in it. A parameter that is not split keeps its shape."""
     names = {parameter: name for name, parameter in model.named_parameters()}
-    numels, bounds = [parameter.numel() for parameter in layout.parameters], layout.slices()
+    numels = [parameter.numel() for parameter in layout.parameters]
+    bounds = layout.slices()
     starts = list(itertools.accumulate(numels, initial=0))
     overlaps = tensor_indices_per_shard(numels, [bound.stop - bound.start for bound in bounds])
     for shard, buffers in shards.items():
         slices = []
         for index in (index for index in overlaps[shard] if numels[index]):
-            source, start, bound = layout.parameters[index], starts[index], bounds[shard]
+            source = layout.parameters[index]
+            start = starts[index]
+            bound = bounds[shard]
             span = slice(max(bound.start - start, 0), min(bound.stop - start, numels[index]))
-            offset, size = start + span.start - bound.start, span.stop - span.start
+            offset = start + span.start - bound.start
+            size = span.stop - span.start
             shape = source.shape if size == numels[index] else (size,)
             values, gradient = (buffer[offset : offset + size].view(shape) for buffer in buffers)
             slices.append(_ParameterSlice(source.shape, names[source], span, offset, nn.Parameter(values), gradient))

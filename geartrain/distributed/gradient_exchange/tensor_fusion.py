@@ -32,7 +32,8 @@ def fuse_tensors(ready: Sequence[float], nbytes: Sequence[int], alpha: float, be
         [[0, 1], [2]]
     """
     groups: list[list[int]] = []
-    link_free_at, size = 0.0, 0
+    link_free_at = 0.0
+    size = 0
     for k, ready_time in enumerate(ready):
         if groups:
             last = groups[-1]

@@ -12,7 +12,8 @@ from torch import Tensor, nn
 @contextmanager
 def preserved_buffers(module: nn.Module) -> Iterator[list[str]]:
     """Restore a module's buffers on exit. Yields a list that then holds the names of those that had changed."""
-    originals, changed = dict(module.named_buffers()), list[str]()
+    originals = dict(module.named_buffers())
+    changed = list[str]()
 
     def assign(name: str, buffer: Tensor) -> None:
         path, _, attribute = name.rpartition(".")

@@ -19,7 +19,9 @@ class CpuOffloadStream:
     """A background task that runs jobs in order. Each `start` method returns a function that waits for the result."""
 
     def __init__(self, ctx: Context, name: str) -> None:
-        self._ctx, self._jobs, self._num_threads = ctx, ctx.queue(), torch.get_num_threads()
+        self._ctx = ctx
+        self._jobs = ctx.queue()
+        self._num_threads = torch.get_num_threads()
         self._cuda_stream = torch.cuda.Stream(ctx.device) if ctx.device.type == "cuda" else None
         ctx.spawn(self._run_jobs, name, daemon=True)
 

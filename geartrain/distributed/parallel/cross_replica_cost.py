@@ -85,7 +85,9 @@ def sharded_replicas_step_cost(
         )
     inner = layout_cost(workload, layout, placement, batch, compute_model, framework, REPLICATE_AXES)
     model = partition_workload(workload, layout, framework, REPLICATE_AXES)
-    sent, outers, all_groups = list(inner.sent), list[Cost](), layout.groups(REPLICATE_AXES)
+    sent = list(inner.sent)
+    outers = list[Cost]()
+    all_groups = layout.groups(REPLICATE_AXES)
     for stage in range(layout.pp):
         groups = layout.groups(REPLICATE_AXES, stage)
         replicas = placement.subgroup(groups[0], all_groups)
@@ -100,7 +102,8 @@ def sharded_replicas_step_cost(
         for group, index in product(groups, range(replicas.num_workers)):
             sent[group[index]] += outers[-1].sent[index]
     outer = max(outers, key=lambda cost: cost.step_time)
-    memory, host = dict(inner.memory), dict(inner.host)
+    memory = dict(inner.memory)
+    host = dict(inner.host)
     state = host if layout.default.cpu_offload else memory
     for category in outer.memory:
         if category not in ("parameters", "gradients", "optimizer", "activations"):

@@ -68,7 +68,9 @@ class StepGraphReplayWorker(Worker):
     ) -> None:
         workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
         self.local_model = partition_workload(workload, layout, framework, unreduced)
-        self.model, self._ctx, self._stage = nn.Module(), ctx, layout.index(ctx.rank, ("pp",))
+        self.model = nn.Module()
+        self._ctx = ctx
+        self._stage = layout.index(ctx.rank, ("pp",))
         self._pipeline = layout.group(ctx.rank, ("pp",))
         created = [(key, ctx.group(ranks)) for key, ranks in _process_groups(self.local_model)]
         self._groups = {key: group for key, group in created if group is not None}
@@ -91,7 +93,8 @@ class StepGraphReplayWorker(Worker):
 
     def replay(self, samples: int) -> None:
         """Simulate the compute and communication of one training step on a local batch of `samples` samples."""
-        sends, workers = list[dist.Work](), self._ctx.workers
+        sends = list[dist.Work]()
+        workers = self._ctx.workers
         for node in _stage_nodes_to_replay(self.local_model, self._stage, samples):
             if isinstance(node, OpCostSequence):
                 add_simulated_op_times(node)
@@ -118,7 +121,8 @@ class StepGraphReplayWorker(Worker):
         )
 
     def _start_async_collective(self, node: AsyncCollective) -> None:
-        wait_for_input, done = self._events[node.after], self._ctx.queue()
+        wait_for_input = self._events[node.after]
+        done = self._ctx.queue()
 
         def run(group: dist.ProcessGroup) -> None:
             wait_for_input()
@@ -181,7 +185,9 @@ class _ShardedReplicaTimingTask(TimingOnlyTask):
 @lru_cache(maxsize=128)
 def _stage_nodes_to_replay(model: PartitionedModel, stage: int, samples: int) -> list[GraphNode | OpCostSequence]:
     """Return the compute and communication ops of a pipeline stage's step, with consecutive compute ops merged."""
-    program, pending, sequences = list[GraphNode | OpCostSequence](), list[OpCost](), dict[Hashable, OpCostSequence]()
+    program = list[GraphNode | OpCostSequence]()
+    pending = list[OpCost]()
+    sequences = dict[Hashable, OpCostSequence]()
     for node in (*build_step_graph(model, stage, samples).nodes, WaitEvent(None)):
         if isinstance(node, OpCost):
             pending.append(node)
@@ -198,7 +204,8 @@ def _stage_nodes_to_replay(model: PartitionedModel, stage: int, samples: int) ->
 @lru_cache(maxsize=4)
 def _process_groups(model: PartitionedModel) -> list[tuple[_ProcessGroupKey, list[int]]]:
     """Return the process groups of all stages, since every rank must take part in creating each."""
-    layout, spans = model.layout, dict[tuple[_ProcessGroupKey, tuple[int, ...]], None]()
+    layout = model.layout
+    spans = dict[tuple[_ProcessGroupKey, tuple[int, ...]], None]()
     for stage in range(layout.pp):
         for node in _stage_nodes_to_replay(model, stage, layout.num_microbatches):
             call = node.collective if isinstance(node, AsyncCollective) else node

@@ -46,9 +46,17 @@ from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 
-_PUSH_TAG, _PULL_TAG, _CONTROL_TAG, _ACK_TAG, _SHUTDOWN_TAG = 1, 2, 3, 4, 5
+_PUSH_TAG = 1
+_PULL_TAG = 2
+_CONTROL_TAG = 3
+_ACK_TAG = 4
+_SHUTDOWN_TAG = 5
 
-_WORKER_PUSHED, _WORKER_PAUSED, _WORKER_FINISHED, _WORKER_LEFT, _WORKER_LOST = 0, 1, 2, 3, 4
+_WORKER_PUSHED = 0
+_WORKER_PAUSED = 1
+_WORKER_FINISHED = 2
+_WORKER_LEFT = 3
+_WORKER_LOST = 4
 """Events seen by the parameter server: a worker sent a gradient, paused, finished, left early or was lost."""
 
 StalePolicy = Literal["drop", "block"]
@@ -84,7 +92,8 @@ class AsyncServerConfig:
         """Return self, or raise `StrategyError` if `grads_per_update` or `max_staleness` is infeasible for
         `num_workers`.
         """
-        grads_per_update, bound = self.grads_per_update, self.max_staleness
+        grads_per_update = self.grads_per_update
+        bound = self.max_staleness
         if grads_per_update > num_workers:
             raise StrategyError(
                 f"{strategy.name}: grads_per_update={grads_per_update} waits for more gradients than {num_workers} "
@@ -211,8 +220,11 @@ class AsyncServerClient:
     """
 
     def __init__(self, ctx: Context, flat: Tensor) -> None:
-        self._ctx, self._flat, self._server = ctx, flat, ctx.num_workers
-        self._control_group, self._shutdown_group = _new_control_group(ctx), _new_control_group(ctx)
+        self._ctx = ctx
+        self._flat = flat
+        self._server = ctx.num_workers
+        self._control_group = _new_control_group(ctx)
+        self._shutdown_group = _new_control_group(ctx)
         self._finished = False
 
     def push(self, flat: Tensor) -> None:
@@ -252,7 +264,8 @@ class AsyncServerWorker(Worker):
     """
 
     def __init__(self, ctx: Context, task: Task, grads_per_update: int, history: ModelHistory | None = None) -> None:
-        self._ctx, self._history = ctx, history
+        self._ctx = ctx
+        self._history = history
         self.model, layout, self._flat = build_flat_model(ctx, task)
         self._backward = TaskBackward(task, self.model, ctx.workers if grads_per_update == ctx.num_workers else None)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
@@ -310,18 +323,28 @@ class AsyncServerService(Service):
     """
 
     def __init__(self, config: AsyncServerConfig, ctx: Context, flat: Tensor, optimizer: ServerOptimizer) -> None:
-        self._config, self._ctx, self._flat, self._optimizer = config, ctx, flat, optimizer
+        self._config = config
+        self._ctx = ctx
+        self._flat = flat
+        self._optimizer = optimizer
         workers = range(ctx.num_workers)
         self._pushed = [torch.empty_like(flat) for _ in workers]
         self._replies = [flat if config.blocking else torch.empty_like(flat) for _ in workers]
-        self._version, self._step, self._in_step = 0, 0, False
+        self._version = 0
+        self._step = 0
+        self._in_step = False
         self._unscheduled = 0  # gradients since the schedule last advanced
-        self._used, self._dropped = list[int](), list[int]()
+        self._used = list[int]()
+        self._dropped = list[int]()
         self._versions = [0 for _ in workers]
-        self._training, self._waiting = set(workers), list[int]()
-        self._finishing, self._gone = set[int](), set[int]()
-        self._control_group, self._shutdown_group = _new_control_group(ctx), _new_control_group(ctx)
-        self._events, self._outgoing = ctx.queue(), ctx.queue()
+        self._training = set(workers)
+        self._waiting = list[int]()
+        self._finishing = set[int]()
+        self._gone = set[int]()
+        self._control_group = _new_control_group(ctx)
+        self._shutdown_group = _new_control_group(ctx)
+        self._events = ctx.queue()
+        self._outgoing = ctx.queue()
 
     def run(self) -> None:
         """Serve in background tasks until every worker has shut down or been lost."""
@@ -337,7 +360,8 @@ class AsyncServerService(Service):
             _wait_unless_worker_lost(end)
 
     def _receive_pushes(self, worker: int) -> None:
-        gradient, group = self._pushed[worker], self._ctx.everyone
+        gradient = self._pushed[worker]
+        group = self._ctx.everyone
         while _wait_unless_worker_lost(_post_unless_worker_lost(post_recv, gradient, worker, group, _PUSH_TAG)):
             self._events.put((worker, _WORKER_PUSHED))
         self._events.put((worker, _WORKER_LOST))
@@ -479,7 +503,9 @@ class AsyncServerService(Service):
             return
         dropped = {"dropped": self._dropped} if self._dropped else {}
         self._ctx.mark_step(self._step, "end", staleness=self._used, **dropped)
-        self._used, self._dropped, self._in_step = [], [], False
+        self._used = []
+        self._dropped = []
+        self._in_step = False
         self._step += 1
 
     def state_dict(self) -> dict[str, Any]:
@@ -495,7 +521,9 @@ class AsyncServerService(Service):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._flat.copy_(state["flat"])
         self._optimizer.load_state_dict(state["update"])
-        self._version, self._step, self._unscheduled = state["version"], state["step"], state["unscheduled"]
+        self._version = state["version"]
+        self._step = state["step"]
+        self._unscheduled = state["unscheduled"]
         if len(state["versions"]) == len(self._versions):
             self._versions = list(state["versions"])
         else:  # The worker count changed: treat all as up to date.

@@ -69,7 +69,9 @@ def async_server_step_cost(
     """
     cost_terms.check_services(placement, single_server_roles().services, "an asynchronous server")
     compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-    grads_per_update, nbytes, server = config.grads_per_update, workload.gradient_bytes, placement.num_workers
+    grads_per_update = config.grads_per_update
+    nbytes = workload.gradient_bytes
+    server = placement.num_workers
     pushing_ranks = range(placement.num_workers) if interval.pushing_ranks is None else interval.pushing_ranks
     pushes = [(worker, server, nbytes) for worker in pushing_ranks]
     pulls = [(server, worker, nbytes) for worker in pushing_ranks]
@@ -136,7 +138,8 @@ def _copy_and_reduce_time(
     config: AsyncServerConfig, workload: Workload, placement: Placement, compute_model: ComputeModel
 ) -> float:
     """Return the seconds per update that the server spends summing gradients and copying replies."""
-    server, numel = placement.num_workers, workload.num_parameters
+    server = placement.num_workers
+    numel = workload.num_parameters
     copies = 1 + (0 if config.blocking else config.grads_per_update)
     copy = OpCost("copy", 0.0, 2 * workload.gradient_bytes, workload.dtype)
     add_time = (config.grads_per_update - 1) * cost_terms.reduce_time(placement, server, numel, workload, compute_model)

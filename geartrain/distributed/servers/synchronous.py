@@ -142,15 +142,19 @@ class SyncServerService(Service):
     """
 
     def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
-        self._ctx, self._step, server = ctx, 0, ctx.rank - ctx.num_workers
+        self._ctx = ctx
+        self._step = 0
+        server = ctx.rank - ctx.num_workers
         model = task.build_model(ctx.seed).to(ctx.device)
         self._partition = partition = ServerPartition.from_model(model, partition_fn)
         self._rack = partition.rack_of(server)
         self._workers = partition.workers(self._rack, ctx.num_workers)
         self._other_racks = [rack for rack in range(partition.num_racks) if rack != self._rack]
-        self._owned, self._relayed = partition.owned_chunks(server), partition.chunks_relayed_between_racks(server)
+        self._owned = partition.owned_chunks(server)
+        self._relayed = partition.chunks_relayed_between_racks(server)
         layout = partition.layout(model)
-        flat, slices = flatten_parameters(layout), layout.slices()
+        flat = flatten_parameters(layout)
+        slices = layout.slices()
         self._values = {chunk: flat[slices[chunk]].clone() for chunk in (*self._owned, *self._relayed)}
         self._pushed = {
             chunk: [torch.empty_like(value) for _ in self._workers] for chunk, value in self._values.items()
@@ -162,11 +166,13 @@ class SyncServerService(Service):
         self._optimizer = ShardOptimizer(task, model, layout, shards, partition.optimizer_split_granularity, norm_group)
         self._needs_all_gradients = reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None
         self._num_summed = 0  # chunks in this step, owned or relayed
-        self._events, self._control = ctx.queue(), _control_group(ctx)
+        self._events = ctx.queue()
+        self._control = _control_group(ctx)
 
     def _per_rack_gradient_buffers(self, chunk: int) -> list[Tensor]:
         """Return one buffer per rack for that rack's gradient sum."""
-        local_sum, racks = self._pushed[chunk][0], range(self._partition.num_racks)
+        local_sum = self._pushed[chunk][0]
+        racks = range(self._partition.num_racks)
         return [local_sum if rack == self._rack else torch.empty_like(local_sum) for rack in racks]
 
     def run(self) -> None:
@@ -197,7 +203,9 @@ class SyncServerService(Service):
         """
         while True:
             handler, chunk = self._events.get()
-            step, self._step = self._step, self._step + 1  # Advance before replying, so that a checkpoint sees it.
+            # Advance before replying, so that a checkpoint sees it.
+            step = self._step
+            self._step = self._step + 1
             self._ctx.mark_step(step, "begin")
             sent = handler(chunk)
             for _ in range(events_per_step - 1):

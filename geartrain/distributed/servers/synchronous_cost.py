@@ -43,7 +43,9 @@ def sync_server_step_cost(
     """Estimate the step cost with synchronous servers, whose ranks follow the workers'."""
     partition = partition_fn([parameter.numel for parameter in workload.parameters], workload.element_size)
     compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-    workers, element_size, servers = placement.num_workers, workload.element_size, range(partition.num_servers)
+    workers = placement.num_workers
+    element_size = workload.element_size
+    servers = range(partition.num_servers)
     sizes = [_chunks_numel(partition, partition.owned_chunks(server)) * element_size for server in servers]
     memory = [_server_memory(partition, server, workload, workers) for server in servers]
     end, server_time, comm_time = _push_update_pull_times(partition, workload, placement, compute, compute_model)
@@ -83,8 +85,10 @@ def _chunks_numel(partition: ServerPartition, chunks: Sequence[int]) -> int:
 def _server_traffic(server: int, partition: ServerPartition, num_workers: int, element_size: int) -> Traffic:
     """Return the bytes and messages that a parameter server sends per step: new parameters and relayed gradients."""
     rack_size = len(partition.workers(partition.rack_of(server), num_workers))
-    owned, relayed = partition.owned_chunks(server), partition.chunks_relayed_between_racks(server)
-    owned_fanout, relayed_fanout = rack_size + partition.num_racks - 1, rack_size + 1
+    owned = partition.owned_chunks(server)
+    relayed = partition.chunks_relayed_between_racks(server)
+    owned_fanout = rack_size + partition.num_racks - 1
+    relayed_fanout = rack_size + 1
     return Traffic(
         nbytes=(owned_fanout * _chunks_numel(partition, owned) + relayed_fanout * _chunks_numel(partition, relayed))
         * element_size,
@@ -105,7 +109,9 @@ def _push_update_pull_times(
         Seconds from the start of forward until the workers have all new values, seconds of server work on the last
         chunk, and seconds of all transfers in isolation.
     """
-    workers, element_size, racks = placement.num_workers, workload.element_size, range(partition.num_racks)
+    workers = placement.num_workers
+    element_size = workload.element_size
+    racks = range(partition.num_racks)
     numels = [parameter.numel for parameter in workload.parameters]
     if len(partition.sizes) > max(_MAX_MODELED_CHUNKS, partition.num_servers):
         chunks_per_server = max(1, _MAX_MODELED_CHUNKS // partition.num_servers)
@@ -128,10 +134,12 @@ def _push_update_pull_times(
 
     pushes = {key: [(worker, entry, nbytes[key[0]]) for worker in members[key[1]]] for key, entry in entries.items()}
     sums = {key: [(relay, owners[key[0]], nbytes[key[0]])] for key, relay in relays.items()}
-    values, pulls = _reverse_flows(sums), _reverse_flows(pushes)
+    values = _reverse_flows(sums)
+    pulls = _reverse_flows(pushes)
 
     arrival_times = _arrival_times(placement, {key: ready[key[0]] for key in pushes}, pushes)
-    free_at, send_times = defaultdict[int, float](float), {}
+    free_at = defaultdict[int, float](float)
+    send_times = {}
     for key, relay in relays.items():
         adds = len(members[key[1]]) - 1
         add_time = adds * cost_terms.reduce_time(placement, relay, partition.sizes[key[0]], workload, compute_model)
@@ -139,7 +147,8 @@ def _push_update_pull_times(
     arrival_times |= _arrival_times(placement, send_times, sums)
 
     free_at.clear()
-    served, server_time = {}, {}
+    served = {}
+    server_time = {}
     tensors = partition.tensor_indices_per_shard([parameter.numel for parameter in workload.parameters])
     for chunk, owner in owners.items():
         server_time[chunk] = _chunk_update_time(
@@ -187,7 +196,8 @@ def _chunk_update_time(
     compute_model: ComputeModel,
 ) -> float:
     """Return the seconds a parameter server takes to sum one chunk's gradients and run the optimizer on it."""
-    server, numel = partition.chunk_owner(chunk), partition.sizes[chunk]
+    server = partition.chunk_owner(chunk)
+    numel = partition.sizes[chunk]
     rank = placement.num_workers + server
     adds = len(partition.workers(partition.rack_of(server), placement.num_workers)) + partition.num_racks - 2
     add_time = adds * cost_terms.reduce_time(placement, rank, numel, workload, compute_model)
@@ -207,7 +217,8 @@ def _worker_memory(partition: ServerPartition, workload: Workload, samples: int,
 
 def _server_memory(partition: ServerPartition, server: int, workload: Workload, num_workers: int) -> dict[str, int]:
     """Return a parameter server's memory in bytes by category, including buffers for chunks it relays between racks."""
-    element_size, rack_size = workload.element_size, len(partition.workers(partition.rack_of(server), num_workers))
+    element_size = workload.element_size
+    rack_size = len(partition.workers(partition.rack_of(server), num_workers))
     owned, relayed = (
         _chunks_numel(partition, chunks) * element_size
         for chunks in (partition.owned_chunks(server), partition.chunks_relayed_between_racks(server))

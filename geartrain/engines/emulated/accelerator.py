@@ -31,12 +31,10 @@ from geartrain.perf.capture.compute_accounting import OpCostSequence
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.compute.models import OpCost
 
-DEVICE_SECONDS_KEY, SLEPT_SECONDS_KEY, OVERSLEPT_SECONDS_KEY, LAG_SECONDS_KEY = (
-    "device_charged",
-    "device_slept",
-    "device_overslept",
-    "device_late",
-)
+DEVICE_SECONDS_KEY = "device_charged"
+SLEPT_SECONDS_KEY = "device_slept"
+OVERSLEPT_SECONDS_KEY = "device_overslept"
+LAG_SECONDS_KEY = "device_late"
 """Log keys for an emulated device's seconds of estimated compute, sleep, oversleep and delay by a slow host."""
 
 
@@ -63,8 +61,13 @@ class EmulatedAccelerator:
         counts: dict[str, float],
         now: Callable[[], float],
     ) -> None:
-        self._op_times, self._speed_sampler, self._counts, self._now = op_times, speed_sampler, counts, now
-        self._deadline, self._lock, self._costs = _QueuedDeviceTime(), threading.Lock(), OpCostCache()
+        self._op_times = op_times
+        self._speed_sampler = speed_sampler
+        self._counts = counts
+        self._now = now
+        self._deadline = _QueuedDeviceTime()
+        self._lock = threading.Lock()
+        self._costs = OpCostCache()
         for name in (DEVICE_SECONDS_KEY, SLEPT_SECONDS_KEY, OVERSLEPT_SECONDS_KEY, LAG_SECONDS_KEY):
             counts[name] = 0.0
 
@@ -100,7 +103,8 @@ class EmulatedAccelerator:
     def _add_device_seconds(self, seconds: float) -> None:
         if self._speed_sampler.next_change_time < math.inf and self._now() >= self._speed_sampler.next_change_time:
             self._speed_sampler.apply_due_slowdowns(self._now())
-        deadline, seconds = self._deadline, seconds * self._speed_sampler.slowdown
+        deadline = self._deadline
+        seconds = seconds * self._speed_sampler.slowdown
         deadline.finish_time += seconds
         deadline.charged_seconds += seconds
 
@@ -111,7 +115,8 @@ class EmulatedAccelerator:
     def wait_for_device(self) -> None:
         """Sleep until the device would have finished this thread's work."""
         deadline = self._deadline
-        charged, deadline.charged_seconds = deadline.charged_seconds, 0.0
+        charged = deadline.charged_seconds
+        deadline.charged_seconds = 0.0
         remaining = deadline.finish_time - time.monotonic()
         if remaining > 0:
             time.sleep(remaining)
@@ -122,7 +127,8 @@ class EmulatedAccelerator:
 
     def on_thread_unblocked(self) -> None:
         """Mark the emulated device as idle until now, after the thread has been blocked."""
-        self._deadline.finish_time, self._deadline.charged_seconds = time.monotonic(), 0.0
+        self._deadline.finish_time = time.monotonic()
+        self._deadline.charged_seconds = 0.0
 
     def new_step(self) -> None:
         """Draw the random variation of the emulated device's speed for the next training step."""
@@ -144,7 +150,8 @@ class _EmulatedTimingMode(DispatchMode):
 
     def __init__(self, accelerator: EmulatedAccelerator, costs: OpCostCache) -> None:
         super().__init__()
-        self._accelerator, self._cost = accelerator, costs
+        self._accelerator = accelerator
+        self._cost = costs
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         is_fake = False

@@ -36,7 +36,8 @@ class CpuUsageCounter:
     """Measures the use of the host's cores from its creation on."""
 
     def __init__(self) -> None:
-        self._start_time, self._start_cpu_times = time.monotonic(), _read_cpu_times()
+        self._start_time = time.monotonic()
+        self._start_cpu_times = _read_cpu_times()
 
     def read(self) -> CpuUsage:
         """Return the usage so far."""

@@ -28,8 +28,11 @@ from geartrain.engines.launch.linux_syscalls import minimize_timer_slack
 MAX_RELAY_BANDWIDTH = 3e9 / 8
 """Highest link bandwidth in bytes/s, including headers, at which packets can be delayed in user space (measured)."""
 
-_TUNSETIFF, _TUNSETOFFLOAD = 0x400454CA, 0x400454D0
-_IFF_TAP, _NO_PACKET_INFO, _VNET_HEADER = 0x0002, 0x1000, 0x4000
+_TUNSETIFF = 0x400454CA
+_TUNSETOFFLOAD = 0x400454D0
+_IFF_TAP = 0x0002
+_NO_PACKET_INFO = 0x1000
+_VNET_HEADER = 0x4000
 _TAP_OFFLOAD_FLAGS = 0x01 | 0x02 | 0x08  # checksums, TCP/IPv4 segmentation, ECN
 _VNET_HEADER_BYTES = 10  # offload metadata before each frame
 _ETHERTYPE_OFFSET = _VNET_HEADER_BYTES + 12
@@ -115,7 +118,8 @@ class DelayRelay:
     """
 
     def __init__(self, directions: Sequence[OneWayDelayQueue], control: Connection) -> None:
-        self._control, self._by_source = control, {direction.source: direction for direction in directions}
+        self._control = control
+        self._by_source = {direction.source: direction for direction in directions}
         self._directions = directions
         self._heap: list[tuple[float, int, int, bytes]] = []
         self._sequence = 0
@@ -150,7 +154,8 @@ class DelayRelay:
             return False
         if command == "hold":
             for direction, (delay, by_node) in zip(self._directions, rest[0], strict=True):
-                direction.default_delay, direction.delay_by_node = delay, by_node
+                direction.default_delay = delay
+                direction.delay_by_node = by_node
         self._control.send(self._report.as_json())
         self._reset_statistics()
         return True
@@ -167,7 +172,8 @@ class DelayRelay:
             heapq.heappush(self._heap, (due, self._sequence, direction.target, frame))
 
     def _forward_due_frames(self) -> None:
-        heap, report = self._heap, self._report
+        heap = self._heap
+        report = self._report
         for _ in range(_MAX_FRAMES_PER_WRITE):
             if not heap:
                 self._timer.stop()
@@ -189,7 +195,9 @@ class DelayRelay:
 class _TimerFd:
     """A timerfd wrapper, needed because epoll timeouts have only millisecond resolution."""
 
-    _monotonic, _nonblocking, _absolute = 1, 0o4000, 1
+    _monotonic = 1
+    _nonblocking = 0o4000
+    _absolute = 1
 
     def __init__(self) -> None:
         self._libc: Any = ctypes.CDLL(None, use_errno=True)

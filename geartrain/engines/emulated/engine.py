@@ -85,7 +85,9 @@ class EmulatedEngine(Engine):
     def __init__(
         self, compute: ComputeModel | None = None, timeout: float = DEFAULT_TIMEOUT, start: StartMethod = "fork"
     ) -> None:
-        self.compute, self.timeout, self.start = compute, timeout, start
+        self.compute = compute
+        self.timeout = timeout
+        self.start = start
 
     def run(
         self,
@@ -187,7 +189,9 @@ def _rank_configs(
         emulated = compute is not None and placement.node(rank) != SWITCH_NODE_INDEX
         device = placement.device(rank) if emulated else None
         share = host_resources_per_rank(placement, rank) if emulated else None
-        first, pace, node = host not in seen, placement.device_speed(rank), placement.node(rank)
+        first = host not in seen
+        pace = placement.device_speed(rank)
+        node = placement.node(rank)
         yield EmulatedRankConfig(network.info.interfaces[host], first, device, pace, node, share)
         seen.add(host)
 
@@ -224,7 +228,8 @@ def _emulation_report(
     network: supervisor_client.EmulatedNetworkHandle, privilege: str, result: EmulatedRunResult
 ) -> dict[str, Any]:
     """Return the network's configuration and measured traffic for `RunRecord.emulation`."""
-    plan, info = network.plan, network.info
+    plan = network.plan
+    info = network.info
     return {
         "network_by": privilege,
         "congestion_control": info.congestion_control,
@@ -262,7 +267,8 @@ def _traffic_shaping_params(rate: float, edge: EmulatedLink) -> dict[str, float]
 
 
 def _link_traffic(rates: dict[str, float], link: str, result: EmulatedRunResult) -> dict[str, float]:
-    (nbytes, packets), seconds = result.link_traffic[link], result.cpu_usage.seconds
+    (nbytes, packets) = result.link_traffic[link]
+    seconds = result.cpu_usage.seconds
     utilization = nbytes / (rates["shaped_rate"] * seconds) if seconds > 0 else 0.0
     return {"bytes": nbytes, "packets": packets, "utilisation": utilization}
 

@@ -24,7 +24,9 @@ class EmulatedLinkFaults:
     def __init__(
         self, fault_schedule: FaultSchedule | None, set_link: Callable[[str, LinkState], None], links: Sequence[str]
     ) -> None:
-        self._fault_schedule, self._set_link, self._links = fault_schedule, set_link, links
+        self._fault_schedule = fault_schedule
+        self._set_link = set_link
+        self._links = links
         self._upcoming: Iterator[FaultOccurrence] = iter(())
         self._next: FaultOccurrence | None = None
         self._active: list[FaultOccurrence] = []
@@ -59,7 +61,9 @@ class EmulatedLinkFaults:
 
     def restore_links(self) -> None:
         """Clear all faults, so that the next run can reuse the network."""
-        changed, self._active, self._next = self._active, [], None
+        changed = self._active
+        self._active = []
+        self._next = None
         self._update_links(changed)
 
     def _update_links(self, changed: Sequence[FaultOccurrence]) -> None:

@@ -23,8 +23,13 @@ from geartrain.engines.launch.linux_syscalls import (
     libc,
 )
 
-_CLONE_NEWNET, _CLONE_NEWUSER, _CLONE_NEWUTS, _CLONE_NEWNS = 0x40000000, 0x10000000, 0x04000000, 0x00020000
-_MS_BIND, _MS_REC, _MS_SLAVE = 0x1000, 0x4000, 0x80000
+_CLONE_NEWNET = 0x40000000
+_CLONE_NEWUSER = 0x10000000
+_CLONE_NEWUTS = 0x04000000
+_CLONE_NEWNS = 0x00020000
+_MS_BIND = 0x1000
+_MS_REC = 0x4000
+_MS_SLAVE = 0x80000
 
 Privilege = Literal["root", "user namespace"]
 
@@ -36,7 +41,8 @@ def unshare_netns() -> Privilege:
         return "root"
     except PermissionError:
         pass
-    uid, gid = os.geteuid(), os.getegid()
+    uid = os.geteuid()
+    gid = os.getegid()
     try:
         call_libc("unshare", _CLONE_NEWUSER | _CLONE_NEWNET)
     except OSError as error:

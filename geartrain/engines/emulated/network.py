@@ -44,11 +44,10 @@ from geartrain.perf.cluster.fault_schedule import LinkState
 SUBNET_PREFIX_LENGTH = 16
 NEGLIGIBLE_DELAY = 100e-6
 """Link latency in seconds up to which no delay is emulated, since the kernel itself takes as long (heuristic)."""
-_MAX_DELAY_RATIO, _MIN_DELAY_RATIO, _DELAY_TOLERANCE_SECONDS = (
-    1.25,
-    0.9,
-    200e-6,
-)  # tolerance for measured delays (heuristic)
+# tolerance for measured delays (heuristic)
+_MAX_DELAY_RATIO = 1.25
+_MIN_DELAY_RATIO = 0.9
+_DELAY_TOLERANCE_SECONDS = 200e-6
 
 DELAY_RELAY_PIDS: set[int] = set()
 """Process IDs of the running packet-delay relays that this process started."""
@@ -83,7 +82,8 @@ class EmulatedNetwork:
     """
 
     def __init__(self, plan: NetworkPlan, tag: str) -> None:
-        self.plan, self._tag = plan, tag
+        self.plan = plan
+        self._tag = tag
         self._switch_netns = create_netns()
         self._host_netns = {
             host.name: self._switch_netns if host.name == CORE_SWITCH else create_netns() for host in plan.hosts
@@ -214,7 +214,8 @@ class EmulatedNetwork:
 
     def _create_link(self, edge: EmulatedLink, names: tuple[str, str]) -> list[tuple[EmulatedLink, int, int]]:
         """Create one virtual link. If its latency is added in user space, return its two tap devices."""
-        netns, taps = self._netns_of(edge), []
+        netns = self._netns_of(edge)
+        taps = []
         if self._delay_method == "relay" and edge.latency > 0:
             taps.append((edge, _open_tap_in_netns(netns, names[0]), _open_tap_in_netns(self._switch_netns, names[1])))
         else:

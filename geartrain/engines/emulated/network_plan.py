@@ -34,7 +34,8 @@ MAX_BANDWIDTH = 10e9 / 8
 MIN_BANDWIDTH = 1e6 / 8
 """Minimum link bandwidth in bytes/s (heuristic). Below it, one packet can outlast a step."""
 MAX_NODES = 250
-MIN_MTU, MAX_MTU = 576, 65_000
+MIN_MTU = 576
+MAX_MTU = 65_000
 CORE_SWITCH = "switch"
 SWITCH_ADDRESS = "10.77.255.254"
 
@@ -216,7 +217,9 @@ class _EmulatedLinkBuilder:
         self, placement: Placement, devices_by_node: dict[int, list[int]], hosts: list[EmulatedHost], mtu: int
     ) -> None:
         self._cluster: Cluster = placement.cluster
-        self._devices_by_node, self._hosts, self._mtu = devices_by_node, hosts, mtu
+        self._devices_by_node = devices_by_node
+        self._hosts = hosts
+        self._mtu = mtu
         self._links = {link.name: link for link in placement.links}
 
     def _make_link_direction(self, link: str, mtu: int, nodes: tuple[int, ...] = ()) -> RateLimitedLinkDirection:
@@ -238,7 +241,8 @@ class _EmulatedLinkBuilder:
         edges: list[EmulatedLink] = []
         for node in self._devices_by_node:
             leaf = f"leaf-{node // (per_leaf or 1)}" if has_leaves else CORE_SWITCH
-            name, hosts = self._cluster.node_name(node), self._hosts_of_node(node)
+            name = self._cluster.node_name(node)
+            hosts = self._hosts_of_node(node)
             if topology.link_per == "device":
                 ports = [(host, f"{name}.{host.device}") for host in hosts]
                 edges += [
@@ -285,9 +289,11 @@ class _EmulatedLinkBuilder:
 
     def intra_node_links(self, link_spec: LinkSpec) -> list[EmulatedLink]:
         """Return the links between the devices within each node."""
-        mtu, edges = _validated_mtu(link_spec, "topology.intra_node"), []
+        mtu = _validated_mtu(link_spec, "topology.intra_node")
+        edges = []
         for node in self._devices_by_node:
-            hosts, name = self._hosts_of_node(node), self._cluster.node_name(node)
+            hosts = self._hosts_of_node(node)
+            name = self._cluster.node_name(node)
             for host in hosts if len(hosts) > 1 else ():
                 local_peers = tuple(other.address for other in hosts if other is not host)
                 paths = self._make_both_directions(f"{name}.{host.device}", mtu, ("out", "in"))

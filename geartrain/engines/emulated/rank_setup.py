@@ -96,7 +96,8 @@ class EmulationHooks:
     """Callbacks that keep an emulated accelerator in sync with its rank and count network traffic per training step."""
 
     def __init__(self, accelerator: EmulatedAccelerator | None, counter: NicCounter | None) -> None:
-        self._accelerator, self._counter = accelerator, counter
+        self._accelerator = accelerator
+        self._counter = counter
         self._step_start_traffic: NicTraffic | None = None
 
     def wait_for_device(self) -> None:

@@ -36,7 +36,8 @@ from geartrain.perf.cluster.placement import Placement
 
 StartMethod = Literal["fork", "torchrun"]
 
-_FIRST_PORT, _NUM_PORTS = 20_000, 10_000
+_FIRST_PORT = 20_000
+_NUM_PORTS = 10_000
 PICKLED_JOB_FILE = "job"
 """Name of the file in the run folder that holds the pickled job for ranks started by torchrun."""
 
@@ -66,7 +67,8 @@ def make_child_process_specs(
 
     With `prefix_output`, each rank has its own stdout and stderr, so that its lines can be labeled.
     """
-    host_by_rank, port = network.plan.host_by_rank, _next_port()
+    host_by_rank = network.plan.host_by_rank
+    port = _next_port()
     master = network.info.addresses[host_by_rank[0]]
     if start == "torchrun":
         Path(job.folder, PICKLED_JOB_FILE).write_bytes(pickle.dumps((multiprocessing_spawn_data(), job)))
@@ -149,7 +151,8 @@ def output_descriptors(num_ranks: int, prefix: bool) -> Iterator[list[int]]:
     if not prefix:
         yield [1, 2]
         return
-    threads, writers = [], []
+    threads = []
+    writers = []
     for rank in range(num_ranks):
         for stream in (1, 2):
             read, write = os.pipe()

@@ -62,7 +62,9 @@ class Supervisor:
     """
 
     def __init__(self, control: Connection, parent: int, run_id: str) -> None:
-        self._control, self._parent, self._run_id = control, os.pidfd_open(parent), run_id
+        self._control = control
+        self._parent = os.pidfd_open(parent)
+        self._run_id = run_id
         self._networks: dict[NetworkPlan, EmulatedNetwork] = {}
         self._num_built = 0
 
@@ -124,13 +126,11 @@ class _SupervisedRun:
     def __init__(
         self, control: Connection, parent: int, run_id: str, network: EmulatedNetwork, request: RunChildrenRequest
     ) -> None:
-        self._control, self._parent, self._run_id, self._network, self._request = (
-            control,
-            parent,
-            run_id,
-            network,
-            request,
-        )
+        self._control = control
+        self._parent = parent
+        self._run_id = run_id
+        self._network = network
+        self._request = request
         self._failed: dict[int, int] = {}
         self._start_traffic: dict[str, tuple[int, int]] = {}
         self._kill_at: float | None = None
@@ -142,7 +142,8 @@ class _SupervisedRun:
         """Run all processes to completion and return their statuses and traffic."""
         descriptors = self._receive_descriptors()
         self._network.packet_delay_statistics()
-        self._start_traffic, self._cpu_usage = self._network.link_traffic(), CpuUsageCounter()
+        self._start_traffic = self._network.link_traffic()
+        self._cpu_usage = CpuUsageCounter()
         start_socket, child_socket = socket.socketpair()
         try:
             for index, child in enumerate(self._request.children):
@@ -156,7 +157,8 @@ class _SupervisedRun:
                 os.close(descriptor)
             while self._ranks:
                 self._wait_for_event(start_socket)
-            cpu_usage, after = self._cpu_usage.read(), self._network.link_traffic()
+            cpu_usage = self._cpu_usage.read()
+            after = self._network.link_traffic()
         finally:
             start_socket.close()
             self._kill_all()
@@ -214,7 +216,8 @@ class _SupervisedRun:
         """Start injecting link faults and counting link traffic when the user's program begins, after setup."""
         if start_socket.recv(1):
             self._link_faults.begin(time.monotonic())
-            self._start_traffic, self._cpu_usage = self._network.link_traffic(), CpuUsageCounter()
+            self._start_traffic = self._network.link_traffic()
+            self._cpu_usage = CpuUsageCounter()
             start_socket.send(b"!")
         else:
             start_socket.close()
@@ -271,7 +274,9 @@ def _to_picklable_error(error: Exception) -> BaseException:
 
 def main() -> None:
     """Run the supervisor process with the arguments DESCRIPTOR PARENT RUN."""
-    control, parent, run_id = Connection(int(sys.argv[1])), int(sys.argv[2]), sys.argv[3]
+    control = Connection(int(sys.argv[1]))
+    parent = int(sys.argv[2])
+    run_id = sys.argv[3]
     marker_file = register_run(run_id, parent)
     try:
         try:

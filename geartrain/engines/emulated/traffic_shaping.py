@@ -117,7 +117,8 @@ def apply_link_state(
         index: Index of the path in `paths`.
         use_netem: Whether netem adds its delay, in which case netem drops the packets.
     """
-    path, single_path = paths[index], len(paths) == 1 and not paths[0].destination_nodes
+    path = paths[index]
+    single_path = len(paths) == 1 and not paths[0].destination_nodes
     bandwidth = round(
         min(path.bandwidth, state.bandwidth * (mtu + ETHERNET_HEADER_BYTES) / (mtu - TCP_IP_HEADER_BYTES))
     )

@@ -31,7 +31,9 @@ from geartrain.common.os_features import require_posix
 
 SECRET_ENV_VAR = "GEARTRAIN_SECRET"
 _MIN_SECRET_BYTES = 16
-_NONCE_BYTES, _HMAC_BYTES, _INT_BYTES = 32, 32, 8
+_NONCE_BYTES = 32
+_HMAC_BYTES = 32
+_INT_BYTES = 8
 _CLIENT_HELLO_BYTES = _NONCE_BYTES + _INT_BYTES + _HMAC_BYTES
 _MAX_EXTRA_CONNECTIONS = 64  # Beyond this, the oldest unauthenticated connection is closed.
 _KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
@@ -46,7 +48,8 @@ def load_secret() -> bytes:
         ConfigurationError: If the secret is too short, or the file is unreadable or accessible to other users.
     """
     if SECRET_ENV_VAR in os.environ:
-        source, secret = SECRET_ENV_VAR, os.fsencode(os.environ[SECRET_ENV_VAR]).strip()
+        source = SECRET_ENV_VAR
+        secret = os.fsencode(os.environ[SECRET_ENV_VAR]).strip()
     else:
         source = os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "geartrain/secret")
         try:
@@ -91,8 +94,11 @@ class SignedConnection:
 
     def __init__(self, sock: socket.socket, send_key: bytes, receive_key: bytes) -> None:
         sock.settimeout(None)
-        self._sock, self._send_key, self._receive_key = sock, send_key, receive_key
-        self._sent, self._received = itertools.count(), itertools.count()
+        self._sock = sock
+        self._send_key = send_key
+        self._receive_key = receive_key
+        self._sent = itertools.count()
+        self._received = itertools.count()
 
     def send(self, message: Any) -> None:
         """Send `message`. This is not thread-safe."""
@@ -111,7 +117,8 @@ class SignedConnection:
         return data + derive_key(self._send_key, str(next(self._sent)), data)
 
     def _receive_verified(self, size: int) -> bytes:
-        data, tag = _receive_exactly(self._sock, size), _receive_exactly(self._sock, _HMAC_BYTES)
+        data = _receive_exactly(self._sock, size)
+        tag = _receive_exactly(self._sock, _HMAC_BYTES)
         if not hmac.compare_digest(tag, derive_key(self._receive_key, str(next(self._received)), data)):
             raise ConnectionError("a message has no valid signature")
         return data
@@ -154,7 +161,8 @@ def accept_rank_connections(
     Raises:
         ConfigurationError: If a rank has not authenticated within `timeout` seconds.
     """
-    handshakes, deadline = _HandshakeServer(server, secret, ranks), time.monotonic() + timeout
+    handshakes = _HandshakeServer(server, secret, ranks)
+    deadline = time.monotonic() + timeout
     while len(handshakes.joined) < len(ranks) and (remaining := deadline - time.monotonic()) > 0:
         handshakes.poll(remaining)
     for sock in handshakes.pending:
@@ -179,7 +187,9 @@ class _HandshakeServer:
 
     def __init__(self, server: socket.socket, secret: bytes, ranks: range) -> None:
         server.setblocking(False)
-        self._server, self._secret, self._ranks = server, secret, ranks
+        self._server = server
+        self._secret = secret
+        self._ranks = ranks
         self.pending: dict[socket.socket, bytes] = {}
         self.joined: dict[int, SignedConnection] = {}
 
@@ -209,7 +219,8 @@ class _HandshakeServer:
         self.pending[sock] += data
         if len(data) < missing:
             return
-        transcript, proof = self.pending[sock][:-_HMAC_BYTES], self.pending[sock][-_HMAC_BYTES:]
+        transcript = self.pending[sock][:-_HMAC_BYTES]
+        proof = self.pending[sock][-_HMAC_BYTES:]
         session = derive_key(self._secret, "session", transcript)
         if not hmac.compare_digest(proof, derive_key(session, "client proof")):
             raise ConnectionError

@@ -175,7 +175,8 @@ def configure_child_interpreters() -> Iterator[None]:
     would repeat a script that has no main guard.
     """
     defaults = {"OMP_NUM_THREADS": "1"} | ({} if IS_LINUX else {"OBJC_DISABLE_INITIALIZE_FORK_SAFETY": "YES"})
-    main, sys.modules["__main__"] = sys.modules["__main__"], ModuleType("__main__")
+    main = sys.modules["__main__"]
+    sys.modules["__main__"] = ModuleType("__main__")
     try:
         with temporary_environ({name: os.environ.get(name, value) for name, value in defaults.items()}):
             yield

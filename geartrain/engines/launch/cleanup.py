@@ -39,7 +39,8 @@ class ProcessIdentity:
         import psutil
 
         try:
-            boot_time, process = psutil.boot_time(), psutil.Process(pid)
+            boot_time = psutil.boot_time()
+            process = psutil.Process(pid)
             if process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
                 return None
             return ProcessIdentity(pid, round(100 * (process.create_time() - boot_time)))

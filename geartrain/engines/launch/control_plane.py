@@ -39,7 +39,10 @@ class StoreCoordinationLog(CoordinationLog):
     """
 
     def __init__(self, store: Any, recorder: RankLogRecorder, name: str) -> None:
-        self._store, self._recorder, self._name, self._num_read = store, recorder, name, 0
+        self._store = store
+        self._recorder = recorder
+        self._name = name
+        self._num_read = 0
 
     def post(self, entry: CoordinationMessage) -> None:
         append_coordination_message(self._store, entry)
@@ -79,7 +82,10 @@ class RealControlPlane(ControlPlane):
         elastic: bool = False,
     ) -> None:
         self.elastic = elastic
-        self._ctx, self._recorder, self._generators, self._make_store = ctx, recorder, generators, make_store
+        self._ctx = ctx
+        self._recorder = recorder
+        self._generators = generators
+        self._make_store = make_store
 
     def open_coordination_log(self, name: str) -> CoordinationLog:
         return StoreCoordinationLog(self._make_store(coordination_log_prefix(name)), self._recorder, name)
@@ -93,7 +99,8 @@ class RealControlPlane(ControlPlane):
 
     def resume_clock_at(self, timestamp: float) -> None:
         # Rank 0 posts its time once all ranks are ready, and all use it so that their clocks agree.
-        ready, time_log = self.open_coordination_log("go on"), self.open_coordination_log("the moment")
+        ready = self.open_coordination_log("go on")
+        time_log = self.open_coordination_log("the moment")
         ready.post([self._ctx.rank])
         if self._ctx.rank == 0:
             num_ready = 0

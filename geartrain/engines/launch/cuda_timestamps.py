@@ -40,7 +40,8 @@ class DeviceTimestamps:
         self._event: Callable[[], Any] = event or (lambda: torch.cuda.Event(enable_timing=True))
         self._pending: deque[tuple[CudaEventLike, Any, str]] = deque()
         self._lock = threading.Lock()
-        self._anchor, self._anchor_time = self._event(), 0.0
+        self._anchor = self._event()
+        self._anchor_time = 0.0
         self._anchor.record()
         self._anchor.synchronize()
         self._anchor_time = time.monotonic()

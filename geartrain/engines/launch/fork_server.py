@@ -8,7 +8,8 @@ import os
 
 from geartrain.engines.launch.cleanup import remove_run_folders
 
-_SERVER_PID, _PARENT_PID = os.getpid(), os.getppid()
+_SERVER_PID = os.getpid()
+_PARENT_PID = os.getppid()
 
 
 def _exit_immediately() -> None:

@@ -109,14 +109,16 @@ class LaunchTopology:
 
     def torchrun_env(self) -> dict[str, str]:
         """Return the equivalent torchrun environment variables."""
-        rank, machine = self.env.rank, self.machine_by_rank[self.env.rank]
+        rank = self.env.rank
+        machine = self.machine_by_rank[self.env.rank]
         local_peers = [other for other, node in enumerate(self.machine_by_rank) if node == machine]
         local = {"LOCAL_RANK": str(local_peers.index(rank)), "LOCAL_WORLD_SIZE": str(len(local_peers))}
         return {**local, **self.env.torchrun_env()}
 
     def __str__(self) -> str:
         """Return a one-line summary of the processes, nodes and devices."""
-        size, machines = self.env.size, self.num_machines
+        size = self.env.size
+        machines = self.num_machines
         where = f"on {machines} machines" if machines > 1 else f"on {self.host_infos[0].name}"
         return f"{size} process{'es' * (size > 1)} {where}, started by {self.env.launcher}; {self._describe_devices()}"
 
@@ -251,7 +253,8 @@ def configure_network_interfaces(topology: LaunchTopology) -> None:
 
 def find_peer_interface(topology: LaunchTopology) -> str | None:
     """Return the network interface that routes to rank 0's node or, when called on that node, to another node."""
-    rank, machines = topology.env.rank, topology.machine_by_rank
+    rank = topology.env.rank
+    machines = topology.machine_by_rank
     if machines[rank] != machines[0]:
         return interface_with_address(topology.host_infos[rank].address)
     other = next(info for info, machine in zip(topology.host_infos, machines, strict=True) if machine != machines[0])

@@ -16,7 +16,9 @@ from geartrain.common.errors import ConfigurationError
 DEFAULT_MASTER_PORT = 29500
 """Default rendezvous port, the same as PyTorch's."""
 
-_FIRST_SLURM_PORT, _NUM_SLURM_PORTS = 20_000, 10_000  # below those that systems hand out by themselves; chosen
+# below those that systems hand out by themselves; chosen
+_FIRST_SLURM_PORT = 20_000
+_NUM_SLURM_PORTS = 10_000
 
 
 @dataclass(frozen=True)
@@ -141,19 +143,24 @@ def detect_launcher(environ: Mapping[str, str] | None = None) -> LaunchEnv | Non
 
 
 def _parse_launch_env(names: _LauncherEnvVarNames, environ: Mapping[str, str]) -> LaunchEnv:
-    rank, size = _int_from_env(environ, names.rank), _int_from_env(environ, names.world_size)
+    rank = _int_from_env(environ, names.rank)
+    size = _int_from_env(environ, names.world_size)
     assert rank is not None and size is not None, "looked at before"
-    local_rank, local_size = _int_from_env(environ, names.local_rank), _int_from_env(environ, names.local_world_size)
+    local_rank = _int_from_env(environ, names.local_rank)
+    local_size = _int_from_env(environ, names.local_world_size)
     if not 0 <= rank < size:
         raise ConfigurationError(
             f"{names.launcher} says that this is process {rank} of {size} ({names.rank}={rank}, "
             f"{names.world_size}={size}); expected a rank from 0 to the world size - 1"
         )
     if names.launcher == "Kubernetes" and local_rank is None:
-        local_rank, local_size = 0, 1  # a pod is a machine of its own, with one process in it
+        # a pod is a machine of its own, with one process in it
+        local_rank = 0
+        local_size = 1
     if names.launcher == "srun":
         local_size = _slurm_local_size(environ)
-    address, port = environ.get("MASTER_ADDR"), _int_from_env(environ, "MASTER_PORT")
+    address = environ.get("MASTER_ADDR")
+    port = _int_from_env(environ, "MASTER_PORT")
     if names.launcher == "srun":
         if local_size != size:
             address = address or first_slurm_host(environ.get("SLURM_STEP_NODELIST", ""))
@@ -203,5 +210,6 @@ def _slurm_local_size(environ: Mapping[str, str]) -> int | None:
 
 def _slurm_port(environ: Mapping[str, str]) -> int:
     """Derive a port from the Slurm job and step IDs, since several steps may share a node."""
-    job, step = _int_from_env(environ, "SLURM_JOB_ID") or 0, _int_from_env(environ, "SLURM_STEP_ID") or 0
+    job = _int_from_env(environ, "SLURM_JOB_ID") or 0
+    step = _int_from_env(environ, "SLURM_STEP_ID") or 0
     return _FIRST_SLURM_PORT + (101 * job + step) % _NUM_SLURM_PORTS

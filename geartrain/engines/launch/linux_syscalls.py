@@ -10,9 +10,12 @@ from typing import Any
 
 from geartrain.common.os_features import IS_LINUX
 
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER, _PR_SET_TIMERSLACK = 1, 36, 29
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_PR_SET_TIMERSLACK = 29
 _F_SETSIG = 10
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 libc: Any = ctypes.CDLL(None, use_errno=True) if IS_LINUX else None
 
 

@@ -120,7 +120,8 @@ def launch(
         RunError: If a rank fails or the run hangs. See `LaunchOutcome.to_run_record`.
     """
     require_posix("a run on real processes")
-    outcome, start_time = LaunchOutcome(tuple(roles), engine), time.monotonic()
+    outcome = LaunchOutcome(tuple(roles), engine)
+    start_time = time.monotonic()
     folder = new_run_folder()
     try:
         create_steps_file(folder, len(roles))

@@ -92,7 +92,8 @@ class LocalRendezvous(RendezvousHandler):
     """
 
     def __init__(self, run_id: str, before_rendezvous: Callable[[], None]) -> None:
-        self._run_id, self._before_rendezvous = run_id, before_rendezvous
+        self._run_id = run_id
+        self._before_rendezvous = before_rendezvous
 
     @property
     def use_agent_store(self) -> bool:

@@ -48,12 +48,10 @@ class LaunchOutcome:
 
     def reset(self) -> None:
         """Clear the failures of the previous attempt before a restart."""
-        self.failed_exit_codes, self.lost_worker_exit_codes, self.killed_worker_reasons, self.hang_diagnosis = (
-            {},
-            {},
-            {},
-            None,
-        )
+        self.failed_exit_codes = {}
+        self.lost_worker_exit_codes = {}
+        self.killed_worker_reasons = {}
+        self.hang_diagnosis = None
 
     def to_run_record(self) -> RunRecord:
         """Return the run record, or raise the error that ended the run with the partial record attached."""
@@ -91,11 +89,10 @@ class LaunchOutcome:
         if self.hang_diagnosis is not None:
             self._raise_hang_error(self.hang_diagnosis)
         rank = self._root_cause_rank()
-        report, step = (
-            self.exit_reports[rank],
-            self.last_step_by_rank[rank] if self.last_step_by_rank[rank] >= 0 else None,
-        )
-        where, during = f"rank {rank} ({self.roles[rank]})", self._describe_last_step(rank)
+        report = self.exit_reports[rank]
+        step = self.last_step_by_rank[rank] if self.last_step_by_rank[rank] >= 0 else None
+        where = f"rank {rank} ({self.roles[rank]})"
+        during = self._describe_last_step(rank)
         if report is not None and report.failure is not None:
             _raise_rank_failure(report.failure, rank, step, where, during)
         if report is not None and report.status == "stopped" and report.signal == signal.SIGINT:

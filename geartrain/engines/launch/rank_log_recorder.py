@@ -57,7 +57,8 @@ class RankLogRecorder:
     """
 
     def __init__(self, log: RankLog, origin: float | None = None) -> None:
-        self.log, self.origin = log, time.monotonic() if origin is None else origin
+        self.log = log
+        self.origin = time.monotonic() if origin is None else origin
         self.recording = True
         self.comm_error: BaseException | None = None
         self.engine_hooks: EngineHooks | None = None

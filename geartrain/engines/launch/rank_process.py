@@ -142,7 +142,9 @@ class RankProcess:
     """Per-process state of a rank: its recorder, heartbeat and exit reporting."""
 
     def __init__(self, job: RankJob, rank: int) -> None:
-        self.job, self.rank, self.role = job, rank, job.roles[rank]
+        self.job = job
+        self.rank = rank
+        self.role = job.roles[rank]
         clock = Path(job.folder, TIME_ORIGIN_FILE)
         origin = float(clock.read_text()) if clock.exists() else job.time_origin
         self.recorder = RankLogRecorder(RankLog(rank, self.role), origin)
@@ -150,7 +152,8 @@ class RankProcess:
             self.recorder.on_clock = lambda origin: self.write_run_file(
                 TIME_ORIGIN_FILE, repr(origin - job.clock_offset)
             )
-        self._lock, self._ended = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._ended = False
         with open(Path(job.folder, "steps"), "r+b") as file:
             self._steps = mmap.mmap(file.fileno(), 0)
         self.on_step(BEFORE_FIRST_STEP)
@@ -221,7 +224,8 @@ class RankProcess:
 
     def _treat_early_exit_as_failure(self) -> None:
         """Make `os._exit(0)` during a run count as a failure, since the launcher would otherwise wait forever."""
-        real_exit, process = os._exit, os.getpid()
+        real_exit = os._exit
+        process = os.getpid()
 
         def checked_exit(status: int) -> NoReturn:
             early = os.getpid() == process and status == 0 and not self._ended

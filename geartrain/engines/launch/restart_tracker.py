@@ -57,7 +57,10 @@ class RestartTracker:
     """
 
     def __init__(self, job: RankJob, outcome: LaunchOutcome, watchdog: Watchdog, max_restarts: int) -> None:
-        self._job, self._outcome, self._watchdog, self.max_restarts = job, outcome, watchdog, max_restarts
+        self._job = job
+        self._outcome = outcome
+        self._watchdog = watchdog
+        self.max_restarts = max_restarts
         self._past_attempts: list[_FinishedAttempt] = []
 
     @property
@@ -71,14 +74,14 @@ class RestartTracker:
         Args:
             failed: Exit codes by failed rank.
         """
-        outcome, folder, now = self._outcome, Path(self._job.folder), time.monotonic()
+        outcome = self._outcome
+        folder = Path(self._job.folder)
+        now = time.monotonic()
         outcome.failed_exit_codes = dict(failed)
         self.collect_exit_reports()
         record, reason = _summarize_attempt(outcome)
-        start, end_time = (
-            _read_attempt_start(folder),
-            now - float(_read_text_if_exists(folder / TIME_ORIGIN_FILE) or self._job.time_origin),
-        )
+        start = _read_attempt_start(folder)
+        end_time = now - float(_read_text_if_exists(folder / TIME_ORIGIN_FILE) or self._job.time_origin)
         exited_cleanly = exited_for_restart(record.results)
         last_save_time = float(_read_text_if_exists(folder / LAST_SAVE_FILE) or 0.0)
         self._past_attempts.append(

@@ -18,7 +18,8 @@ from geartrain.engines.launch.rank_process import RankProcess
 from geartrain.training.checkpoint.manager import find_last_valid_checkpoint, read_checkpoint_metadata
 from geartrain.training.trainer import Trainer
 
-ATTEMPT_START_FILE, LAST_SAVE_FILE = "begun", "saved"
+ATTEMPT_START_FILE = "begun"
+LAST_SAVE_FILE = "saved"
 """Names of the files in which ranks report when a run last started or restarted, and when it last checkpointed."""
 
 

@@ -128,8 +128,12 @@ class _AttemptRunner:
         outcome: LaunchOutcome,
         attempts: RestartTracker,
     ) -> None:
-        self._hosts, self._can_lose, self._job, self._prefix = hosts, can_lose, job, prefix_output
-        self._outcome, self._attempts = outcome, attempts
+        self._hosts = hosts
+        self._can_lose = can_lose
+        self._job = job
+        self._prefix = prefix_output
+        self._outcome = outcome
+        self._attempts = attempts
 
     def run_attempt(self) -> None:
         """Start all ranks and wait until they exit or the run cannot continue."""
@@ -146,7 +150,9 @@ class _AttemptRunner:
 
     def _monitor_ranks(self, running: dict[int, ProcessHandle], store: Any) -> None:
         """Wait until all ranks have exited or a required one has failed."""
-        job, outcome, attempts = self._job, self._outcome, self._attempts
+        job = self._job
+        outcome = self._outcome
+        attempts = self._attempts
         while running:
             wait([process.sentinel for process in running.values()])
             for rank, process in list(running.items()):

@@ -47,7 +47,8 @@ class RealTraceRecorder:
     """Records named time intervals and counters in a rank's log, for profiling."""
 
     def __init__(self, recorder: RankLogRecorder) -> None:
-        self._recorder, self._lock = recorder, threading.Lock()
+        self._recorder = recorder
+        self._lock = threading.Lock()
 
     @contextmanager
     def span(self, name: str) -> Iterator[None]:
@@ -68,7 +69,8 @@ class RealQueue(Queue):
     """Queue between a rank's threads. All share one condition variable, which enables `wait_any`."""
 
     def __init__(self, ctx: RealContext) -> None:
-        self._ctx, self._items = ctx, deque[Any]()
+        self._ctx = ctx
+        self._items = deque[Any]()
 
     def put(self, item: Any) -> None:
         self._ctx.recorder.wait_for_device()  # not with the lock held: it may take long
@@ -92,9 +94,12 @@ class RealBackgroundTask(BackgroundTask):
     """Background task on a daemon thread. The rank joins non-daemon tasks itself when it finishes."""
 
     def __init__(self, ctx: RealContext, fn: Callable[[], None], name: str, daemon: bool) -> None:
-        self.name, self.daemon = name, daemon
-        self._ctx, self._fn = ctx, fn
-        self._ended, self._error = False, None
+        self.name = name
+        self.daemon = daemon
+        self._ctx = ctx
+        self._fn = fn
+        self._ended = False
+        self._error = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -171,15 +176,23 @@ class RealContext(Context):
         workers: dist.ProcessGroup | None,
         everyone: dist.ProcessGroup,
     ) -> None:
-        self.rank, self.world_size, self.num_workers = config.rank, config.world_size, config.num_workers
-        self.role, self.device, self.seed, self.uses_meta_tensors = config.role, config.device, config.seed, False
+        self.rank = config.rank
+        self.world_size = config.world_size
+        self.num_workers = config.num_workers
+        self.role = config.role
+        self.device = config.device
+        self.seed = config.seed
+        self.uses_meta_tensors = False
         self.nodes = config.nodes
         if workers is not None:
             self.workers = workers
         self.everyone = everyone
         self.recorder = recorder
-        self.clock, self.trace = RealClock(recorder), RealTraceRecorder(recorder)
-        self.fail, self.changed, self.shutting_down = config.exit_with_error, threading.Condition(), False
+        self.clock = RealClock(recorder)
+        self.trace = RealTraceRecorder(recorder)
+        self.fail = config.exit_with_error
+        self.changed = threading.Condition()
+        self.shutting_down = False
         self._config = config
         self._rngs: dict[str, torch.Generator] = {}
         self.control_plane = RealControlPlane(self, recorder, self._rngs, config.make_store, config.elastic)

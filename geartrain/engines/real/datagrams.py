@@ -36,7 +36,9 @@ _FORCE_BUFFER_SIZE_OPTIONS = {
 _KERNEL_BYTES_PER_PACKET = (
     512  # bytes that the kernel counts for a packet besides; it rounds its memory up to a power of two, too
 )
-_SEND_TIMEOUT, _RETRY_DELAY = 1.0, 1e-4  # seconds; chosen
+# seconds; chosen
+_SEND_TIMEOUT = 1.0
+_RETRY_DELAY = 1e-4
 _IP_UDP_HEADER_BYTES = 28
 _MAX_COALESCE_DELAY = 2e-3  # seconds; chosen
 _LOG_MERGE_WINDOW = 0.05  # seconds within which sends outside operations are one entry of the log; chosen
@@ -57,7 +59,9 @@ class RealDatagrams(DatagramEndpoint):
 
     def __init__(self, name: str, store: Any, recorder: RankLogRecorder, rank: int, world_size: int, size: int) -> None:
         require_posix("a strategy that sends datagrams")
-        self._name, self._recorder, self._rank = name, recorder, rank
+        self._name = name
+        self._recorder = recorder
+        self._rank = rank
         self._sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._sock.setblocking(False)
         interface = os.environ.get("GLOO_SOCKET_IFNAME", LOOPBACK_INTERFACE).split(",")[0]
@@ -73,8 +77,10 @@ class RealDatagrams(DatagramEndpoint):
         self._packets = make_packet_socket(self._sock, addresses, min(gso_size for *_, gso_size in endpoints))
         self._buffer = np.empty((2 * MAX_PACKETS_PER_CALL, -(-size // 8) * 8), np.uint8)
         self._lengths = np.zeros(2 * MAX_PACKETS_PER_CALL, np.uint32)
-        self._rate, self._rate_updated_at = 0.0, recorder.now()
-        self._readable, self._writable = select.poll(), select.poll()
+        self._rate = 0.0
+        self._rate_updated_at = recorder.now()
+        self._readable = select.poll()
+        self._writable = select.poll()
         self._readable.register(self._sock, select.POLLIN)
         self._writable.register(self._sock, select.POLLOUT)
         self._operation: CommOp | None = None
@@ -96,7 +102,8 @@ class RealDatagrams(DatagramEndpoint):
         last_progress = self._recorder.now()
         while len(packets):
             sent = self._packets.send(target, packets)
-            packets, now = packets[sent:], self._recorder.now()
+            packets = packets[sent:]
+            now = self._recorder.now()
             if sent:
                 last_progress = now
             elif now - last_progress > _SEND_TIMEOUT:
@@ -107,7 +114,8 @@ class RealDatagrams(DatagramEndpoint):
 
     def _standalone_send_op(self, size: int) -> CommOp:
         """Return the log entry for packets sent outside any collective. Sends in quick succession share one entry."""
-        now, op = self._recorder.now(), self._last
+        now = self._recorder.now()
+        op = self._last
         if op is None or now - op.posted > _LOG_MERGE_WINDOW or op.task_name != self._recorder.task_name:
             key = (self._name, "d", self._rank, self._num_sends)
             op = self._last = CommOp(key, "send", 0, 0, now, self._recorder.task_name, (self._rank,), size, done=now)
@@ -187,7 +195,8 @@ def _max_gso_size(interface: str, size: int) -> int:
 
     with IPRoute() as route:
         (link,) = route.get_links(ifname=interface)
-    gso_size, mtu = link.get_attr("IFLA_GSO_MAX_SIZE"), link.get_attr("IFLA_MTU")
+    gso_size = link.get_attr("IFLA_GSO_MAX_SIZE")
+    mtu = link.get_attr("IFLA_MTU")
     return int(gso_size) if gso_size and size + _IP_UDP_HEADER_BYTES <= mtu else 0
 
 

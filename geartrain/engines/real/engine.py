@@ -72,7 +72,9 @@ class RealEngine(Engine):
         self, device: DeviceType | None = None, timeout: float = DEFAULT_TIMEOUT, max_restarts: int = 0
     ) -> None:
         check_int_range("max_restarts", max_restarts, minimum=0)
-        self.device, self.timeout, self.max_restarts = device, timeout, max_restarts
+        self.device = device
+        self.timeout = timeout
+        self.max_restarts = max_restarts
 
     def run(
         self,
@@ -100,20 +102,20 @@ class RealEngine(Engine):
         return self._run(main, Placement(cluster, workers, services), seed)
 
     def _run(self, main: Callable[[Context], Any], placement: Placement, seed: int) -> RunRecord:
-        workers, size = placement.num_workers, placement.num_ranks
+        workers = placement.num_workers
+        size = placement.num_ranks
         roles = [placement.role(rank) for rank in range(size)]
         survives = isinstance(main, HasLostWorkerPolicy) and main.on_lost_worker == "survives"
         leader = current_coordinator()
         hosts: MultiNodeRankLaunchBackend | None = None
         if leader is not None:
             assignment = leader.assign_ranks(workers, placement.services)
-            hosts, nodes, devices = (
-                leader.make_rank_launch_backend(assignment),
-                assignment.machine_by_rank,
-                assignment.cuda_index_by_rank,
-            )
+            hosts = leader.make_rank_launch_backend(assignment)
+            nodes = assignment.machine_by_rank
+            devices = assignment.cuda_index_by_rank
         else:
-            nodes, devices = placement.nodes, assign_devices(workers, (0,) * size, [_visible_devices()] * size)
+            nodes = placement.nodes
+            devices = assign_devices(workers, (0,) * size, [_visible_devices()] * size)
         program = FunctionProgram(main, workers, seed, self._select_devices(devices, workers), nodes, survives)
         kwargs = launch_kwargs(hosts, survives)
         return launch(program, roles, timeout=self.timeout, max_restarts=self.max_restarts, **kwargs)
@@ -274,7 +276,8 @@ class FunctionProgram:
 
     def _make_context(self, rank: RankProcess) -> RealContext:
         patch_tcp_store()
-        recorder, size = rank.recorder, len(rank.job.roles)
+        recorder = rank.recorder
+        size = len(rank.job.roles)
         recorder.recording = False
         log_all_process_groups(recorder, through_host=True)
         store = _connect_store(rank)
@@ -332,7 +335,8 @@ class FunctionProgram:
         local_world_size = (
             self.num_workers if single_host else self.nodes[: self.num_workers].count(self.nodes[rank.rank])
         )
-        os.environ["WORLD_SIZE"], os.environ["LOCAL_WORLD_SIZE"] = str(self.num_workers), str(local_world_size)
+        os.environ["WORLD_SIZE"] = str(self.num_workers)
+        os.environ["LOCAL_WORLD_SIZE"] = str(local_world_size)
         backend = "gloo" if self.devices[0] is None else "cpu:gloo,cuda:nccl"
         dist.init_process_group(backend, store=store, rank=rank.rank, world_size=self.num_workers)
         return dist.group.WORLD

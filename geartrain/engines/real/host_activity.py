@@ -25,12 +25,14 @@ class HostActivityRecorder:
     """Logs when the main thread loads data, collects garbage, saves or sleeps. Nested work counts as the outer one."""
 
     def __init__(self, recorder: RankLogRecorder) -> None:
-        self._recorder, self._activity = recorder, ScriptActivity()
+        self._recorder = recorder
+        self._activity = ScriptActivity()
         self._open: tuple[TimeCategory, float] | None = None
 
     def install(self) -> None:
         """Patch this process, before the script starts."""
-        recorder, steps = self._recorder, TrainingStepTracker()
+        recorder = self._recorder
+        steps = TrainingStepTracker()
         recorder.log.activity = self._activity
         steps.install_hooks(recorder.now)
         steps.on_step_end.append(lambda _, end_time: recorder.log.step_ends.append(end_time))
@@ -67,5 +69,7 @@ class HostActivityRecorder:
 
     def _end_interval(self, category: TimeCategory) -> None:
         if self._open is not None and self._open[0] is category:
-            begin, end, self._open = self._open[1], self._recorder.now(), None
+            begin = self._open[1]
+            end = self._recorder.now()
+            self._open = None
             self._activity.host_intervals.append(HostActivityInterval(begin, end, category, current_script_line(), end))

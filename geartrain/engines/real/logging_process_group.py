@@ -72,9 +72,11 @@ Checked against the bytes on the loopback device for 2, 3 and 4 ranks and buffer
 
 def collective_payload_size(call: CollectiveCall, size: int) -> tuple[int, int]:
     """Return the total tensor size that determines a collective's traffic, and the size of one element, in bytes."""
-    total, element_size = 0, 1
+    total = 0
+    element_size = 1
     for item in call.items:
-        input_bytes, output_bytes = _nbytes(item.inputs), _nbytes(item.outputs)
+        input_bytes = _nbytes(item.inputs)
+        output_bytes = _nbytes(item.outputs)
         element_size = (item.inputs or item.outputs)[0].element_size()
         match call.kind:
             case "all_gather":
@@ -100,7 +102,8 @@ def estimate_gloo_traffic(
     total = messages = 0
     for phase, algorithm in GLOO_ALGORITHMS[kind]:
         plan = plan_collective(phase, size, nbytes, element_size=element_size, root=root, algorithm=algorithm)
-        total, messages = total + plan.sent[rank], messages + plan.messages[rank]
+        total = total + plan.sent[rank]
+        messages = messages + plan.messages[rank]
     return total, messages
 
 
@@ -131,7 +134,9 @@ class RecordingGroup(ForwardingGroup):
     ) -> None:
         super().__init__(inner)
         self._through_host = through_host
-        self.recorder, self.label, self.ranks = recorder, label, tuple(ranks)
+        self.recorder = recorder
+        self.label = label
+        self.ranks = tuple(ranks)
         self._collectives = itertools.count()
         self._messages: defaultdict[tuple[int, int, int], itertools.count[int]] = defaultdict(itertools.count)
         self._in_flight: list[RecordedWork] = []
@@ -146,7 +151,8 @@ class RecordingGroup(ForwardingGroup):
         key = (self.label, "c", next(self._collectives))
         if call.kind == "all_to_all":
             others = [t.nbytes for item in call.items for r, t in enumerate(item.inputs) if r != self.group_rank]
-            nbytes, messages = sum(others), len(others)
+            nbytes = sum(others)
+            messages = len(others)
         else:
             nbytes, messages = estimate_gloo_traffic(
                 call.kind, self.group_size, self.group_rank, size, element_size, call.root
@@ -175,17 +181,20 @@ class RecordingGroup(ForwardingGroup):
         return self._post_p2p("recv", tensor, source, self.group_rank, tag)
 
     def _post_p2p(self, kind: str, tensor: Tensor, source: int | None, destination: int, tag: int) -> dist.Work:
-        recorder, is_send = self.recorder, kind == "send"
+        recorder = self.recorder
+        is_send = kind == "send"
         recorder.wait_for_device()
         op = CommOp((), kind, 0, int(is_send), recorder.now(), recorder.task_name, (), tensor.nbytes)
         op.nbytes = op.size if is_send else 0
         if source is None:
-            op.key, op.peers = (self.label, "p", None, destination, tag, -1), (self.ranks[destination],)
+            op.key = (self.label, "p", None, destination, tag, -1)
+            op.peers = (self.ranks[destination],)
         else:
             self.assign_message_key(op, source, destination, tag)
         if recorder.recording:
             self._log_operation(op)
-        work, buffer = RecordedWork(self, op, any_source=tag if source is None else None), tensor
+        work = RecordedWork(self, op, any_source=tag if source is None else None)
+        buffer = tensor
         if self._through_host and needs_host_staging(tensor):
             buffer = tensor.detach().cpu() if is_send else torch.empty_like(tensor, device="cpu")
             work.set_staging_buffer(buffer, None if is_send else tensor)
@@ -229,8 +238,11 @@ class RecordedWork(dist.Work):
 
     def __init__(self, group: RecordingGroup, op: CommOp, any_source: int | None = None) -> None:
         super().__init__()
-        self._group, self._op, self._any_source = group, op, any_source
-        self._is_recv, self._callback = op.kind == "recv", False
+        self._group = group
+        self._op = op
+        self._any_source = any_source
+        self._is_recv = op.kind == "recv"
+        self._callback = False
         self._host: Tensor | None = None
         self._target: Tensor | None = None
 
@@ -240,10 +252,12 @@ class RecordedWork(dist.Work):
 
     def set_staging_buffer(self, host: Tensor, target: Tensor | None) -> None:
         """Keep the `host` staging buffer alive, and copy it to `target`, if given, on completion."""
-        self._host, self._target = host, target
+        self._host = host
+        self._target = target
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        recorder, op = self._group.recorder, self._op
+        recorder = self._group.recorder
+        op = self._op
         if op.done >= 0 or not recorder.recording:
             return self._wait(timeout)
         recorder.wait_for_device()

@@ -46,7 +46,8 @@ def set_rank_process(process: RankProcess) -> None:
 
 def set_script_context(ctx: RealContext) -> None:
     """Make `script_context` return `ctx` until the default process group changes."""
-    _script_state.context, _script_state.default_group = ctx, dist.group.WORLD
+    _script_state.context = ctx
+    _script_state.default_group = dist.group.WORLD
 
 
 def script_context() -> RealContext:
@@ -64,7 +65,9 @@ def _create_context() -> RealContext:
         recorder.recording = False  # Without an engine, the log would grow and never be read.
     else:
         recorder = process.recorder
-    recording, recorder.recording = recorder.recording, False  # Keep setup traffic out of the log.
+    # Keep setup traffic out of the log.
+    recording = recorder.recording
+    recorder.recording = False
     try:
         _init_default_group()
         ctx = RealContext(

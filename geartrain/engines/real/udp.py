@@ -31,8 +31,12 @@ Address = tuple[str, int]
 
 MAX_PACKETS_PER_CALL = 256
 """Packets per system call, chosen so that the call overhead is negligible."""
-_UDP_SEGMENT, _UDP_GRO = 103, 104
-_MAX_SEGMENTS, _MAX_GSO_BYTES, _HEADER_BYTES = 64, 65_535, 42  # limits of one offloaded send
+_UDP_SEGMENT = 103
+_UDP_GRO = 104
+# limits of one offloaded send
+_MAX_SEGMENTS = 64
+_MAX_GSO_BYTES = 65_535
+_HEADER_BYTES = 42
 _INT32_STRUCT = struct.Struct("=i")
 _RETRY_ERRNOS = frozenset({errno.EAGAIN, errno.EINTR, errno.ENOBUFS})
 _IOVEC = np.dtype([("base", np.uint64), ("length", np.uint64)])
@@ -98,12 +102,15 @@ class OffloadPacketSocket:
     """
 
     def __init__(self, sock: socket.socket, addresses: Sequence[Address], gso_size: int) -> None:
-        self._sock, self._addresses, self._gso_size = sock, list(addresses), gso_size
+        self._sock = sock
+        self._addresses = list(addresses)
+        self._gso_size = gso_size
         self._coalesced = np.empty(_MAX_GSO_BYTES, np.uint8)
 
     def send(self, target: int, packets: NDArray[np.uint8]) -> int:
         packets = np.ascontiguousarray(packets)
-        packet_size, address = packets.shape[1], self._addresses[target]
+        packet_size = packets.shape[1]
+        address = self._addresses[target]
         per_call = max(1, min(_MAX_SEGMENTS, (min(self._gso_size, _MAX_GSO_BYTES) - _HEADER_BYTES) // packet_size))
         ancillary = [(socket.IPPROTO_UDP, _UDP_SEGMENT, struct.pack("=H", packet_size))]
         for begin in range(0, len(packets), per_call):
@@ -117,7 +124,8 @@ class OffloadPacketSocket:
         return len(packets)
 
     def receive(self, buffer: NDArray[np.uint8], lengths: NDArray[np.uint32]) -> int:
-        num_received, coalesced = 0, self._coalesced
+        num_received = 0
+        coalesced = self._coalesced
         while len(buffer) - num_received >= _MAX_SEGMENTS:
             try:
                 size, ancillary, *_ = self._sock.recvmsg_into([coalesced.data], socket.CMSG_SPACE(_INT32_STRUCT.size))
@@ -150,7 +158,8 @@ class PlainPacketSocket:
     """
 
     def __init__(self, sock: socket.socket, addresses: Sequence[Address]) -> None:
-        self._sock, self._addresses = sock, list(addresses)
+        self._sock = sock
+        self._addresses = list(addresses)
 
     def send(self, target: int, packets: NDArray[np.uint8]) -> int:
         for number, packet in enumerate(packets):
@@ -182,12 +191,14 @@ class MmsgPacketSocket:
             struct.pack("=H", socket.AF_INET) + struct.pack("!H4s8x", p, socket.inet_aton(h)) for h, p in addresses
         ]
         self._names = np.frombuffer(b"".join(names), np.uint8).reshape(len(names), -1).copy()
-        self._out, self._in = _MmsgBuffers(), _MmsgBuffers()
+        self._out = _MmsgBuffers()
+        self._in = _MmsgBuffers()
         self._out.headers["name_length"] = self._names.shape[1]
 
     def send(self, target: int, packets: NDArray[np.uint8]) -> int:
         packets = np.ascontiguousarray(packets)
-        buffers, done = self._out, 0
+        buffers = self._out
+        done = 0
         buffers.headers["name"] = self._names.ctypes.data + target * self._names.shape[1]
         while done < len(packets):
             count = buffers.set_packet_buffers(packets[done : done + MAX_PACKETS_PER_CALL])

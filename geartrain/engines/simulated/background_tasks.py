@@ -22,14 +22,16 @@ class TaskReadyNotifier:
     """
 
     def __init__(self, simulation: SimulationState) -> None:
-        self.simulation, self.scheduler = simulation, simulation.scheduler
+        self.simulation = simulation
+        self.scheduler = simulation.scheduler
         self.count = 0
         self._changed = SimEvent("anything to become ready")
 
     def notify(self) -> None:
         """Wake all threads that are blocked in `wait`."""
         self.count += 1
-        changed, self._changed = self._changed, SimEvent("anything to become ready")
+        changed = self._changed
+        self._changed = SimEvent("anything to become ready")
         self.scheduler.fire_event(changed)
 
     def wait(self, deadline: float | None, reason: str) -> bool:
@@ -92,7 +94,8 @@ class SimulatedBackgroundTask(BackgroundTask):
     def __init__(
         self, notifier: TaskReadyNotifier, name: str, start: Callable[[Callable[[], None]], SimThread]
     ) -> None:
-        self._notifier, self.name = notifier, name
+        self._notifier = notifier
+        self.name = name
         self._thread = start(notifier.notify)
 
     def join(self) -> None:

@@ -56,7 +56,8 @@ def copy_data(target: Tensor, source: Tensor) -> None:
     if target.is_sparse:  # `data` of a sparse tensor would not share its values
         target.copy_(source)
         return
-    target, source = target.data, source.data
+    target = target.data
+    source = source.data
     if source.shape == target.shape:
         target.copy_(source)
     elif source.numel() == target.numel():

@@ -121,7 +121,9 @@ class PendingCollective:
     )
 
     def __init__(self, group_state: SimulatedGroupState, sequence: int, call_sig: tuple[Any, ...], size: int) -> None:
-        self.group_state, self.sequence, self.signature = group_state, sequence, call_sig
+        self.group_state = group_state
+        self.sequence = sequence
+        self.signature = call_sig
         self.mismatched_signature: tuple[Any, ...] | None = None
         self.calls: list[CollectiveCall | None] = [None] * group_state.size
         self.ops: list[CommOp] = []
@@ -172,8 +174,14 @@ class PendingMessage:
         op: CommOp,
         on_receive: Callable[[Tensor], None] | None = None,
     ) -> None:
-        self.group_state, self.tensor, self.is_send, self.on_receive = group_state, tensor, is_send, on_receive
-        self.group_rank, self.peer, self.tag, self.op = group_rank, peer, tag, op
+        self.group_state = group_state
+        self.tensor = tensor
+        self.is_send = is_send
+        self.on_receive = on_receive
+        self.group_rank = group_rank
+        self.peer = peer
+        self.tag = tag
+        self.op = op
         self.matched = False
         self.done = SimEvent(self._describe)
 
@@ -193,7 +201,10 @@ class SimulatedGroupState:
     """State shared by the ranks of a process group: pending collectives and posted messages."""
 
     def __init__(self, simulation: SimulationState, name: str, ranks: tuple[int, ...]) -> None:
-        self.simulation, self.name, self.ranks, self.size = simulation, name, ranks, len(ranks)
+        self.simulation = simulation
+        self.name = name
+        self.ranks = ranks
+        self.size = len(ranks)
         self.num_running = self.size
         self.pending_collectives: dict[int, PendingCollective] = {}
         self.gpu_owners: dict[tuple[int, int, int], int] = {}  # rank by (NCCL communicator, node, GPU index)
@@ -288,7 +299,8 @@ class SimulatedGroupState:
         return load
 
     def _begin_collective(self, collective: PendingCollective) -> None:
-        scheduler, load = self.simulation.scheduler, collective.load
+        scheduler = self.simulation.scheduler
+        load = collective.load
 
         def transfer() -> None:
             if load.max_link_bytes > 0.0:
@@ -437,7 +449,8 @@ class SimulatedGroupState:
         key = (self.name, "p", simulation.num_messages)
         peers = (self.ranks[send.group_rank], self.ranks[recv.group_rank])
         for message in (send, recv):
-            message.op.key, message.op.peers = key, peers
+            message.op.key = key
+            message.op.peers = peers
         queue = self._transfer_queues.setdefault((send.group_rank, recv.group_rank), deque())
         queue.append((send, recv))
         if len(queue) == 1:

@@ -36,13 +36,11 @@ class SimulatedControlPlane(ControlPlane):
         generators: dict[str, torch.Generator],
         speed_sampler: ComputeSpeedSampler,
     ) -> None:
-        self._ctx, self._simulation, self._state, self._generators, self._speed_sampler = (
-            ctx,
-            simulation,
-            state,
-            generators,
-            speed_sampler,
-        )
+        self._ctx = ctx
+        self._simulation = simulation
+        self._state = state
+        self._generators = generators
+        self._speed_sampler = speed_sampler
         self.elastic = simulation.elastic
 
     def open_coordination_log(self, name: str) -> CoordinationLog:
@@ -86,7 +84,8 @@ class CoordinationLogBuffer:
     def add(self, scheduler: Scheduler, entry: CoordinationMessage) -> None:
         """Append an entry and wake the waiting readers."""
         self.entries.append(entry)
-        event, self.appended = self.appended, _new_append_event()
+        event = self.appended
+        self.appended = _new_append_event()
         scheduler.fire_event(event)
 
 
@@ -106,7 +105,9 @@ class SimulatedCoordinationLog(CoordinationLog):
     """
 
     def __init__(self, simulation: SimulationState, name: str) -> None:
-        self._simulation, self._name, self._num_read = simulation, name, 0
+        self._simulation = simulation
+        self._name = name
+        self._num_read = 0
         self._buffer = get_log_buffer(simulation, name)
 
     def post(self, entry: CoordinationMessage) -> None:

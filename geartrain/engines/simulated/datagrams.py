@@ -54,7 +54,9 @@ class SimulatedDatagrams(DatagramEndpoint):
     receive_buffer_bytes = _INBOX_CAPACITY
 
     def __init__(self, simulation: SimulationState, name: str, rank: int) -> None:
-        self._simulation, self._name, self._rank = simulation, name, rank
+        self._simulation = simulation
+        self._name = name
+        self._rank = rank
         self.reliable = not simulation.loses_datagrams
         self._hub = simulation.shared_objects_of_type(DatagramHub).setdefault(name, DatagramHub())
         self._hub.inboxes.setdefault(rank, deque())
@@ -81,7 +83,9 @@ class SimulatedDatagrams(DatagramEndpoint):
                 self._transfer(target, send_queue)
 
     def _transfer(self, target: int, send_queue: deque[_PacketBatch]) -> None:
-        simulation, scheduler, batch = self._simulation, self._simulation.scheduler, send_queue[0]
+        simulation = self._simulation
+        scheduler = self._simulation.scheduler
+        batch = send_queue[0]
         route = simulation.placement.route(self._rank, target)
 
         def on_sent(now: float) -> None:
@@ -106,7 +110,8 @@ class SimulatedDatagrams(DatagramEndpoint):
             self._simulation.scheduler.fire_event(event)
 
     def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
-        simulation, inbox = self._simulation, self._hub.inboxes[self._rank]
+        simulation = self._simulation
+        inbox = self._hub.inboxes[self._rank]
         simulation.scheduler.run_earlier_events()
         while not inbox:
             event = self._hub.arrival_events.setdefault(self._rank, SimEvent(f"packets of {self._name}"))

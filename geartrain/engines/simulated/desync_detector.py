@@ -101,7 +101,8 @@ class DesyncDetector:
         if not purposes <= {"gradients", "reduction"}:
             return None
         if purposes == {"gradients"}:
-            previous, self._last_gradient_reduction[group] = self._last_gradient_reduction.get(group, sites), sites
+            previous = self._last_gradient_reduction.get(group, sites)
+            self._last_gradient_reduction[group] = sites
             if len({site.optimizer_updates > previous[rank].optimizer_updates for rank, site in sites.items()}) > 1:
                 return {rank: f"after {site.optimizer_updates} optimizer steps" for rank, site in sites.items()}
         lines = {site.line for site in sites.values()}

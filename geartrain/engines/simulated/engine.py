@@ -62,7 +62,8 @@ class SimulatedEngine(Engine):
     capabilities: ClassVar[frozenset[str]] = frozenset({"virtual_time", "meta"})
 
     def __init__(self, compute: ComputeModel | None = None, algorithms: dict[str, str] | None = None) -> None:
-        self._compute, self._algorithms = compute, dict(algorithms or {})
+        self._compute = compute
+        self._algorithms = dict(algorithms or {})
 
     def run(
         self,
@@ -185,11 +186,17 @@ class SimulatedContext(Context):
     """
 
     def __init__(self, ranks: RankThreads, rank: int, seed: int, meta: bool, scope: str = "") -> None:
-        self._ranks, self._simulation, self._scheduler = ranks, ranks.simulation, ranks.simulation.scheduler
+        self._ranks = ranks
+        self._simulation = ranks.simulation
+        self._scheduler = ranks.simulation.scheduler
         placement = self._simulation.placement
         self._state: RankState = self._simulation.ranks[rank]
-        self.rank, self.world_size, self.num_workers = rank, placement.num_ranks, placement.num_workers
-        self.role, self.seed, self.uses_meta_tensors = placement.role(rank), seed, meta
+        self.rank = rank
+        self.world_size = placement.num_ranks
+        self.num_workers = placement.num_workers
+        self.role = placement.role(rank)
+        self.seed = seed
+        self.uses_meta_tensors = meta
         self.nodes = placement.nodes
         self.device = torch.device("meta" if meta else "cpu")
         self.clock = _SimulatedClock(self)
@@ -308,7 +315,8 @@ class _SimulatedClock:
 
 class _SimulatedTraceRecorder:
     def __init__(self, ctx: SimulatedContext) -> None:
-        self._scheduler, self._log = ctx._scheduler, ctx._state.log
+        self._scheduler = ctx._scheduler
+        self._log = ctx._state.log
 
     @contextmanager
     def span(self, name: str) -> Iterator[None]:

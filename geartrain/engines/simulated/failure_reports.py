@@ -30,7 +30,9 @@ class RankProcessError(Exception):
 
     def __init__(self, type_name: str, message: str, stack: Sequence[SourceLocation]) -> None:
         super().__init__(type_name, message, stack)
-        self.type_name, self.message, self.stack = type_name, message, stack
+        self.type_name = type_name
+        self.message = message
+        self.stack = stack
 
     @classmethod
     def from_exception(cls, error: BaseException) -> RankProcessError:
@@ -72,9 +74,11 @@ class FailureExplainer:
             return CollectiveMismatch(text, rank=thread.rank, step=_current_step(thread))
         if isinstance(error, GeartrainError):
             if isinstance(error, RunError) and error.rank is None:
-                error.rank, error.step = thread.rank, _current_step(thread)
+                error.rank = thread.rank
+                error.step = _current_step(thread)
             return error
-        text, suggestion = self._format_exception(error, thread), self._suggest_fix(error)
+        text = self._format_exception(error, thread)
+        suggestion = self._suggest_fix(error)
         if suggestion:
             return ScriptError(f"{text}\n{suggestion}")
         failed = RankFailed(text, rank=thread.rank, step=_current_step(thread))
@@ -170,7 +174,8 @@ class FailureExplainer:
         ]
         if collectives:
             first = min(collectives, key=lambda m: m.sequence)
-            absent, entered = first.missing_ranks(), first.entered_ranks()
+            absent = first.missing_ranks()
+            entered = first.entered_ranks()
             return (
                 f"{format_ranks(absent)} skipped {first.signature[0]} "
                 f"#{first.sequence} of group {first.group_state.name}, "
@@ -198,7 +203,9 @@ class FailureExplainer:
         )
         if collective is None:
             return ""
-        this_rank, others, expected = f"rank {thread.rank}", format_ranks(collective.entered_ranks()), collective.ops[0]
+        this_rank = f"rank {thread.rank}"
+        others = format_ranks(collective.entered_ranks())
+        expected = collective.ops[0]
         if actual.kind == expected.kind:
             mismatch = (
                 describe_mismatch(collective.mismatched_signature, collective.signature)
@@ -213,7 +220,8 @@ class FailureExplainer:
             )
         history = [(op.kind, op.size) for op in thread.state.rank.log.ops if op.key[:2] == actual.key[:2]][:-1]
         predicted = _predict_next_collectives(history)
-        actual_call, expected_call = (actual.kind, actual.size), (expected.kind, expected.size)
+        actual_call = (actual.kind, actual.size)
+        expected_call = (expected.kind, expected.size)
         if predicted[:1] == [expected_call]:
             if actual_call in predicted:
                 return f"{this_rank} skipped {expected.kind} #{expected.key[2]}"
@@ -283,7 +291,8 @@ def _awaited_ranks(thread: SimThread) -> list[int]:
     pending_group = _awaited_group(thread)
     if pending_group is not None:
         return pending_group.missing_ranks()
-    collective, message = _awaited_collective(thread), _awaited_message(thread)
+    collective = _awaited_collective(thread)
+    message = _awaited_message(thread)
     if collective is not None:
         return collective.missing_ranks()
     if message is not None and message.peer is not None and not message.matched:
@@ -306,7 +315,8 @@ def _predict_next_collectives(past: Sequence[tuple[str, int]]) -> list[tuple[str
 def _find_wait_cycle(awaited: dict[int, list[int]]) -> list[int]:
     """Return a cycle in the wait-for graph of ranks, or [] if none is found."""
     for start in sorted(awaited):
-        path, rank = [start], start
+        path = [start]
+        rank = start
         while True:
             successors = [r for r in awaited.get(rank, []) if r in awaited]
             if not successors:

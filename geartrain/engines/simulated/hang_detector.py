@@ -30,7 +30,9 @@ class SimulatedHangDetector:
     def __init__(self, simulation: SimulationState) -> None:
         self._simulation = simulation
         self._probe: LivenessProbe | None = None
-        self._calls, self._last_call_time, self._now = (-1, -1), 0.0, 0.0
+        self._calls = (-1, -1)
+        self._last_call_time = 0.0
+        self._now = 0.0
 
     def __call__(self) -> float:
         """Return when the running rank last made progress, in seconds on the monotonic clock."""
@@ -62,12 +64,15 @@ class SimulatedHangDetector:
 
     def _is_progressing(self, running: Running) -> bool:
         """Return whether the rank called the simulator or computed, other than by busy-waiting."""
-        calls, now = (self._simulation.scheduler.switches, running.calls), running.now
+        calls = (self._simulation.scheduler.switches, running.calls)
+        now = running.now
         if calls != self._calls:
-            self._calls, self._last_call_time = calls, time.monotonic()
+            self._calls = calls
+            self._last_call_time = time.monotonic()
             self._now = now
             return True
-        clock_advanced, self._now = now != self._now, now
+        clock_advanced = now != self._now
+        self._now = now
         return clock_advanced and not (
             time.monotonic() - self._last_call_time > BUSY_WAIT_THRESHOLD
             and is_polling_tensor_value(running.os_thread.ident or 0)

@@ -36,7 +36,8 @@ class SimulatedLinkFaults:
     def __init__(self, simulation: SimulationState, seed: int) -> None:
         placement = simulation.placement
         simulation.fault_schedule = FaultSchedule(placement.cluster, placement.num_nodes, seed)
-        self._simulation, self._upcoming = simulation, simulation.fault_schedule.link_faults()
+        self._simulation = simulation
+        self._upcoming = simulation.fault_schedule.link_faults()
         self._active: dict[int, list[FaultOccurrence]] = {}
         self._rng = random.Random(derive_seed(seed, 0, "lost datagrams"))
         simulation.loses_datagrams = any(event.action.kind == "loses" for event in placement.cluster.events)
@@ -49,7 +50,8 @@ class SimulatedLinkFaults:
             self._simulation.scheduler.schedule_background_timer(fault.time, lambda: self._begin_fault(fault))
 
     def _begin_fault(self, fault: FaultOccurrence) -> None:
-        scheduler, links = self._simulation.scheduler, list(self._affected_links(fault))
+        scheduler = self._simulation.scheduler
+        links = list(self._affected_links(fault))
         for link in links:
             self._active.setdefault(link, []).append(fault)
             self._update_capacity(link)
@@ -70,7 +72,8 @@ class SimulatedLinkFaults:
         return (i for i, link in enumerate(self._simulation.placement.links) if pattern.fullmatch(link.name))
 
     def _update_capacity(self, link: int) -> None:
-        link_spec, state = self._simulation.placement.links[link], link_state(self._active[link])
+        link_spec = self._simulation.placement.links[link]
+        state = link_state(self._active[link])
         capacity = min(link_spec.capacity, state.bandwidth)
         if state.loss:
             capacity = (1 - state.loss) * min(capacity, self._tcp_throughput(link_spec.latency, state.loss))
@@ -83,13 +86,12 @@ class SimulatedLinkFaults:
     def _tcp_throughput(self, latency: float, loss: float) -> float:
         topology = self._simulation.placement.cluster.topology
         if isinstance(topology, Matrix):
-            payload, round_trip = _DEFAULT_PAYLOAD_BYTES, 2 * latency
+            payload = _DEFAULT_PAYLOAD_BYTES
+            round_trip = 2 * latency
         else:
             link_spec = topology.link
-            payload, round_trip = (
-                _DEFAULT_PAYLOAD_BYTES if link_spec.mtu is None else link_spec.mtu - link_spec.header,
-                4 * latency,
-            )
+            payload = _DEFAULT_PAYLOAD_BYTES if link_spec.mtu is None else link_spec.mtu - link_spec.header
+            round_trip = 4 * latency
         return payload / round_trip * math.sqrt(1.5 / loss) if round_trip else math.inf
 
     def sample_packet_delivery(self, links: Sequence[int]) -> bool:

@@ -57,7 +57,8 @@ def kill_ranks(
     simulation: SimulationState, change: MembershipChange, ranks: Sequence[int], detection_delay: float
 ) -> None:
     """Kill the ranks of a failed node. The others continue and notice after `detection_delay` seconds."""
-    scheduler, name = simulation.scheduler, simulation.placement.cluster.node_name(change.node)
+    scheduler = simulation.scheduler
+    name = simulation.placement.cluster.node_name(change.node)
     simulation.loss_detected_at = scheduler.now + detection_delay
 
     def announce_loss() -> None:

@@ -66,7 +66,8 @@ class OpCostCacheContext:
     """Base class for context managers that record, or reuse, the operator costs of code that repeats every step."""
 
     def __init__(self, mode: OpInterceptor, cache: RepeatedOpCostCache) -> None:
-        self._mode, self._cache = mode, cache
+        self._mode = mode
+        self._cache = cache
 
     def __enter__(self) -> None:
         self.resume_cost_reuse()
@@ -93,15 +94,19 @@ class _RecordOpCostsContext(OpCostCacheContext):
 
     def __init__(self, mode: OpInterceptor, cache: RepeatedOpCostCache, key: Hashable) -> None:
         super().__init__(mode, cache)
-        self._key, self._segments, self._replayable = key, list[OpCostSequence](), True
+        self._key = key
+        self._segments = list[OpCostSequence]()
+        self._replayable = True
 
     def resume_cost_reuse(self) -> None:
         super().resume_cost_reuse()
-        self._calls, self._mode.recorded_ops = self._mode.num_simulator_calls(), []
+        self._calls = self._mode.num_simulator_calls()
+        self._mode.recorded_ops = []
 
     def suspend_cost_reuse(self) -> None:
         super().suspend_cost_reuse()
-        recorded_ops, self._mode.recorded_ops = self._mode.recorded_ops, None
+        recorded_ops = self._mode.recorded_ops
+        self._mode.recorded_ops = None
         assert recorded_ops is not None, "the segment began with an empty list"
         self._replayable &= self._mode.num_simulator_calls() == self._calls
         self._segments.append(OpCostSequence(tuple(recorded_ops)))

@@ -52,7 +52,8 @@ class ComputeSpeedSampler:
         self._random = random.Random(seed)
         self.varies = pace.jitter > 0.0 or pace.straggler is not None
         self._sampled_slowdown = self.slowdown = 1.0 / pace.speed
-        self._scheduled, self._active = iter(slowdowns), list[FaultOccurrence]()
+        self._scheduled = iter(slowdowns)
+        self._active = list[FaultOccurrence]()
         self._next_fault = next(self._scheduled, None)
         self.next_change_time = self._next_fault.time if self._next_fault else inf
 
@@ -101,7 +102,9 @@ class OpTimeCache:
     """
 
     def __init__(self, compute_model: ComputeModel, device: Device, host: HostResourcesPerRank | None = None) -> None:
-        self._compute_model, self._device, self._host = compute_model, device, host
+        self._compute_model = compute_model
+        self._device = device
+        self._host = host
         self.simulated_device = (device, compute_model)
         self.queued = compute_model.is_async
         self._launches: dict[OpCost, tuple[KernelLaunch, ...]] = {
@@ -170,13 +173,11 @@ class OpTimingMode(DispatchMode):
         speed_sampler: ComputeSpeedSampler,
     ) -> None:
         super().__init__()
-        self._scheduler, self._thread, self._cost, self._op_times, self._speed_sampler = (
-            scheduler,
-            thread,
-            costs,
-            op_times,
-            speed_sampler,
-        )
+        self._scheduler = scheduler
+        self._thread = thread
+        self._cost = costs
+        self._op_times = op_times
+        self._speed_sampler = speed_sampler
         self.simulated_device = op_times.simulated_device
         self.suspended = False
         """Whether this mode skips operators because their time is charged elsewhere."""
@@ -237,11 +238,13 @@ class OpTimingMode(DispatchMode):
 
     def _launch_kernels(self, op_cost: OpCost) -> None:
         """Advance the host and device clocks for an operator's kernel launches."""
-        thread, slowdown = self._thread, self._speed_sampler.slowdown
+        thread = self._thread
+        slowdown = self._speed_sampler.slowdown
         clocks = HostAndDeviceClocks(thread.host_time, thread.now)
         for launch in self._op_times.kernel_launches(op_cost):
             clocks.advance_by_kernel(launch, slowdown)
-        thread.host_time, thread.now = clocks.host, clocks.device
+        thread.host_time = clocks.host
+        thread.now = clocks.device
 
     def add_op_times(self, op_costs: OpCostSequence) -> None:
         """Advance the thread's clock by the time of a sequence of operators."""
@@ -252,7 +255,8 @@ class OpTimingMode(DispatchMode):
             for work in op_costs.items:
                 self._advance_clock(work)
             return
-        now, slowdown = self._thread.now, self._speed_sampler.slowdown
+        now = self._thread.now
+        slowdown = self._speed_sampler.slowdown
         for seconds in self._op_times.sequence_op_seconds(op_costs):
             now += seconds * slowdown  # added one by one to stay bitwise equal to `add_op_time`
         self._thread.now = now

@@ -45,7 +45,11 @@ class SimulatedWork(dist.Work):
         message: PendingMessage | None,
     ) -> None:
         super().__init__()
-        self._simulation, self._done, self.op, self._result, self._message = simulation, done, op, result, message
+        self._simulation = simulation
+        self._done = done
+        self.op = op
+        self._result = result
+        self._message = message
         self._future: Any = None
 
     def wait(self, timeout: Any = None, log_blocked: bool = True) -> bool:
@@ -144,7 +148,8 @@ class SimulatedGroup(PythonProcessGroup):
             simulation.scheduler.current_thread()
         )  # no sync needed: the collective starts at the latest entry time, in any arrival order
         size = _collective_bytes(call, group_state.size)
-        sequence, self.sequence = self.sequence, self.sequence + 1
+        sequence = self.sequence
+        self.sequence = self.sequence + 1
         op = CommOp(
             (group_state.name, "c", sequence), call.kind, 0, 0, thread.now, thread.name, group_state.ranks, size
         )

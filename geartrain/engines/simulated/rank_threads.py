@@ -116,7 +116,8 @@ class RankThreads:
         compute: ComputeModel | None,
         swappables: Sequence[PerThreadGlobalState] = (),
     ) -> None:
-        self.simulation, self.seed = simulation, seed
+        self.simulation = simulation
+        self.seed = seed
         self._compute = compute
         self._swappables: list[PerThreadGlobalState] = [TorchRngState(seed), *swappables]
         self._costs = OpCostCache()
@@ -187,7 +188,8 @@ class RankThreads:
                 clear_thread_group_table()
 
     def _make_timing_mode(self, thread: SimThread) -> OpTimingMode | None:
-        placement, rank = self.simulation.placement, thread.rank
+        placement = self.simulation.placement
+        rank = thread.rank
         if self._compute is None or placement.node(rank) < 0:
             return None
         device_key = placement.device(rank), host_resources_per_rank(placement, rank)

@@ -2,7 +2,8 @@
 
 from geartrain.common.errors import ConfigurationError
 
-MIN_TORCH_VERSION, MAX_TORCH_VERSION = (2, 10), (2, 15)
+MIN_TORCH_VERSION = (2, 10)
+MAX_TORCH_VERSION = (2, 15)
 """Range of PyTorch versions that the simulator, which uses private PyTorch APIs, was tested with."""
 
 

@@ -76,7 +76,8 @@ class BackwardCostRecorder(DispatchMode):
         return RecordedBackwardCosts(tuple(self._grad_events), self._take_pending_costs())
 
     def _take_pending_costs(self) -> OpCostSequence:
-        op_costs, self._pending = OpCostSequence(tuple(self._pending)), []
+        op_costs = OpCostSequence(tuple(self._pending))
+        self._pending = []
         return op_costs
 
 

@@ -23,7 +23,8 @@ from geartrain.training.task.definition import Task
 
 _MAX_TEXT_BYTES = 2**30
 _CHARS_PER_TOKENIZER_CALL = 2**20  # a tokenizer needs over 100 bytes of memory per character
-_EVAL_FRACTION, _MAX_EVAL_SEQUENCES = 0.05, 512
+_EVAL_FRACTION = 0.05
+_MAX_EVAL_SEQUENCES = 512
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,7 +112,8 @@ class CausalLM(Task):
     def _from_pretrained(self, auto_class: str, **options: Any) -> Any:
         import transformers
 
-        config, loader = self._load_config(), getattr(transformers, auto_class)
+        config = self._load_config()
+        loader = getattr(transformers, auto_class)
         with self._explain_load_errors():
             return loader.from_pretrained(self.model, config=config, trust_remote_code=False, **options)
 

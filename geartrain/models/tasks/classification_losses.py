@@ -16,6 +16,7 @@ def classification_loss(model: nn.Module, batch: Sequence[Tensor]) -> Tensor:
 
 def classification_metrics(model: nn.Module, batch: Sequence[Tensor]) -> dict[str, float]:
     """Return the accuracy and the mean cross entropy."""
-    logits, labels = model(batch[0]).flatten(0, -2), batch[1].flatten()
+    logits = model(batch[0]).flatten(0, -2)
+    labels = batch[1].flatten()
     correct = int((logits.argmax(1) == labels).sum())
     return {"accuracy": correct / len(labels), "loss": F.cross_entropy(logits, labels).item()}

@@ -16,10 +16,12 @@ from geartrain.models.tasks.classification_losses import classification_loss, cl
 from geartrain.training.task.definition import Task
 
 DEBIAN_PACKAGES_FILE = Path(__file__).with_name("packages") / "debian-packages.npz"
-_NUM_WORDS, _NUM_SECTIONS = 3627, 58
+_NUM_WORDS = 3627
+_NUM_SECTIONS = 58
 _MAX_WORDS_PER_SAMPLE = 24
 _HIDDEN_SIZE = 128
-_TRAIN, _TEST = 0, 2
+_TRAIN = 0
+_TEST = 2
 
 
 @cache
@@ -30,7 +32,8 @@ def _load_packages() -> tuple[Tensor, Tensor, Tensor]:
     """
     with np.load(DEBIAN_PACKAGES_FILE) as data:
         starts, words, counts = (data[key].astype(np.int64) for key in ("indptr", "indices", "counts"))
-        section, split = data["section"].astype(np.int64), data["split"]
+        section = data["section"].astype(np.int64)
+        split = data["split"]
     owner = np.repeat(np.arange(len(section)), np.diff(starts))
     position = np.arange(len(words)) - starts[owner]
     in_range = position < _MAX_WORDS_PER_SAMPLE

@@ -125,7 +125,8 @@ def _load_user_task(path: Path, name: str) -> Task:
             or (callable(value) and getattr(value, "__module__", "") == definitions["__name__"])
         ]
         raise UnknownNameError(f"task in {str(path)!r}", name, candidates)
-    task, subject = definitions[name], f"{name} of {str(path)!r}"
+    task = definitions[name]
+    subject = f"{name} of {str(path)!r}"
     if callable(task):
         task = _call_task_factory(task, subject)
     if not isinstance(task, Task):

@@ -67,7 +67,8 @@ class _SharedLayerCostCache:
     """Layer costs and recorded backward passes, shared by the meta-tensor stand-in models of all simulated ranks."""
 
     def __init__(self, workload: Workload) -> None:
-        self.workload, self.groups = workload, _group_layers(workload)
+        self.workload = workload
+        self.groups = _group_layers(workload)
         kind = workload.gradient_dtype or workload.dtype
         dtype = _DTYPES.get(kind)
         if dtype is None:
@@ -170,7 +171,8 @@ class _ReplayBackwardFunction(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, model: TimingOnlyModel, samples: int, start: Tensor) -> Tensor:
-        ctx.model, ctx.samples = model, samples
+        ctx.model = model
+        ctx.samples = samples
         return torch.empty((), dtype=start.dtype, device=start.device)
 
     @staticmethod
@@ -199,8 +201,10 @@ class TimingOnlyModel(nn.Module):
 
     def __init__(self, shape: _SharedLayerCostCache, recorded: bool) -> None:
         super().__init__()
-        self.shape, self._recorded = shape, recorded
-        workload, self._proxy_parameters = shape.workload, list[nn.Parameter]()
+        self.shape = shape
+        self._recorded = recorded
+        workload = shape.workload
+        self._proxy_parameters = list[nn.Parameter]()
         modules: dict[str, nn.Module] = {"": self}
         with without_dispatch_modes():  # allocations cost nothing, and intercepting them is slow
             for p in workload.parameters:
@@ -220,7 +224,8 @@ class TimingOnlyModel(nn.Module):
             self._simulate_forward_time(samples)
             replayed: Tensor = _ReplayBackwardFunction.apply(self, samples, self._start)  # type: ignore[no-untyped-call]
             return replayed
-        signal, parameters = self._start, dict(self.named_parameters())
+        signal = self._start
+        parameters = dict(self.named_parameters())
         rows = zip(self._group_modules, self.shape.groups, self.shape.layer_group_costs(samples), strict=True)
         for modules, group, costs in rows:
             for module in modules:
@@ -316,7 +321,9 @@ class _MetaTensorBatches(Batches):
     def __init__(self, rank: int, num_workers: int, batch: int) -> None:
         if batch < num_workers:
             raise TaskError(f"a global batch of {batch} has less than one sample for each of {num_workers} workers")
-        self._local_batch_size, self._batch, self._rank = len(shard_range(batch, num_workers, rank)), batch, rank
+        self._local_batch_size = len(shard_range(batch, num_workers, rank))
+        self._batch = batch
+        self._rank = rank
 
     def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
         self._local_batch_size = sizes[self._rank]
@@ -347,8 +354,11 @@ class TimingOnlyTask(Task):
     """
 
     def __init__(self, workload: Workload, *, recorded: bool = True) -> None:
-        self.workload, self.recorded, self._shape = workload, recorded, _SharedLayerCostCache(workload)
-        self.name, self.source = workload.name, workload.source
+        self.workload = workload
+        self.recorded = recorded
+        self._shape = _SharedLayerCostCache(workload)
+        self.name = workload.name
+        self.source = workload.source
         compute_dtype = _DTYPES.get(workload.dtype)
         self.compute_dtype = None if compute_dtype == self._shape.dtype else compute_dtype
 

@@ -121,7 +121,8 @@ class MetaShapeCache(DispatchMode):
             if out is args[0] and _cache_key(args) == key[1]:
                 self._cache[key] = None
             return out
-        spec, input_storages = _OpOutputMetadata(out), {storage_key(tensor) for tensor in tensors_in((args, kwargs))}
+        spec = _OpOutputMetadata(out)
+        input_storages = {storage_key(tensor) for tensor in tensors_in((args, kwargs))}
         if spec.is_new and input_storages.isdisjoint(map(storage_key, tensors_in(out))):
             self._cache[key] = spec
         return out
@@ -141,7 +142,8 @@ class _FusedAttentionPatch:
     It patches the public function, because a mode would not be active during checkpoint recomputation.
     """
 
-    _depth, _lock = 0, threading.Lock()
+    _depth = 0
+    _lock = threading.Lock()
 
     def __enter__(self) -> None:
         with self._lock:

@@ -60,7 +60,8 @@ class ModelPreset:
             model_options["attention"] = options.model_options.get("attention", "explicit")
         skew = model_options.pop(EMBEDDING_SKEW_OPTION, 0.0)
         with explain_trace_errors(name), torch.device("meta"), SkipInitMode():
-            module, example = self.model(**model_options), self.example_input(**model_options)
+            module = self.model(**model_options)
+            example = self.example_input(**model_options)
         inputs = example if isinstance(example, tuple) else (example,)
         model = Model(module=module, inputs=inputs, loss=self.loss, optimizer=self.optimizer)
         with FusedDropoutMode() if self.is_transformer else nullcontext():

@@ -45,7 +45,8 @@ def _infer_sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tu
 
 
 def _trace_block_specs(task: Task, model: nn.Module, names: Sequence[str], inputs: Tensor) -> tuple[Block, ...]:
-    blocks, depends_on_parameters = [], False
+    blocks = []
+    depends_on_parameters = False
     for name, output in zip(names, _trace_sequential_outputs(task.name, model, names, inputs), strict=True):
         if output.dim() < 1 or len(output) != len(inputs):
             raise TaskError(f"{task.name}: {name!r} returns shape {tuple(output.shape)}; expected the batch in dim 0")

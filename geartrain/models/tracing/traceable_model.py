@@ -109,7 +109,8 @@ def _cast_model(model: Model, dtype: torch.dtype) -> Model:
 
 
 def _trace_costs_and_structure(model: Model, name: str, source: str) -> Workload:
-    module, inputs = model.module, model.inputs
+    module = model.module
+    inputs = model.inputs
     workload = trace_workload(module, inputs, model.loss, name=name, source=source, optimizer=model.optimizer)
     tp_pairs, sequence_blocks = module_tp_analysis(module, inputs)
     return replace(

@@ -255,8 +255,10 @@ def trace_step(
         optimizer: Function from parameters to the optimizer to trace. Defaults to SGD with momentum.
         meta: If False, run a copy with real tensors instead, and let its errors propagate.
     """
-    costs, shape_cache = OpCostCache(), MetaShapeCache()
-    traces, memory = [], []
+    costs = OpCostCache()
+    shape_cache = MetaShapeCache()
+    traces = []
+    memory = []
     for samples in _TRACE_BATCH_SIZES:
         tracer = _TrainingStepTracer(_copy_module(module, meta), costs)
         with explain_trace_errors(name) if meta else fork_rng(0), shape_cache:
@@ -269,7 +271,8 @@ def trace_step(
             f"{name}: the model runs different layers for batch sizes {_TRACE_BATCH_SIZES[0]} and "
             f"{_TRACE_BATCH_SIZES[1]}"
         )
-    parameters, kernels = _trainable_parameter_specs(module), KernelCostFitter(_TRACE_BATCH_SIZES)
+    parameters = _trainable_parameter_specs(module)
+    kernels = KernelCostFitter(_TRACE_BATCH_SIZES)
     layers = [
         _fit_layer_costs(*pair, parameters, kernels)
         for pair in zip(_deduplicate_layer_names(small), large, strict=True)
@@ -376,7 +379,8 @@ def _with_optimizer_cost(
         with tracker, _OpCostCounter(costs) as counter:
             update.step()
         counted = counter.total if count else counted
-    numel, nbytes = workload.num_parameters, workload.gradient_bytes
+    numel = workload.num_parameters
+    nbytes = workload.gradient_bytes
     state = {id(t): t.numel() * t.element_size() for t in tensors_in([*update.state.values()]) if t.numel() > 1}
     name = type(update).__name__.lower()
     return replace(
@@ -461,7 +465,8 @@ def task_workload(task: Task, seed: int = 0) -> Workload:
 
 
 def _trace_task(task: Task, model: nn.Module, chain: tuple[Block, ...], *, meta: bool) -> Workload:
-    step, samples = _make_task_loss_fn(task, meta), _TRACE_BATCH_SIZES[0]
+    step = _make_task_loss_fn(task, meta)
+    samples = _TRACE_BATCH_SIZES[0]
     workload = trace_step(model, step, name=task.name, source=task.source, meta=meta)
     module = _copy_module(model, meta)
     with MetaShapeCache():
@@ -504,7 +509,8 @@ def _repeat_samples(batch: Batch, num_samples: int) -> Batch:
 
 def module_blocks(module: nn.Module, example_inputs: Sequence[Tensor]) -> tuple[Block, ...]:
     """Divide a module into blocks, the units of FSDP sharding and pipelining, by tracing a meta-device copy."""
-    meta_module, samples = copy_to_meta(module), _TRACE_BATCH_SIZES[0]
+    meta_module = copy_to_meta(module)
+    samples = _TRACE_BATCH_SIZES[0]
     inputs = [_meta_batch(example, samples) for example in example_inputs]
     with MetaShapeCache():
         return trace_blocks(meta_module, lambda: meta_module(*inputs), samples)

@@ -60,12 +60,13 @@ class SelfAttention(nn.Module):
                 f"num_heads={num_heads} must divide hidden_size={hidden_size} "
                 f"and be a multiple of num_kv_heads={num_kv_heads or num_heads}"
             )
-        self.num_heads, self.num_kv_heads, self.head_dim = (
-            num_heads,
-            num_kv_heads or num_heads,
-            hidden_size // num_heads,
-        )
-        self.dropout, self.turn, self.fused, self.causal = dropout, rotary, fused, seq_len is not None
+        self.num_heads = num_heads
+        self.num_kv_heads = num_kv_heads or num_heads
+        self.head_dim = hidden_size // num_heads
+        self.dropout = dropout
+        self.turn = rotary
+        self.fused = fused
+        self.causal = seq_len is not None
         intermediate_size = hidden_size // num_heads * self.num_kv_heads
         self.query = nn.Linear(hidden_size, hidden_size, bias=bias)
         self.key = nn.Linear(hidden_size, intermediate_size, bias=bias)
@@ -78,7 +79,8 @@ class SelfAttention(nn.Module):
         # Split by head size, not head count: under tensor parallelism a rank has only some heads.
         q, k, v = (_split_heads(part(x), self.head_dim) for part in (self.query, self.key, self.value))
         if self.turn is not None:
-            q, k = self.turn(q), self.turn(k)
+            q = self.turn(q)
+            k = self.turn(k)
         if self.num_kv_heads != self.num_heads:
             k, v = (part.repeat_interleave(self.num_heads // self.num_kv_heads, dim=1) for part in (k, v))
         attended = self._fused_attention(q, k, v) if self.fused else self._unfused_attention(q, k, v)

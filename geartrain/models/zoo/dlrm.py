@@ -77,7 +77,8 @@ class DLRM(nn.Module):
 
     def __init__(self, size: DLRMSize) -> None:
         super().__init__()
-        embedding_dim, count = size.bottom_mlp_sizes[-1], len(size.rows_per_table) + 1
+        embedding_dim = size.bottom_mlp_sizes[-1]
+        count = len(size.rows_per_table) + 1
         self.bottom = _mlp(size.bottom_mlp_sizes, nn.ReLU())
         self.tables = nn.ModuleList(nn.EmbeddingBag(rows, embedding_dim, mode="sum") for rows in size.rows_per_table)
         self.products = DotInteraction(count)

@@ -93,7 +93,8 @@ def gpt2(size: GPT2Size) -> nn.Sequential:
 
     Weights are drawn from the global RNG: normal with standard deviation 0.02, scaled down for residual projections.
     """
-    embedding, head = GPT2Embedding(size), nn.Linear(size.hidden_size, size.vocab_size, bias=False)
+    embedding = GPT2Embedding(size)
+    head = nn.Linear(size.hidden_size, size.vocab_size, bias=False)
     if size.tie_embeddings:
         head.weight = embedding.token.weight
     model = nn.Sequential(

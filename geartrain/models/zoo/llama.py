@@ -122,10 +122,8 @@ def llama(size: LlamaSize) -> nn.Sequential:
     Weights use PyTorch's default initialization and the global RNG. Build large models under `torch.device("meta")`:
     the weights of 7B take 27 GB.
     """
-    embedding, head = (
-        nn.Embedding(size.vocab_size, size.hidden_size),
-        nn.Linear(size.hidden_size, size.vocab_size, bias=False),
-    )
+    embedding = nn.Embedding(size.vocab_size, size.hidden_size)
+    head = nn.Linear(size.hidden_size, size.vocab_size, bias=False)
     if size.tie_embeddings:
         head.weight = embedding.weight
     blocks = {f"block{index}": LlamaBlock(size) for index in range(size.num_layers)}

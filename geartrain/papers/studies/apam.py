@@ -66,6 +66,7 @@ def sync_epoch_time(
         rows: three measured (workers, time); the default is ResNet18 on CINIC-10, hours read off the authors' plot.
         unit: seconds in a unit of the rows' times.
     """
-    counts, times = np.array([row[0] for row in rows]), np.array([row[1] for row in rows])
+    counts = np.array([row[0] for row in rows])
+    times = np.array([row[1] for row in rows])
     gradient, fixed, traffic = np.linalg.solve(np.stack([1 / counts, np.ones(len(rows)), counts], axis=1), times)
     return float(unit * (gradient / workers + fixed + traffic * workers))

@@ -34,7 +34,8 @@ def spectral_prolongation(coarse: _Array, fine: _Array, time: float, scale: floa
 
 def diffusion_distance(coarse: _Array, fine: _Array) -> float:
     """Return how differently heat diffuses on two graphs, given their Laplacians, on a grid of times and scales."""
-    coarse_values, fine_values = np.linalg.eigvalsh(coarse), np.linalg.eigvalsh(fine)
+    coarse_values = np.linalg.eigvalsh(coarse)
+    fine_values = np.linalg.eigvalsh(fine)
     errors = [
         min(_match_eigenvalues(coarse_values, fine_values, time, scale)[1] for scale in _TIME_SCALES)
         for time in _DIFFUSION_TIMES

@@ -95,7 +95,8 @@ def total_throughput_ratio(*, ranks: int, base: int, devices: str = "h100") -> f
 
 def tokens_per_joule(*, ranks: int, base: int, devices: str = "h100") -> float:
     """Return the tokens per joule on `ranks` devices relative to `base` devices."""
-    large, small = predict_step(ranks, devices), predict_step(base, devices)
+    large = predict_step(ranks, devices)
+    small = predict_step(base, devices)
     assert large.energy and small.energy, "the DGX presets state their power"
     return (large.spec.batch / large.energy) / (small.spec.batch / small.energy)
 

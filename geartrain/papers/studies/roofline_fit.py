@@ -28,7 +28,8 @@ PEAK_FLOPS_AND_BANDWIDTH: Mapping[str, tuple[float, float]] = {
 }
 """Measured (FLOP/s, memory bytes/s) of each device."""
 
-_CALIBRATION_GPU, _MEASURED_STEP_TIMES = "v100", {16: 66.6e-3, 64: 214.5e-3}
+_CALIBRATION_GPU = "v100"
+_MEASURED_STEP_TIMES = {16: 66.6e-3, 64: 214.5e-3}
 
 
 def step_time(*, device: str, workload: str, batch: int) -> float:

@@ -28,7 +28,8 @@ from geartrain.perf.cluster.spec import Cluster, LinkSpec, NodeGroup, Star
 from geartrain.perf.compute.models import OpCost, Roofline
 from geartrain.training.core.context import Context
 
-_PUSH_TAG, _PULL_TAG = 1, 2
+_PUSH_TAG = 1
+_PULL_TAG = 2
 _REL_TOL = 1e-6
 
 

@@ -96,7 +96,8 @@ class KrasulinaPCATask(Task):
         return -0.5 * (squared_projection / v.square().sum()).mean() * v.detach().square().sum()
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
-        v, q = model.get_parameter("v"), first_principal_component(self.samples, self.data)
+        v = model.get_parameter("v")
+        q = first_principal_component(self.samples, self.data)
         return {"error": 1 - ((v @ q).square() / v.square().sum()).item()}
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:

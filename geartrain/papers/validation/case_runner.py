@@ -63,12 +63,15 @@ if TYPE_CHECKING:
     from geartrain.engines.emulated.engine import EmulatedEngine
 
 STEP_TIME_FIELDS = ("step_time", "compute", "exposed_communication", "wait")
-CASE_RESULTS_DIR, RUNS_DIR = "cells", "runs"
+CASE_RESULTS_DIR = "cells"
+RUNS_DIR = "runs"
 """Subfolders of a validation's output: one for the result of each case, one for the runs' own files."""
 
 _STARTUP_SECONDS = 4.0  # to start and stop an emulated run; measured with 4 to 12 nodes
 _CLUSTER_FOR_EMULATION_CHECK = "ethernet-1g"  # can be emulated on any host that supports emulation
-_WARMUP_ALL_REDUCES, _TIMED_ALL_REDUCES = 10, 40  # small all-reduces
+# small all-reduces
+_WARMUP_ALL_REDUCES = 10
+_TIMED_ALL_REDUCES = 40
 _TOTAL_TO_WARMUP_STEPS_RATIO = (
     3  # a third of the steps, rounded up: with eight workers, steps 2 and 3 are sometimes slow
 )
@@ -163,7 +166,8 @@ class CaseRunner:
     """
 
     def __init__(self, out: Path | None, resume: bool = False) -> None:
-        self._out, self._resume = out, resume
+        self._out = out
+        self._resume = resume
         self._small_collective_times: dict[tuple[Cluster, int], float] = {}
         self._models: dict[tuple[str, int], ComputeModel] = {}
 
@@ -353,7 +357,8 @@ def time_small_all_reduces(ctx: Context) -> list[float]:
 
     Gloo splits a tensor into two chunks per rank and skips empty ones, so the tensor has two elements per rank.
     """
-    tensor, seconds = torch.zeros(2 * dist.get_world_size(ctx.workers)), []
+    tensor = torch.zeros(2 * dist.get_world_size(ctx.workers))
+    seconds = []
     for _ in range(_WARMUP_ALL_REDUCES + _TIMED_ALL_REDUCES):
         begin = ctx.clock.now()
         dist.all_reduce(tensor, group=ctx.workers)

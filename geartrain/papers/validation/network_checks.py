@@ -33,7 +33,8 @@ from geartrain.perf.comm.collectives import plan_collective
 MAX_RELATIVE_ERROR = 1e-9
 """Largest relative error allowed in the network model's checks; rounding accumulates over hundreds of flows."""
 
-NUM_TRAFFIC_PATTERNS, NUM_QUICK_TRAFFIC_PATTERNS = 60, 8
+NUM_TRAFFIC_PATTERNS = 60
+NUM_QUICK_TRAFFIC_PATTERNS = 8
 """Number of random traffic patterns per topology and check."""
 
 _DUMMY_DEVICE = Device(
@@ -145,14 +146,16 @@ def _random_bandwidth(rng: random.Random) -> float:
 
 
 def _random_star_topology(rng: random.Random) -> RandomTopology:
-    num_nodes, rate = rng.randint(3, 12), _random_bandwidth(rng)
+    num_nodes = rng.randint(3, 12)
+    rate = _random_bandwidth(rng)
     topology = build_topology(_cluster_with_topology(Star(link=LinkSpec(bandwidth=rate, latency=0.0))), num_nodes)
     return RandomTopology(topology, [(source, 0) for source in range(1, num_nodes)], rate, rate)
 
 
 def _star_topology_with_unequal_links(rng: random.Random) -> RandomTopology:
     """Build a single-switch network with random bandwidths per link and direction, slowest into node 0."""
-    num_nodes, rate = rng.randint(3, 12), _random_bandwidth(rng)
+    num_nodes = rng.randint(3, 12)
+    rate = _random_bandwidth(rng)
     overrides = [
         LinkOverride(node=node, direction=direction, bandwidth=rate * rng.uniform(1.0, 30.0))
         for node in range(num_nodes)
@@ -167,7 +170,9 @@ def _star_topology_with_unequal_links(rng: random.Random) -> RandomTopology:
 
 def _random_two_level_topology(rng: random.Random) -> RandomTopology:
     """Build a two-level tree whose bottleneck is the uplink from one leaf switch towards the next."""
-    per_leaf, leaves, rate = rng.randint(2, 5), rng.randint(2, 4), _random_bandwidth(rng)
+    per_leaf = rng.randint(2, 5)
+    leaves = rng.randint(2, 4)
+    rate = _random_bandwidth(rng)
     return _tree_topology(per_leaf, leaves, rate, rng.uniform(1.0, 6.0))
 
 
@@ -209,12 +214,14 @@ _TOPOLOGIES: Mapping[str, Callable[[random.Random], RandomTopology]] = {
 def _check_disjoint_flows(scenario: RandomTopology, rng: random.Random) -> tuple[int, float]:
     """Check simulated against exact durations for network transfers that start at random and share no link."""
     used_links: set[int] = set()
-    transfers, expected = [], []
+    transfers = []
+    expected = []
     for source, target in _random_node_pairs(scenario, rng, 30):
         links = scenario.route(source, target)
         if not used_links & set(links):
             used_links.update(links)
-            start, size = rng.uniform(0.0, 1.0), _random_message_bytes(rng)
+            start = rng.uniform(0.0, 1.0)
+            size = _random_message_bytes(rng)
             transfers.append(ScheduledFlow(start, dict.fromkeys(links, size)))
             expected.append(size / scenario.min_capacity(links))
     return len(transfers), _max_flow_duration_error(scenario, transfers, expected)
@@ -227,7 +234,9 @@ def _check_shared_bottleneck(scenario: RandomTopology, rng: random.Random) -> tu
         ScheduledFlow(0.0, dict.fromkeys(scenario.route(*pair), size))
         for pair, size in zip(scenario.bottleneck_pairs, sizes, strict=True)
     ]
-    expected, end, before = [], 0.0, 0.0
+    expected = []
+    end = 0.0
+    before = 0.0
     for done, size in enumerate(sizes):
         end += (size - before) / min(scenario.max_flow_rate, scenario.bottleneck_capacity / (len(sizes) - done))
         before = size
@@ -340,7 +349,8 @@ def simulate_flows(
     network = FluidNetwork(capacities)
     ends = [math.nan] * len(transfers)
     flows: dict[int, Flow] = {}
-    carried, rounding_bytes = [0.0] * len(transfers), [0.0] * len(transfers)
+    carried = [0.0] * len(transfers)
+    rounding_bytes = [0.0] * len(transfers)
     pending = sorted(range(len(transfers)), key=lambda index: transfers[index].start, reverse=True)
     now = 0.0
     while True:

@@ -213,8 +213,10 @@ def busiest_node_throughput(*, seconds: float, **setup: Any) -> float:
     Always simulated.
     """
     parsed = parse_setup(setup)
-    spec, steps = _run_spec(parsed), parsed.steps
-    nodes, carried = spec.placement().nodes, defaultdict[int, int](int)
+    spec = _run_spec(parsed)
+    steps = parsed.steps
+    nodes = spec.placement().nodes
+    carried = defaultdict[int, int](int)
     for rank, log in enumerate(run_on_meta_tensors(spec, steps).logs):
         for op in log.ops:
             for node in {nodes[peer] for peer in op.peers} - {nodes[rank]}:
@@ -319,7 +321,8 @@ def synthetic_workload(table: Mapping[str, Any]) -> Workload:
     for key in table:
         if key not in _WORKLOAD_KEYS:
             raise UnknownNameError("workload key", key, _WORKLOAD_KEYS)
-    numel, tensors = table.get("parameters"), table.get("tensors", 1)
+    numel = table.get("parameters")
+    tensors = table.get("tensors", 1)
     if not (isinstance(numel, int) and isinstance(tensors, int) and 1 <= tensors <= numel):
         raise ConfigurationError(
             f"a workload's parameters and tensors must be positive integers, got {numel!r} and {tensors!r}"
@@ -390,7 +393,8 @@ def _traffic_per_step(record: RunRecord, steps: int) -> list[Traffic]:
     for log in record.logs:
         begin, end = (log.steps[0].begin, log.steps[-1].end) if log.steps else window
         ops = [op for op in log.ops if begin <= op.posted < end]
-        nbytes, messages = sum(op.nbytes for op in ops), sum(op.messages for op in ops)
+        nbytes = sum(op.nbytes for op in ops)
+        messages = sum(op.messages for op in ops)
         sent.append(Traffic(nbytes=nbytes // steps, messages=messages // steps))
     return sent
 

@@ -34,7 +34,10 @@ from geartrain.papers.validation.allow_list import resolve_function
 from geartrain.papers.validation.report_section import TableValue, ValidationSection
 from geartrain.perf.cluster.fields import FrozenSpec, IdentifierStr, NonEmptyStr, validate_not_empty
 
-HOLDS, MISSED, KNOWN_MISS, UNPREDICTED = "holds", "missed", "missed, as known", "cannot be predicted"
+HOLDS = "holds"
+MISSED = "missed"
+KNOWN_MISS = "missed, as known"
+UNPREDICTED = "cannot be predicted"
 
 TABLE_COLUMNS = ("paper", "figure", "evidence", "predicted by", "bar", "published", "predicted", "error [%]", "verdict")
 
@@ -48,7 +51,8 @@ _MAX_FACTOR_BEYOND_PUBLISHED_BOUND = 2.0
 By default, "at least x" accepts up to this factor times x, and "at most x" down to x divided by it.
 """
 
-_MIN_ORDERING_RATIO, _MAX_ORDERING_RATIO = 1.01, 10.0
+_MIN_ORDERING_RATIO = 1.01
+_MAX_ORDERING_RATIO = 10.0
 """The range of predicted ratios that confirm a claim without a number, such as "A is faster than B"."""
 
 TABLE_LEGEND = (
@@ -144,10 +148,12 @@ class PublishedResult(FrozenSpec):
         also above 1. An ordering requires a difference of 1 %, unless a `tolerance` allows a tie.
         """
         slack = (self.tolerance or 0.0) * abs(self.published)
-        low, high = self.published - slack, self.published + slack
+        low = self.published - slack
+        high = self.published + slack
         factor = _MAX_ORDERING_RATIO if self.states_only_ordering else _MAX_FACTOR_BEYOND_PUBLISHED_BOUND
         if self.states_only_ordering and self.tolerance is None:
-            low, high = _MIN_ORDERING_RATIO, 1 / _MIN_ORDERING_RATIO
+            low = _MIN_ORDERING_RATIO
+            high = 1 / _MIN_ORDERING_RATIO
         if self.kind == "at_least":
             high = self.published * factor if self.other_bound is None else self.other_bound
         if self.kind == "at_most":

@@ -67,7 +67,8 @@ def run_cases(
     cases: Sequence[ValidationCase], out: Path | None, resume: bool, progress: ValidationProgress
 ) -> CompletedValidationCases:
     """Simulate and measure each validation case in turn. On Ctrl-C, return the outcomes so far."""
-    runner, runs = CaseRunner(out, resume), CompletedValidationCases([])
+    runner = CaseRunner(out, resume)
+    runs = CompletedValidationCases([])
     remaining = _RemainingTime(cases, lambda case: runner.load_saved(case) is not None)
     try:
         for case in cases:
@@ -92,7 +93,8 @@ class _RemainingTime:
 
     def __init__(self, cases: Sequence[ValidationCase], is_saved: Callable[[ValidationCase], bool]) -> None:
         self._estimates = {case.name: 0.0 if is_saved(case) else estimate_duration(case) for case in cases}
-        self._done, self._begun = 0.0, time.monotonic()
+        self._done = 0.0
+        self._begun = time.monotonic()
 
     def mark_done(self, case: ValidationCase) -> None:
         self._done += self._estimates.pop(case.name)
@@ -170,7 +172,8 @@ def engine_unavailable_section(engine: str) -> ValidationSection | None:
 
 
 def _outcome_table_row(outcome: ValidationCaseResult, reason: str | None) -> list[TableValue]:
-    case, errors = outcome.case, outcome.relative_errors_by_phase
+    case = outcome.case
+    errors = outcome.relative_errors_by_phase
     ratio = (
         outcome.bandwidth_term / outcome.small_collective
         if outcome.bandwidth_term and outcome.small_collective

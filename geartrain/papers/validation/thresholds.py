@@ -73,7 +73,8 @@ def kendall_tau(xs: Sequence[float], ys: Sequence[float]) -> float | None:
     """
     pairs = list(itertools.combinations(zip(xs, ys, strict=True), 2))
     signs = [(_sign(a[0] - b[0]), _sign(a[1] - b[1])) for a, b in pairs]
-    untied_x, untied_y = sum(x != 0 for x, _ in signs), sum(y != 0 for _, y in signs)
+    untied_x = sum(x != 0 for x, _ in signs)
+    untied_y = sum(y != 0 for _, y in signs)
     if not (untied_x and untied_y):
         return None
     return sum(x * y for x, y in signs) / math.sqrt(untied_x * untied_y)

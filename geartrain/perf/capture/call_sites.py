@@ -85,7 +85,8 @@ def current_comm_call_site(activity: ScriptActivity) -> CommCallSite:
     frame: FrameType | None = sys._getframe(1)
     origin = None
     while frame is not None and origin is None:
-        origin, frame = _comm_origin_for_module_name(str(frame.f_globals.get("__name__"))), frame.f_back
+        origin = _comm_origin_for_module_name(str(frame.f_globals.get("__name__")))
+        frame = frame.f_back
     gradients_id = reduced_gradients_id(frame) if origin in ("gradient_hook", "fsdp") else 0
     if gradients_id:
         gradients_id = activity.gradient_numbers.setdefault(gradients_id, len(activity.gradient_numbers) + 1)

@@ -86,7 +86,8 @@ def simulated_device() -> tuple[Device, ComputeModel] | None:
 
 def set_op_time_accumulator(account: OpTimeAccumulator | None, region_cache: RegionCostCache | None = None) -> None:
     """Set the receiver of this thread's operator costs, and the cache for the costs of repeated code."""
-    _thread_state.account, _thread_state.region_cache = account, region_cache
+    _thread_state.account = account
+    _thread_state.region_cache = region_cache
 
 
 def cache_op_costs(*key: Hashable) -> AbstractContextManager[None]:
@@ -117,7 +118,8 @@ def pause_op_cost_cache() -> Iterator[None]:
 @contextmanager
 def op_cost_cache_disabled() -> Iterator[None]:
     """Turn off the simulator's reuse of recorded operator costs, so that dispatch modes see every operator."""
-    previous, _thread_state.region_cache = _thread_state.region_cache, None
+    previous = _thread_state.region_cache
+    _thread_state.region_cache = None
     try:
         yield
     finally:
@@ -137,7 +139,8 @@ def is_op_timing_paused() -> bool:
 @contextmanager
 def uncharged() -> Iterator[None]:
     """Run the enclosed code, such as evaluation, without advancing virtual time."""
-    previous, _thread_state.paused = _thread_state.paused, not _thread_state.force_charging
+    previous = _thread_state.paused
+    _thread_state.paused = not _thread_state.force_charging
     try:
         yield
     finally:
@@ -150,7 +153,8 @@ def force_op_timing(enabled: bool = True) -> Iterator[None]:
 
     With `enabled=False`, lift the effect of an enclosing call.
     """
-    previous, _thread_state.force_charging = _thread_state.force_charging, enabled
+    previous = _thread_state.force_charging
+    _thread_state.force_charging = enabled
     try:
         yield
     finally:
@@ -161,7 +165,9 @@ def force_op_timing(enabled: bool = True) -> Iterator[None]:
 def redirect_op_costs_to(account: OpTimeAccumulator | None) -> Iterator[None]:
     """Report the FLOPs and bytes of the enclosed operators to `account`, or discard them if it is None."""
     previous = _thread_state.account, _thread_state.region_cache, _thread_state.paused
-    _thread_state.account, _thread_state.region_cache, _thread_state.paused = account, None, False
+    _thread_state.account = account
+    _thread_state.region_cache = None
+    _thread_state.paused = False
     try:
         yield
     finally:

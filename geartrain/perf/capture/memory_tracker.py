@@ -45,7 +45,8 @@ def fit_step_memory(
 def fit_peak_memory(small_bytes: Sequence[int], large_bytes: Sequence[int], batches: tuple[int, int]) -> PeakMemory:
     """Fit peak memory to the live bytes after each operator at two batch sizes."""
     if len(small_bytes) != len(large_bytes):  # the two batch sizes ran different operators
-        small_bytes, large_bytes = [max(small_bytes, default=0)], [max(large_bytes, default=0)]
+        small_bytes = [max(small_bytes, default=0)]
+        large_bytes = [max(large_bytes, default=0)]
     return upper_envelope(
         [_fit_bytes_to_batch_size(*pair, batches) for pair in set(zip(small_bytes, large_bytes, strict=True))]
     )
@@ -129,7 +130,8 @@ class StepMemoryTracker(AllocationTracker):
         self.forward: list[int] = []
         self.backward_fresh: list[int] = []
         self.backward_kept: list[int] = []
-        self._gradients, self._in_backward = 0, False
+        self._gradients = 0
+        self._in_backward = False
         self._batch: list[Any] = []  # made before the module runs; lives as long as the step
         self._before_forward = True
         self._hooks = [p.register_post_accumulate_grad_hook(self._on_grad_ready) for p in trained]

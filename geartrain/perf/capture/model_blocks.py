@@ -60,7 +60,8 @@ def _is_module_container(module: nn.Module) -> bool:
 def tied_parameter_names(model: nn.Module, modules: Collection[str]) -> tuple[str, ...]:
     """Return the canonical names of the parameters that `modules` share with the rest of the model."""
     name_by_id = {id(parameter): name for name, parameter in model.named_parameters()}
-    inside, outside = set[int](), set[int]()
+    inside = set[int]()
+    outside = set[int]()
     block = Block(modules=tuple(modules), shape=())
     for name, parameter in model.named_parameters(remove_duplicate=False):
         (inside if block.contains(name) else outside).add(id(parameter))
@@ -129,9 +130,12 @@ class BlockDataflowTracer(DispatchMode):
         self._parameters = {storage_key(parameter) for parameter in model.parameters()}
         self._replicated = {storage_key(buffer) for buffer in model.buffers()}
         self._lifetimes: dict[StorageWeakRef, _TensorLifetime] = {}
-        self._computing, self._position = False, 0
-        self._reads_activations, self._created = False, set[StorageWeakRef]()
-        self._received, self._returned = list[tuple[Any, int]](), list[tuple[Any, int]]()
+        self._computing = False
+        self._position = 0
+        self._reads_activations = False
+        self._created = set[StorageWeakRef]()
+        self._received = list[tuple[Any, int]]()
+        self._returned = list[tuple[Any, int]]()
         hooks = list[Any]()
         for name in names or block_names(model):
             block = model.get_submodule(name)
@@ -151,7 +155,8 @@ class BlockDataflowTracer(DispatchMode):
         else:
             self.order.append(name)
         self._position = len(self.order) - 1
-        self._reads_activations, self._created = False, set()
+        self._reads_activations = False
+        self._created = set()
         is_activation = any(storage_key(tensor) in self._lifetimes for tensor in tensors_in((args, kwargs)))
         self._computing = is_activation or any(True for _ in module.parameters())
 
@@ -166,7 +171,8 @@ class BlockDataflowTracer(DispatchMode):
         self._computing, self._position = False, len(self.order)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        position, is_activation = self._position, self._computing
+        position = self._position
+        is_activation = self._computing
         for tensor in tensors_in((args, kwargs or {})):
             key = storage_key(tensor)
             if key in self._lifetimes:
@@ -210,7 +216,8 @@ class BlockDataflowTracer(DispatchMode):
         computing = [name for name in self.order[: position + 1] if not self.is_computable_on_every_stage(name)]
         if len(crossing) != 1 or not computing or self._earlier_block_runs_again(position):
             return None
-        returned, (only,) = [storage_key(tensor) for tensor in tensors_in(self.outputs[computing[-1]])], crossing
+        returned = [storage_key(tensor) for tensor in tensors_in(self.outputs[computing[-1]])]
+        (only,) = crossing
         return (computing[-1], returned.index(only)) if only in returned else None
 
     def _earlier_block_runs_again(self, position: int) -> bool:
@@ -219,7 +226,8 @@ class BlockDataflowTracer(DispatchMode):
 
     def describe_block(self, position: int) -> Block:
         """Describe the `position`-th executed model block and its output shape (the model's, for the last block)."""
-        boundary, last = self.activation_at_pipeline_split(position), position == len(self.order) - 1
+        boundary = self.activation_at_pipeline_split(position)
+        last = position == len(self.order) - 1
         if last:
             crossing = [tensor for tensor in tensors_in(self._result) if self._has_batch_dim(tensor)]
         elif boundary is not None:

@@ -93,7 +93,8 @@ class SequenceParallelAnalysis:
 
     def exit_block(self, output: Any) -> None:
         """Record the output of the current block."""
-        block, self._current = self._current, None
+        block = self._current
+        self._current = None
         if block is None:
             return
         produced = output_hidden_states(output)

@@ -119,9 +119,11 @@ class _LinearDataflow(DispatchMode):
 
     def __init__(self, model: nn.Module, sp_analysis: SequenceParallelAnalysis) -> None:
         super().__init__()
-        self._model, self._sp_analysis = model, sp_analysis
+        self._model = model
+        self._sp_analysis = sp_analysis
         self.input_sources: dict[str, frozenset[str]] = {}
-        self.unshardable, self._consumed = set[str](), set[str]()
+        self.unshardable = set[str]()
+        self._consumed = set[str]()
         self._constant = {storage_key(tensor) for tensor in (*model.parameters(), *model.buffers())}
         self._sources_by_storage: dict[StorageWeakRef, frozenset[str]] = {}
         self._num_heads: dict[str, int] = {}
@@ -155,10 +157,8 @@ class _LinearDataflow(DispatchMode):
         result = func(*args, **(kwargs or {}))
         sources = self._current_sources
         if sources is None:
-            sources, name = (
-                frozenset().union(*(self._sources_by_storage.get(key, frozenset()) for key in inputs)),
-                _op_name(func),
-            )
+            sources = frozenset().union(*(self._sources_by_storage.get(key, frozenset()) for key in inputs))
+            name = _op_name(func)
             self._sp_analysis.record_op(name, inputs, result, bool(sources))
             if sources:
                 sharded = next(tensor for key, tensor in inputs.items() if self._sources_by_storage.get(key))

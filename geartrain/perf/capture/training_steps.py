@@ -83,7 +83,8 @@ class TrainingStepTracker:
         """End the current training step if `Optimizer.step` has been called in it."""
         if not self._updated_params:
             return
-        self._previous_step_params, self._updated_params = self._updated_params, set()
+        self._previous_step_params = self._updated_params
+        self._updated_params = set()
         self.end_times.append(self._last_update_time)
         for listener in self.on_step_end:
             listener(self.completed_steps, self._last_update_time)

@@ -85,7 +85,8 @@ class FaultSchedule:
     """
 
     def __init__(self, cluster: Cluster, num_nodes: int, seed: int) -> None:
-        self._seed, self._scale = seed, cluster.event_time_scale
+        self._seed = seed
+        self._scale = cluster.event_time_scale
         self._faults = [
             (index, event, target)
             for index, event in enumerate(cluster.events)
@@ -129,7 +130,8 @@ class FaultSchedule:
                     yield MembershipChange(time, node, "joins")
             if occurrence is None:
                 return
-            node, kind = occurrence.target.nodes[0], occurrence.action.kind
+            node = occurrence.target.nodes[0]
+            kind = occurrence.action.kind
             if (kind == "joins") != (node in absent_until):
                 continue
             if kind == "joins":
@@ -158,7 +160,8 @@ class FaultSchedule:
 
     def _occurrences(self, index: int, event: InjectedFault, target: FaultTarget) -> Iterator[FaultOccurrence]:
         """Yield the occurrences of one fault on one node or link."""
-        scale, duration = self._scale, event.action.duration / self._scale
+        scale = self._scale
+        duration = event.action.duration / self._scale
         if event.at is not None:
             yield FaultOccurrence(event.at / scale, event.at / scale + duration, target, event.action)
             return

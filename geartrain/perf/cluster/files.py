@@ -111,9 +111,11 @@ def local_cluster() -> Cluster:
     """
     cores = os.cpu_count() or 1
     if reported := host_memory():
-        memory, measured = reported[0], f"{cores} cores and memory: the operating system"
+        memory = reported[0]
+        measured = f"{cores} cores and memory: the operating system"
     else:
-        memory, measured = 8 * 2**30, f"{cores} cores: the operating system; 8 GiB of memory: assumed"
+        memory = 8 * 2**30
+        measured = f"{cores} cores: the operating system; 8 GiB of memory: assumed"
     core = Device(
         name="cpu",
         flops={"fp32": 32e9, "fp64": 16e9},

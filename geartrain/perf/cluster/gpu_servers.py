@@ -77,7 +77,8 @@ def typical_cluster(
     preset = _SERVER_PRESET_BY_GPU[gpu]
     server = parse_toml_as(Cluster, preset_files("presets")[preset], f"preset {preset}", "cluster")
     data = server.model_dump(exclude_none=True)
-    node, topology = data["nodes"][0], data["topology"]
+    node = data["nodes"][0]
+    topology = data["topology"]
 
     node_size = gpus_per_node = gpus_per_node or node["devices_per_node"]
     if node["devices_per_node"] == _NVL72_RACK_GPUS and gpus_per_node in (_NVL72_TRAY_GPUS, _NVL72_RACK_GPUS):

@@ -87,7 +87,8 @@ def parse_fault_action(text: Any) -> FaultAction:
 
 def _validate_fault_action(action: FaultAction, text: str) -> FaultAction:
     """Check that a fault's values are in range, and convert a packet-loss percentage to a fraction."""
-    kind, value = action.kind, action.value
+    kind = action.kind
+    value = action.value
     if action.duration == 0:
         raise ValueError(f"{text!r} has a duration of zero; give a positive one, or leave it out")
     if kind == "joins" and not math.isinf(action.duration):
@@ -131,7 +132,8 @@ class InjectedFault(FrozenSpec):
         if not isinstance(data, dict) or "for" not in data:
             return data
         data = dict(data)
-        duration, does = data.pop("for"), data.get("action")
+        duration = data.pop("for")
+        does = data.get("action")
         if isinstance(does, str) and " for " in does:
             raise ValueError(f"has two durations: `for` {duration!r} and `action` {does!r}; leave one out")
         text = duration if isinstance(duration, str) else TIME.format_exact(duration)

@@ -62,7 +62,8 @@ def _typical_cluster_for_runs(runs: Sequence[NcclTestsRun], path: str) -> Cluste
 
 def _set_links_from_measurements(data: dict[str, Any], runs: Sequence[NcclTestsRun]) -> None:
     """Set the links and collective times of a cluster description from nccl-tests runs, sorted by world size."""
-    node, topology = data["nodes"][0], data["topology"]
+    node = data["nodes"][0]
+    topology = data["topology"]
     node_size = node["devices_per_node"]
     single_node_runs = [run for run in runs if len(run.hosts) <= node_size]
     if single_node_runs:

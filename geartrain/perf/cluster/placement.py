@@ -99,12 +99,15 @@ class Placement:
         if not self.original_ranks:
             raise PlacementError("all worker machines have failed or left, so training cannot continue")
         slots = [slots[rank] for rank in self.original_ranks]
-        self.cluster, self.num_workers, self.services = cluster, len(slots), tuple(services)
+        self.cluster = cluster
+        self.num_workers = len(slots)
+        self.services = tuple(services)
         self.num_ranks = self.num_workers + len(self.services)
         num_dedicated = sum(service.where == "dedicated" and service.rack is None for service in self.services)
         self.num_nodes = used + num_dedicated
         self._check_services(used)
-        dedicated_nodes, racks = iter(range(used, self.num_nodes)), iter(in_racks)
+        dedicated_nodes = iter(range(used, self.num_nodes))
+        racks = iter(in_racks)
         for service in self.services:
             match service.where:
                 case "dedicated":
@@ -241,9 +244,12 @@ class Placement:
         for cached in ("representative_ranks", "homogeneous", "link_table", "_slot_array"):
             vars(part).pop(cached, None)
         part.num_workers = part.num_ranks = len(ranks)
-        part.services, part.cache, part._routes = (), {}, {}
+        part.services = ()
+        part.cache = {}
+        part._routes = {}
         part.original_ranks = tuple(range(len(ranks)))
-        part._slots, part.nodes = tuple(self._slots[rank] for rank in ranks), tuple(map(self.node, ranks))
+        part._slots = tuple(self._slots[rank] for rank in ranks)
+        part.nodes = tuple(map(self.node, ranks))
         part.links = tuple(
             link._replace(capacity=link.capacity / users[index]) if users[index] > 1 else link
             for index, link in enumerate(self.links)
@@ -292,16 +298,20 @@ def _assign_devices_by_rack(
     service_racks = [service.rack for service in services if service.rack is not None]
     if service_racks != sorted(service_racks) or {*service_racks} != {*range(len({*service_racks}))}:
         raise PlacementError(f"services name the racks {service_racks}; number them from 0 and give them in that order")
-    racks, topology = len({*service_racks}), cluster.topology
+    racks = len({*service_racks})
+    topology = cluster.topology
     leaf = topology.nodes_per_switch if isinstance(topology, TwoLevelTopology) else None
     if racks < 2 or leaf is None:
         workers = _allocate_devices(cluster, 0, num_workers)
-        node, service_slots = workers[-1][0] + 1, list[_DeviceSlot]()
+        node = workers[-1][0] + 1
+        service_slots = list[_DeviceSlot]()
         for rack in range(racks):
             service_slots += _allocate_devices(cluster, node, service_racks.count(rack))
             node = service_slots[-1][0] + 1
         return workers, service_slots
-    workers, service_slots, node = [], [], 0
+    workers = []
+    service_slots = []
+    node = 0
     for rack in range(racks):
         workers += _allocate_devices(cluster, node, num_workers // racks + (rack < num_workers % racks))
         service_slots += _allocate_devices(cluster, workers[-1][0] + 1, service_racks.count(rack))

@@ -271,7 +271,8 @@ class Matrix(FrozenSpec):
 
     @model_validator(mode="after")
     def _check_square(self) -> Self:
-        size, problems = len(self.bandwidth), []
+        size = len(self.bandwidth)
+        problems = []
         for key, table in (("bandwidth", self.bandwidth), ("latency", self.latency)):
             if len(table) != size or any(len(row) != size for row in table):
                 shape = f"{len(table)} rows of {', '.join(str(len(row)) for row in table)}"
@@ -401,7 +402,8 @@ class Cluster(FrozenSpec):
 
     def node_group_ranges(self) -> tuple[tuple[NodeGroup, range], ...]:
         """Return each node group with its range of node indices, unbounded for count "any"."""
-        spans, first = [], 0
+        spans = []
+        first = 0
         for group in self.nodes:
             stop = sys.maxsize if group.count == "any" else first + group.count
             spans.append((group, range(first, stop)))
@@ -487,7 +489,8 @@ def _topology_errors(cluster: Cluster) -> Iterator[str]:
 
 
 def _override_errors(cluster: Cluster) -> Iterator[str]:
-    overrides, is_matrix = cluster.overrides, isinstance(cluster.topology, Matrix)
+    overrides = cluster.overrides
+    is_matrix = isinstance(cluster.topology, Matrix)
     if overrides.links and is_matrix:
         yield "overrides.links: a matrix has no link per node; use `overrides.pairs`"
     if overrides.pairs and not is_matrix:

@@ -144,10 +144,13 @@ def switched_routes(
     """
     ports = devices if topology.link_per == "device" else np.full_like(devices, topology.nics or 1)
     per_leaf = (topology.nodes_per_switch if isinstance(topology, TwoLevelTopology) else None) or len(devices)
-    leaves, inner = math.ceil(len(devices) / per_leaf), np.where(devices > 1, devices, 0)
-    first_port, first_leaf = ports.cumsum() - ports, ports.sum()
+    leaves = math.ceil(len(devices) / per_leaf)
+    inner = np.where(devices > 1, devices, 0)
+    first_port = ports.cumsum() - ports
+    first_leaf = ports.sum()
     first_inner = first_leaf + (leaves if leaves > 1 else 0) + inner.cumsum() - inner
-    local, crosses = sources[:, 0] == targets[:, 0], sources[:, 0] // per_leaf != targets[:, 0] // per_leaf
+    local = sources[:, 0] == targets[:, 0]
+    crosses = sources[:, 0] // per_leaf != targets[:, 0] // per_leaf
     links = np.empty((len(sources), 4), dtype=np.int64)
     for down, (node, device) in enumerate((sources.T, targets.T)):
         port = first_port[node] + device * ports[node] // devices[node]
@@ -162,7 +165,9 @@ _RouteFinder = Callable[[int, int, int, int], tuple[str, ...]]
 def _intra_node_links(inner: LinkSpec | None, names: list[str], devices: list[int]) -> list[Link]:
     if inner is None:
         return []
-    goodput, latency, overhead = inner.goodput, inner.latency / 2, inner.message_overhead
+    goodput = inner.goodput
+    latency = inner.latency / 2
+    overhead = inner.message_overhead
     return [
         Link(f"{name}.{device}.{direction}", goodput, latency, overhead)
         for name, count in zip(names, devices, strict=True)
@@ -186,7 +191,8 @@ def _build_switched_topology(
     cluster: Cluster, topology: Star | TwoLevelTopology, names: list[str], devices: list[int]
 ) -> tuple[list[Link], _RouteFinder]:
     """Build the links and routing function of a network with one switch, or leaf switches under a core switch."""
-    per_device, num_nics = topology.link_per == "device", topology.nics or 1
+    per_device = topology.link_per == "device"
+    num_nics = topology.nics or 1
     directions = _node_link_properties(cluster, topology.link, len(names))
 
     @cache

@@ -83,20 +83,23 @@ class AlgorithmCost:
 
 def _ring_all_reduce(call: CollectiveArgs) -> AlgorithmCost:
     """Return the ring all-reduce cost. Rank r sends all shards but r + 1 to reduce, and all but r + 2 to gather."""
-    n, shards = call.num_ranks, call.shard_sizes
+    n = call.num_ranks
+    shards = call.shard_sizes
     sizes = [2 * call.nbytes - shards[(rank + 1) % n] - shards[(rank + 2) % n] for rank in range(n)]
     return _ring_cost(2 * (n - 1), max(shards), (n - 1) * max(shards), sizes)
 
 
 def _ring_reduce_scatter(call: CollectiveArgs) -> AlgorithmCost:
     """Return the ring reduce-scatter cost. Rank r ends with shard r, the only one it never sends."""
-    n, shards = call.num_ranks, call.shard_sizes
+    n = call.num_ranks
+    shards = call.shard_sizes
     return _ring_cost(n - 1, max(shards), (n - 1) * max(shards), [call.nbytes - shard for shard in shards])
 
 
 def _ring_all_gather(call: CollectiveArgs) -> AlgorithmCost:
     """Return the ring all-gather cost. Rank r starts with shard r and never sends shard r + 1."""
-    n, shards = call.num_ranks, call.shard_sizes
+    n = call.num_ranks
+    shards = call.shard_sizes
     return _ring_cost(n - 1, max(shards), 0, [call.nbytes - shards[(rank + 1) % n] for rank in range(n)])
 
 
@@ -121,7 +124,8 @@ def _pipeline_reduce(call: CollectiveArgs) -> AlgorithmCost:
     """Return the cost of a pipelined reduce: the broadcast chain reversed, reducing at each hop."""
     broadcast = _pipeline_broadcast(call)
     messages = list(broadcast.messages)
-    messages[call.root], messages[call.rank(call.num_ranks - 1)] = 0, broadcast.messages[call.root]
+    messages[call.root] = 0
+    messages[call.rank(call.num_ranks - 1)] = broadcast.messages[call.root]
     pairs = tuple((target, source, size) for source, target, size in broadcast.rank_pair_bytes)
     return AlgorithmCost(
         broadcast.latency_terms, broadcast.critical_path_bytes, broadcast.critical_path_bytes, tuple(messages), pairs
@@ -130,13 +134,15 @@ def _pipeline_reduce(call: CollectiveArgs) -> AlgorithmCost:
 
 def _pairwise_all_to_all(call: CollectiveArgs) -> AlgorithmCost:
     """Return the all-to-all cost if rank r sends to r + s in step s, paced by the largest shard."""
-    n, shards = call.num_ranks, call.shard_sizes
+    n = call.num_ranks
+    shards = call.shard_sizes
     return AlgorithmCost(n - 1, (n - 1) * max(shards), 0, (n - 1,) * n, bytes_per_target=shards)
 
 
 def _linear_all_to_all(call: CollectiveArgs) -> AlgorithmCost:
     """Return the cost of an all-to-all that sends all messages concurrently."""
-    n, shards = call.num_ranks, call.shard_sizes
+    n = call.num_ranks
+    shards = call.shard_sizes
     critical = max(call.nbytes - min(shards), (n - 1) * max(shards))
     return AlgorithmCost(1, critical, 0, (n - 1,) * n, bytes_per_target=shards)
 
@@ -175,7 +181,9 @@ def _binomial_tree_message_rounds(call: CollectiveArgs, size: Callable[[int, int
 
     The subtree of the ranks at offsets `position` to `end - 1` from the root sends `size(position, end)` bytes.
     """
-    n, rounds, distance = call.num_ranks, [], 1
+    n = call.num_ranks
+    rounds = []
+    distance = 1
     while distance < n:
         senders = range(distance, n, 2 * distance)
         rounds.append(
@@ -193,7 +201,8 @@ def _full_buffer_tree_rounds(call: CollectiveArgs) -> list[list[MessageSpec]]:
 
 
 def _sharded_tree_rounds(call: CollectiveArgs) -> list[list[MessageSpec]]:
-    shards, offsets = call.shard_sizes, [0]
+    shards = call.shard_sizes
+    offsets = [0]
     for position in range(call.num_ranks):
         offsets.append(offsets[-1] + shards[call.rank(position)])
     return _binomial_tree_message_rounds(call, lambda position, end: offsets[end] - offsets[position])
@@ -273,14 +282,16 @@ def _add_surplus_rank_rounds(
     """Extend a power-of-two all-reduce to the leftover ranks, which send their data first and get the result last."""
     if extras:
         fold = [(rank, rank + 1, call.nbytes) for rank in extras]
-        rounds, num_reducing = [fold, *rounds, *_reverse_message_flow([fold])], num_reducing + 1
+        rounds = [fold, *rounds, *_reverse_message_flow([fold])]
+        num_reducing = num_reducing + 1
     return rounds, num_reducing
 
 
 def _recursive_doubling(call: CollectiveArgs) -> MessageRounds:
     """Return the messages of an all-reduce in whose round k ranks at distance 2^k exchange their full buffers."""
     participants, extras = power_of_two_ranks(call.num_ranks)
-    rounds, distance = [], 1
+    rounds = []
+    distance = 1
     while distance < len(participants):
         rounds.append([(rank, participants[index ^ distance], call.nbytes) for index, rank in enumerate(participants)])
         distance *= 2
@@ -290,7 +301,8 @@ def _recursive_doubling(call: CollectiveArgs) -> MessageRounds:
 def _halving_doubling_all_reduce(call: CollectiveArgs) -> MessageRounds:
     """Return the rounds of a recursive-halving reduce-scatter and a recursive-doubling all-gather."""
     participants, extras = power_of_two_ranks(call.num_ranks)
-    shards, offsets = shard_sizes(call.nbytes, len(participants), call.element_size), [0]
+    shards = shard_sizes(call.nbytes, len(participants), call.element_size)
+    offsets = [0]
     for shard in shards:
         offsets.append(offsets[-1] + shard)
     halving = []

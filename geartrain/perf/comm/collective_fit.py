@@ -26,7 +26,8 @@ from geartrain.perf.cluster.measurements import (
     bus_bandwidth_factor,
 )
 
-_LATENCY_BOUND_TOLERANCE, _SATURATION_FRACTION = 0.1, 0.95
+_LATENCY_BOUND_TOLERANCE = 0.1
+_SATURATION_FRACTION = 0.95
 _SATURATION_OFFSET = 2
 _MAX_LOG_BANDWIDTH_SLOPE = math.log10(2)  # of log10 bandwidth over log2 size: bandwidth that doubles with the size
 _SIGMOID_STEEPNESS_GRID = (0.2, 0.3, 0.45, 0.7, 1.0, 1.5)
@@ -94,7 +95,8 @@ def _fit_sigmoid(points: Sequence[tuple[float, float]]) -> tuple[float, float, f
 
     Return the least-squares parameters `(a, x0, k, b)` of `a / (1 + exp(-k (x - x0))) + b`.
     """
-    low, high = points[0][0], points[-1][0]
+    low = points[0][0]
+    high = points[-1][0]
     best: tuple[float, tuple[float, float, float, float]] | None = None
     for steepness in _SIGMOID_STEEPNESS_GRID:
         for step in range(-8, 25):
@@ -112,5 +114,6 @@ def _fit_sigmoid(points: Sequence[tuple[float, float]]) -> tuple[float, float, f
 
 def _fit_slope(xs: Sequence[float], ys: Sequence[float]) -> float:
     """Return the slope of the least-squares line. A single point gives zero."""
-    centered_x, centered_y = np.subtract(xs, np.mean(xs)), np.subtract(ys, np.mean(ys))
+    centered_x = np.subtract(xs, np.mean(xs))
+    centered_y = np.subtract(ys, np.mean(ys))
     return float(np.linalg.lstsq(centered_x[:, None], centered_y, rcond=None)[0][0])

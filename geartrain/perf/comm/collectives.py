@@ -175,7 +175,8 @@ def _build_plan(
         cost = AlgorithmCost(0, 0, 0, (0,))
     else:
         cost = COLLECTIVE_COST_FNS[kind][algorithm](CollectiveArgs(num_ranks, nbytes, element_size, root, segment_size))
-    sent, received = [0] * num_ranks, [0] * num_ranks
+    sent = [0] * num_ranks
+    received = [0] * num_ranks
     for source, target, size in cost.rank_pair_bytes:
         sent[source] += size
         received[target] += size

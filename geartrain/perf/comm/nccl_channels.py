@@ -98,9 +98,12 @@ def _split_evenly(numels: int | IntArray, count: int) -> IntArray:
 
 
 def _double_tree_traffic(nodes: RanksByNode, root: int) -> ChannelTrafficPattern:
-    num_channels, trees = _num_channels(nodes), _double_tree_parents(len(nodes))
-    ranks, leaders = np.concatenate(nodes), np.array([node[:num_channels] for node in nodes]).T
-    node_sizes, tree_edges = list(map(len, nodes)), [np.array([[*tree], [*tree.values()]], dtype=int) for tree in trees]
+    num_channels = _num_channels(nodes)
+    trees = _double_tree_parents(len(nodes))
+    ranks = np.concatenate(nodes)
+    leaders = np.array([node[:num_channels] for node in nodes]).T
+    node_sizes = list(map(len, nodes))
+    tree_edges = [np.array([[*tree], [*tree.values()]], dtype=int) for tree in trees]
     edges = []  # rows: child, parent, index into the shards followed by their halves
     for i, leader in enumerate(leaders):
         within_nodes = np.stack([ranks, leader.repeat(node_sizes), np.full_like(ranks, i)])
@@ -150,7 +153,8 @@ def _tree_depth(tree: Mapping[int, int]) -> int:
     def depth(node: int) -> int:
         steps = 0
         while node in tree:
-            node, steps = tree[node], steps + 1
+            node = tree[node]
+            steps = steps + 1
         return steps
 
     return max(map(depth, tree), default=0)

@@ -105,7 +105,8 @@ def p2p_traffic(
         Traffic(nbytes=400, messages=1)
     """
     _check_algorithm(kind, algorithm)
-    nbytes, size = numel * element_size, len(nodes)
+    nbytes = numel * element_size
+    size = len(nodes)
     if algorithm == "hierarchical":
         return _hierarchical_traffic(nbytes, element_size, build_hierarchy(nodes))
     plan = plan_collective(kind, size, nbytes, element_size=element_size, root=root, algorithm=algorithm)
@@ -131,7 +132,8 @@ def p2p_phases(
 ) -> tuple[CollectivePhase, ...]:
     """Return a collective's rounds of concurrent messages, in order. See `p2p_traffic` for the arguments."""
     _check_algorithm(kind, algorithm)
-    nbytes, size = numel * element_size, len(nodes)
+    nbytes = numel * element_size
+    size = len(nodes)
     if size == 1:
         return ()
     if algorithm == "hierarchical":
@@ -175,7 +177,8 @@ def _hierarchical_traffic(nbytes: int, element_size: int, ranks: Hierarchy) -> t
 
 
 def _hierarchical_phases(nbytes: int, element_size: int, ranks: Hierarchy) -> Iterator[CollectivePhase]:
-    width, num_nodes = ranks.min_ranks_per_node, len(ranks.nodes)
+    width = ranks.min_ranks_per_node
+    num_nodes = len(ranks.nodes)
     parts = shard_sizes(nbytes, width, element_size)
     layers: dict[int, list[MessageSpec]] = {}
     for node in ranks.nodes:

@@ -140,10 +140,12 @@ def route_uneven_all_to_all(
     placement: Placement, ranks: Sequence[int], split_bytes: Sequence[Sequence[int]], algorithm: str | None = None
 ) -> RoutedCollective:
     """Map an all-to-all in which `ranks[i]` sends `split_bytes[i][j]` to `ranks[j]` onto the cluster's links."""
-    kind, library = "all_to_all", placement.cluster.collectives
+    kind = "all_to_all"
+    library = placement.cluster.collectives
     even = plan_collective(kind, len(ranks), max(map(sum, split_bytes)), algorithm=algorithm or library.algorithm(kind))
     loads: dict[int, int] = {}
-    sent, alpha = [], 0.0
+    sent = []
+    alpha = 0.0
     for i, row in enumerate(split_bytes):
         sends = [(j, nbytes) for j, nbytes in enumerate(row) if nbytes and j != i]
         sent.append((sum(nbytes for _, nbytes in sends), len(sends)))
@@ -161,7 +163,8 @@ def _apply_nccl_intra_node_timing(
     placement: Placement, cost: RoutedCollective, kind: str, ranks: Sequence[int], nbytes: int
 ) -> RoutedCollective:
     """Time a collective from fitted NCCL benchmarks, used as is within a node and as a lower bound across nodes."""
-    library, link = placement.cluster.collectives, placement.cluster.topology.intra_node
+    library = placement.cluster.collectives
+    link = placement.cluster.topology.intra_node
     if library.intra_node_profile is None or link is None or library.algorithm(kind):
         return cost
     nodes = placement.nodes
@@ -180,7 +183,8 @@ def _apply_nccl_intra_node_timing(
 
 def _nccl_tests_seconds(placement: Placement, kind: str, ranks: Sequence[int], nbytes: int) -> float | None:
     """Return a collective's time from the cluster's nccl-tests results, or None if they do not cover it."""
-    measured, topology = placement.cluster.measured, placement.cluster.topology
+    measured = placement.cluster.measured
+    topology = placement.cluster.topology
     if measured is None or not measured.tables or not isinstance(topology, SwitchedTopology):
         return None
     num_nodes = len({placement.nodes[rank] for rank in ranks})
@@ -240,7 +244,8 @@ def _route_multi_channel_collective(
         pattern = build_channel_pattern(kind, algorithm, tuple([placement.nodes[rank] for rank in ranks]), root)
         placement.cache[cache_key] = _NcclChannelRoutes.from_pattern(placement, ranks, pattern)
     routed: _NcclChannelRoutes = placement.cache[cache_key]
-    pattern, library = routed.pattern, placement.cluster.collectives
+    pattern = routed.pattern
+    library = placement.cluster.collectives
     sizes = pattern.numels(nbytes // element_size) * element_size
     carried = np.bincount(routed.links, sizes[routed.messages])
     used = np.flatnonzero(carried)
@@ -282,12 +287,15 @@ class _NcclChannelRoutes:
     def from_pattern(
         cls, placement: Placement, ranks: Sequence[int], pattern: ChannelTrafficPattern
     ) -> _NcclChannelRoutes:
-        sources, targets = np.take(ranks, pattern.sources), np.take(ranks, pattern.targets)
-        links, (_, latencies, overheads) = placement.route_links(sources, targets), placement.link_table
+        sources = np.take(ranks, pattern.sources)
+        targets = np.take(ranks, pattern.targets)
+        links = placement.route_links(sources, targets)
+        (_, latencies, overheads) = placement.link_table
         delays = latencies[links].sum(axis=1) + overheads[links[:, 0]] + overheads[links[:, -1]]
         nodes = np.array([placement.nodes[rank] for rank in ranks])
         inter_node = nodes[pattern.sources] != nodes[pattern.targets]
-        delay, send_overhead = [0.0, 0.0], [0.0, 0.0]
+        delay = [0.0, 0.0]
+        send_overhead = [0.0, 0.0]
         for crosses_nodes in (False, True):
             if (chosen := np.flatnonzero(inter_node == crosses_nodes)).size:
                 slowest = chosen[delays[chosen].argmax()]

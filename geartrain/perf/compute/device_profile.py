@@ -277,7 +277,8 @@ class ProfiledCompute(ComputeModel):
         return seconds
 
     def _estimate_kernel_seconds(self, op_cost: OpCost) -> float:
-        profile, nbytes = self.profile, op_cost.nbytes / op_cost.num_kernels
+        profile = self.profile
+        nbytes = op_cost.nbytes / op_cost.num_kernels
         entry = None if profile.table is None or op_cost.key is None else profile.table.entries.get(op_cost.key)
         if entry is not None:
             return entry.seconds
@@ -324,7 +325,8 @@ class ProfiledCompute(ComputeModel):
         return None
 
     def _embedding_lookup_seconds(self, op_cost: OpCost) -> float | None:
-        lookup, profile = op_cost.lookup, self.profile
+        lookup = op_cost.lookup
+        profile = self.profile
         if lookup is None or profile.cache is None or profile.cache_rate is None:
             return None
         rest = max(0.0, op_cost.nbytes - 4.0 * lookup.per_sample * lookup.width)
@@ -341,7 +343,8 @@ class ProfiledCompute(ComputeModel):
         )
 
     def report(self) -> tuple[str, ...]:
-        profile, counts = self.profile, Counter(self._unprofiled_ops.values())
+        profile = self.profile
+        counts = Counter(self._unprofiled_ops.values())
         mode = "host and device in parallel" if profile.queued else "host and device in sequence"
         origin = ", ".join(filter(None, (profile.host, profile.date, mode)))
         lines = [f"times by the profile {profile.name} of {origin}: {profile.source}"]

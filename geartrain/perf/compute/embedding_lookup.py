@@ -93,10 +93,12 @@ def _bin_rows_by_access_probability(rows: int, skew: float) -> tuple[tuple[int, 
 
 def _hottest_rows_hit_probability(bins: tuple[tuple[int, float], ...], rows: float) -> float:
     """Return the probability that a lookup hits one of the `rows` most accessed rows of an embedding table."""
-    share, left = 0.0, rows
+    share = 0.0
+    left = rows
     for count, p in bins:
         taken = min(count, left)
-        share, left = share + taken * p, left - taken
+        share = share + taken * p
+        left = left - taken
         if left <= 0:
             break
     return min(share, 1.0)

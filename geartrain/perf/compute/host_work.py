@@ -19,9 +19,12 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Host
 from geartrain.perf.compute.models import OpCost
 
-HOST_COPY_OP, HOST_UPDATE_OP = "copy between device and host", "update on the host"
-_HOST_GATHER_OP, _HOST_SAMPLING_OP = "gather on the host", "sample edges on the host"
-_HOST_LOOP_OP, _DISK_OP = "compiled loop on the host", "transfer between host and disk"
+HOST_COPY_OP = "copy between device and host"
+HOST_UPDATE_OP = "update on the host"
+_HOST_GATHER_OP = "gather on the host"
+_HOST_SAMPLING_OP = "sample edges on the host"
+_HOST_LOOP_OP = "compiled loop on the host"
+_DISK_OP = "transfer between host and disk"
 HOST_OPS = frozenset({HOST_COPY_OP, HOST_UPDATE_OP, _HOST_GATHER_OP, _HOST_SAMPLING_OP, _HOST_LOOP_OP, _DISK_OP})
 
 _SAMPLED_EDGES_PER_SECOND = 6e6  # on one core; benchmarks/claims/gnn_characterization.py measures it

@@ -29,7 +29,8 @@ class KernelTimeCurve:
     points: tuple[tuple[float, float], ...]
 
     def __post_init__(self) -> None:
-        sizes, times = [size for size, _ in self.points], [seconds for _, seconds in self.points]
+        sizes = [size for size, _ in self.points]
+        times = [seconds for _, seconds in self.points]
         positive = bool(self.points) and min(*sizes, *times) > 0 and math.isfinite(max(*sizes, *times))
         if not positive or sorted(set(sizes)) != sizes or sorted(times) != times:
             raise ConfigurationError(
@@ -39,11 +40,13 @@ class KernelTimeCurve:
 
     def seconds(self, nbytes: float) -> float:
         """Return the time of a kernel that moves `nbytes` bytes, counted as at least one."""
-        points, size = self.points, max(nbytes, 1.0)
+        points = self.points
+        size = max(nbytes, 1.0)
         if len(points) == 1:
             return points[0][1] * size / points[0][0]
         right = min(max(bisect_left(points, (size, 0.0)), 1), len(points) - 1)
-        (x0, y0), (x1, y1) = points[right - 1], points[right]
+        (x0, y0) = points[right - 1]
+        (x1, y1) = points[right]
         slope = math.log(y1 / y0) / math.log(x1 / x0)
         if not x0 <= size <= x1:
             slope = min(slope, _MAX_EXTRAPOLATION_SLOPE)

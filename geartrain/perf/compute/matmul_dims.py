@@ -56,7 +56,8 @@ def matmul_dims(key: OpSignature) -> MatmulDims | None:
     first = _LEFT_OPERAND_INDEX.get(op_base_name(op))
     if first is None or len(shapes) < first + 2:
         return None
-    left, right = shapes[first], shapes[first + 1]
+    left = shapes[first]
+    right = shapes[first + 1]
     if len(left) == 1:
         return MatmulDims(1, 1, left[0])
     n = 1 if len(right) == 1 else right[0 if op_base_name(op) == "linear" else -1]
@@ -66,7 +67,9 @@ def matmul_dims(key: OpSignature) -> MatmulDims | None:
 def _grouped_matmul_dims(left: Sequence[int], right: Sequence[int], out: Sequence[int]) -> MatmulDims:
     """Return the dimensions of a grouped matmul, such as that of MoE experts, assuming groups of equal size."""
     groups = next((shape[0] for shape in (left, right, out) if len(shape) == 3), 1) or 1
-    m, n, k = left[-2], right[-1], left[-1]
+    m = left[-2]
+    n = right[-1]
+    k = left[-1]
     if len(left) == len(right) == 2:
         k = math.ceil(k / groups)
     elif len(left) == 2:

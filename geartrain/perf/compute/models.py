@@ -345,7 +345,8 @@ class MeasuredCompute(ComputeModel):
         return seconds
 
     def report(self) -> tuple[str, ...]:
-        table, counts = self.table, Counter(self._unmeasured_ops.values())
+        table = self.table
+        counts = Counter(self._unmeasured_ops.values())
         lines = [f"times measured on {table.host}, {table.date}, {table.num_threads} thread(s): {table.description}"]
         if counts:
             shown = ", ".join(f"{name} ({count})" for name, count in counts.most_common(5))

@@ -50,7 +50,8 @@ def marginal_block_cost(
 ) -> MarginalBlockCost:
     """Return the marginal time and memory of model block `index`, excluding pipeline bubbles and sends."""
     layout = replace(model.layout, num_microbatches=num_microbatches)
-    seconds, peaks = [], []
+    seconds = []
+    peaks = []
     for count in (2, 3):  # the first and the last block overlap differently
         stages = _RepeatedBlockModel(
             model.workload, layout, model.framework, block=model.blocks[index], num_copies=count

@@ -111,7 +111,8 @@ class _LayerShard:
 @lru_cache(maxsize=512)
 def shard_and_fuse_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
     """Return one rank's shards of a model block's layers, with kernels fused as the training framework would."""
-    sharded, seq_len = list[TracedLayer](), split.template.seq_len
+    sharded = list[TracedLayer]()
+    seq_len = split.template.seq_len
     for item in split.template.layers:
         layer = shard_layer(item.layer, *split.weight_sharding(item))
         layer = shard_layer(layer, "sequence", split.sequence_parallel_degree(item), seq_len)
@@ -161,7 +162,9 @@ class _BlockGraphBuilder:
     """Builds the forward and backward graph nodes of a model block at one micro-batch size."""
 
     def __init__(self, split: BlockSharding, samples: float) -> None:
-        self._split, self._samples, self._size = split, samples, split.workload.compute_element_size
+        self._split = split
+        self._samples = samples
+        self._size = split.workload.compute_element_size
         items = shard_and_fuse_layers(split)
         layers = [self._build_layer_shard(items, index) for index in range(len(items))]
         for local in _layers_saved_by_selective_checkpoint(layers, split.framework):
@@ -211,7 +214,8 @@ class _BlockGraphBuilder:
 
     def _forward_pass_nodes(self, local: _LayerShard) -> Sequence[GraphNode]:
         op = forward_op_cost(self._split.workload, local.layer, self._samples)
-        before, after = local.pre_forward_collectives, local.post_forward_collectives
+        before = local.pre_forward_collectives
+        after = local.post_forward_collectives
         if local.overlaps_collectives and (before or after):
             return [OverlappedOp.build(op, before + after)]
         return [*before, op, *after]
@@ -266,7 +270,8 @@ class _BlockGraphBuilder:
         )
 
     def _build_layer_shard(self, items: Sequence[TracedLayer], index: int) -> _LayerShard:
-        item, split = items[index], self._split
+        item = items[index]
+        split = self._split
         checkpoint = "none" if item.layer.name.startswith("(") else split.plan.activation_checkpoint
         if checkpoint == "selective" and split.framework.selective_checkpoint == "recompute_attention":
             attends = item.role == "between" and contains_op([item.layer], "attention", "softmax")
@@ -298,7 +303,9 @@ class _BlockGraphBuilder:
         return MeshCollective(kind, axes, round(self._samples * numel) * (size or self._size), size or self._size)
 
     def _add_tensor_parallelism(self, local: _LayerShard, role: LayerRole, previous: LayerRole) -> None:
-        split, axes, sequence = self._split, self._split.plan.tensor, self._split.plan.sequence_parallel
+        split = self._split
+        axes = self._split.plan.tensor
+        sequence = self._split.plan.sequence_parallel
         kernel = next((k for k in local.layer.forward_kernels if k.lookup or is_matmul(k)), None)
         enters = role == "head" or (role == "columns" and previous not in ("columns", "between"))
         if kernel is None or not (enters or role in ("rows", "embedding")):
@@ -312,7 +319,8 @@ class _BlockGraphBuilder:
         gather = [self._activation_collective("all_gather", axes, numel, gathered_size)] if sequence else []
         reduce = [self._activation_collective("reduce_scatter" if sequence else "all_reduce", axes, numel, size)]
         if not enters:
-            local.post_forward_collectives, local.backward_collectives = reduce, gather
+            local.post_forward_collectives = reduce
+            local.backward_collectives = gather
             return
         local.pre_forward_collectives, local.backward_collectives = (
             gather,
@@ -321,10 +329,8 @@ class _BlockGraphBuilder:
         if local.layer.parameters and sum(k.count for k in local.layer.backward_kernels if is_matmul(k)) == 1:
             local.backward_collectives = []  # its input needs no gradient
         if sequence and split.framework.regathers_sequence:
-            local.saved_activation_bytes, local.backward_collectives = (
-                local.saved_activation_bytes // split.tp,
-                [*gather, *reduce],
-            )
+            local.saved_activation_bytes = local.saved_activation_bytes // split.tp
+            local.backward_collectives = [*gather, *reduce]
         if role == "head" and split.framework.gathers_logits:
             logits = split.tp * numel_per_sample(kernel.shapes[-1])
             local.post_forward_collectives = [self._activation_collective("all_gather", axes, logits)]
@@ -375,14 +381,16 @@ class _BlockGraphBuilder:
 
     def _add_expert_all_to_alls(self, local: _LayerShard, item: TracedLayer, first: bool, last: bool) -> None:
         """Add the all-to-alls of sharded MoE experts or embeddings, assuming that all ranks get equally many tokens."""
-        axes, kernels = self._split.plan.expert, local.layer.forward_kernels
+        axes = self._split.plan.expert
+        kernels = local.layer.forward_kernels
         counts = MeshCollective("all_to_all", axes, 8 * (item.num_slices if first else self._split.ep), 8)
         if lookup := next((kernel.lookup for kernel in kernels if kernel.lookup), None):
             local.pre_forward_collectives = [
                 counts,
                 self._activation_collective("all_to_all", axes, lookup.per_sample, 8),
             ]
-            vectors, ep = lookup.per_sample, self._split.ep
+            vectors = lookup.per_sample
+            ep = self._split.ep
             if pooling := next((kernel for kernel in kernels if "embedding_bag" in kernel.op), None):
                 # A rank returns one sum for each bag that uses its rows. Indices are assumed to be uniform.
                 bags = pooling.shapes[2][0][1] or 1
@@ -427,7 +435,9 @@ def _merge_recomputed_ops(nodes: Sequence[GraphNode]) -> Iterator[GraphNode]:
     Strategies that do not use the step graph time recomputation this way, so their estimates stay comparable.
     """
     ops = [node for node in nodes if isinstance(node, OpCost)]
-    flop, nbytes, count = sum(op.flop for op in ops), sum(op.nbytes for op in ops), sum(op.num_kernels for op in ops)
+    flop = sum(op.flop for op in ops)
+    nbytes = sum(op.nbytes for op in ops)
+    count = sum(op.num_kernels for op in ops)
     yield OpCost("recompute", flop, nbytes, ops[0].dtype, count, kernels=tuple(k for op in ops for k in op.kernels))
     yield from (node for node in nodes if not isinstance(node, OpCost))
 

@@ -62,7 +62,10 @@ class _StageGraphBuilder:
         self, model: PartitionedModel, stage: int, local_batch: int, staging_copy: bool, num_microbatches: int
     ) -> None:
         self._num_microbatches = num_microbatches
-        self._model, self._layout, self._stage, self._local_batch = model, model.layout, stage, local_batch
+        self._model = model
+        self._layout = model.layout
+        self._stage = stage
+        self._local_batch = local_batch
         self._out = GraphNodeRecorder()
         sharded = any(plan.param_shard or plan.grad_shard or plan.cpu_offload for plan in model.layout.plans)
         self._state: ParameterSyncModel = (
@@ -73,14 +76,16 @@ class _StageGraphBuilder:
         self._cache = dict[Hashable, tuple[Subgraph, dict[Hashable, Allocate]]]()
 
     def build(self) -> StepGraph:
-        layout, nodes = self._layout, self._out.nodes
+        layout = self._layout
+        nodes = self._out.nodes
         schedule = layout.schedule if layout.pp > 1 else "1f1b"
         per_round = layout.microbatches_per_round if layout.pipeline_rounds > 1 else self._num_microbatches
         first_round = _cached_pipeline_actions(schedule, layout.pp, layout.num_chunks, per_round)[self._stage]
         actions = list(first_round)
         for start in range(per_round, self._num_microbatches, per_round):
             actions += [PipelineAction(kind, chunk, start + index) for kind, chunk, index in first_round]
-        receives, ahead = [self._pipeline_recv_nodes(action) for action in actions], prefetches_receives(schedule)
+        receives = [self._pipeline_recv_nodes(action) for action in actions]
+        ahead = prefetches_receives(schedule)
         self._state.begin_step()
         nodes.append(Allocate("buffers", self._module_buffer_bytes()))
         nodes.append(Allocate("activations", self._retained_logits_bytes(actions[0])))
@@ -117,7 +122,8 @@ class _StageGraphBuilder:
 
     def _retained_logits_bytes(self, action: PipelineAction) -> int:
         """Return the memory of the copies of the logits that a framework holds besides those that the loss needs."""
-        framework, head = self._model.framework, self._model.chunks[-1].blocks[-1]
+        framework = self._model.framework
+        head = self._model.chunks[-1].blocks[-1]
         if self._stage != self._layout.pp - 1:
             return 0
         copies = framework.logits_buffers
@@ -143,7 +149,8 @@ class _StageGraphBuilder:
         """Yield `(peer stage, bytes, tag)` of the activation or gradient exchanged with an adjacent pipeline stage, if
         any.
         """
-        chunks, peer = self._model.chunks, action.chunk + offset
+        chunks = self._model.chunks
+        peer = action.chunk + offset
         if action.kind != "W" and 0 <= peer < len(chunks):
             boundary = min(peer, action.chunk)
             block = chunks[boundary].blocks[-1]
@@ -154,24 +161,29 @@ class _StageGraphBuilder:
             yield peer % self._layout.pp, nbytes, tag
 
     def _microbatch_pass_subgraph(self, action: PipelineAction) -> Subgraph:
-        out, samples = self._out, self._microbatch_size(action)
+        out = self._out
+        samples = self._microbatch_size(action)
         last = action.kind != "F" and action.microbatch == self._num_microbatches - 1
         key = action.kind, action.chunk, samples, last, frozenset(out.live_buffers)
         if key not in self._cache:
-            outer, out.nodes = out.nodes, []
+            outer = out.nodes
+            out.nodes = []
             if self._model.framework.synchronizes_microbatches and (action.kind == "F" or self._layout.pp > 1):
                 out.nodes.append(WaitEvent(None, blocks_host=True))
             if action.kind == "F":
                 self._add_forward_nodes(self._model.chunks[action.chunk], samples)
             else:
                 self._add_backward_nodes(self._model.chunks[action.chunk], samples, action.kind, last)
-            self._cache[key], out.nodes = (Subgraph(tuple(out.nodes)), out.live_buffers), outer
+            self._cache[key] = (Subgraph(tuple(out.nodes)), out.live_buffers)
+            out.nodes = outer
         subgraph, live = self._cache[key]
         out.live_buffers = dict(live)
         return subgraph
 
     def _add_forward_nodes(self, chunk: LocalModelChunk, samples: int) -> None:
-        state, nodes, upcoming = self._state, self._out.nodes, list(chunk.units)
+        state = self._state
+        nodes = self._out.nodes
+        upcoming = list(chunk.units)
         gathered = [[unit for unit in block.units if unit.needs_all_gather] for block in chunk.blocks]
         needed_first_in_backward = next((units[0] for units in reversed(gathered) if units), None)
         if chunk.root_unit.numel:
@@ -190,7 +202,8 @@ class _StageGraphBuilder:
             )
 
     def _add_backward_nodes(self, chunk: LocalModelChunk, samples: int, kind: ActionKind, last: bool) -> None:
-        state, nodes = self._state, self._out.nodes
+        state = self._state
+        nodes = self._out.nodes
         upcoming = [unit for block in reversed(chunk.blocks) for unit in block.units]
         for index, block in reversed(list(enumerate(chunk.blocks))):
             for _ in block.units:
@@ -223,7 +236,8 @@ class _StageGraphBuilder:
         """
         if not 0 <= index < len(chunk.blocks):
             return (), (), (), ()
-        plan, default = chunk.blocks[index].sharding.plan, self._layout.default.tensor
+        plan = chunk.blocks[index].sharding.plan
+        default = self._layout.default.tensor
         batch = exclude_axes(default, plan.tensor), exclude_axes(plan.tensor, default)
         if self._model.framework.splits_whole_sequence:
             return *batch, (), ()
@@ -238,7 +252,8 @@ class _StageGraphBuilder:
         splits = scattered, gathered, context, sequence = self._activation_shard_axes(chunk, index)
         if not any(splits):
             return
-        block, step = chunk.blocks[index], -1 if backward else 1
+        block = chunk.blocks[index]
+        step = -1 if backward else 1
         size = block.unsharded.block.element_size
         hidden = block.unsharded.block.numel * size
         local = round(self._block_microbatch_size(block, samples) * hidden)

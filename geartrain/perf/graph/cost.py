@@ -67,7 +67,8 @@ def layout_cost(
     """
     model = partition_workload(workload, layout, framework, unreduced)
     _check_layout_applies_to_model(model)
-    local_batches, network = _local_batch_sizes(layout, placement, batch), MeshCommCostModel(layout, placement)
+    local_batches = _local_batch_sizes(layout, placement, batch)
+    network = MeshCommCostModel(layout, placement)
     timers = _op_time_estimators_by_rank(placement, compute_model)
     totals = _extrapolate_over_microbatches(
         partial(_simulate_step_graphs, model, placement, network, timers), layout, local_batches
@@ -102,7 +103,8 @@ def _extrapolate_over_microbatches(
         return schedule_step(local_batches, layout.num_microbatches)
     if layout.pipeline_rounds > 1:
         return _extrapolate_over_pipeline_runs(schedule_step, layout, local_batches)
-    count, period = layout.num_microbatches, layout.pp
+    count = layout.num_microbatches
+    period = layout.pp
     is_periodic = layout.schedule != "gpipe" and not (local_batches % count).any()
     short_count = 3 * period + count % period
     while is_periodic and 2 * (short_count + period) < count:
@@ -120,7 +122,8 @@ def _extrapolate_over_pipeline_runs(
     local_batches: NDArray[np.int64],
 ) -> _StepCostEstimate:
     """Predict the cost of a step that runs the pipeline schedule several times, extrapolating from two runs."""
-    rounds, per_round = layout.pipeline_rounds, layout.microbatches_per_round
+    rounds = layout.pipeline_rounds
+    per_round = layout.microbatches_per_round
     if rounds == 2 or (local_batches % layout.num_microbatches).any():
         return schedule_step(local_batches, layout.num_microbatches)
     one = schedule_step(local_batches // rounds, per_round)
@@ -161,16 +164,16 @@ def _simulate_step_graphs(
 ) -> _StepCostEstimate:
     """Build and schedule the graphs of all pipeline stages, given each rank's device timer and local batch size."""
     layout = model.layout
-    staging_copy, sent = bool(placement.cluster.collectives.staging_copy), np.zeros((layout.world_size, 2))
-    slowest, peak_memory_graphs = list[tuple[StepGraph, OpTimeEstimator]](), list[StepGraph]()
+    staging_copy = bool(placement.cluster.collectives.staging_copy)
+    sent = np.zeros((layout.world_size, 2))
+    slowest = list[tuple[StepGraph, OpTimeEstimator]]()
+    peak_memory_graphs = list[StepGraph]()
     work_by_rank = dict[int, tuple[StepGraph, OpTimeEstimator]]()
     for stage, ranks in enumerate(layout.group_array(("pp",)).T):
         candidates = list[tuple[StepGraph, OpTimeEstimator]]()
         for samples in sorted(set(local_batches[ranks].tolist())):
-            graph, members = (
-                build_step_graph(model, stage, samples, staging_copy, num_microbatches),
-                ranks[local_batches[ranks] == samples],
-            )
+            graph = build_step_graph(model, stage, samples, staging_copy, num_microbatches)
+            members = ranks[local_batches[ranks] == samples]
             sent[members] = network.traffic(graph.nodes.comm_call_counts, stage)[members]
             work_by_rank |= {rank: (graph, timers[rank]) for rank in members.tolist()}
             candidates += [(graph, timer) for timer in dict.fromkeys(timers[rank] for rank in members.tolist())]
@@ -202,11 +205,13 @@ def _find_slowest_pipeline_replica(
     layout: ParallelLayout, placement: Placement, work_by_rank: dict[int, tuple[StepGraph, OpTimeEstimator]]
 ) -> tuple[list[tuple[StepGraph, OpTimeEstimator]], MeshCommCostModel]:
     """Time each distinct data-parallel replica of a pipeline, and return the slowest one's stages and network."""
-    seen, scheduled = set[Hashable](), []
+    seen = set[Hashable]()
+    scheduled = []
     for ranks in ranks_by_replica_and_stage(layout):
         network = PipelineCommCostModel(layout, placement, ranks)
         stages = [max((work_by_rank[rank] for rank in row), key=_stage_compute_seconds) for row in ranks.tolist()]
-        graphs, timers = [graph.nodes for graph, _ in stages], [timer for _, timer in stages]
+        graphs = [graph.nodes for graph, _ in stages]
+        timers = [timer for _, timer in stages]
         times = [network.seconds(node, stage) for stage, graph in enumerate(graphs) for node in graph.comm_call_counts]
         if (signature := (*graphs, *timers, *times)) not in seen:
             seen.add(signature)
@@ -218,7 +223,8 @@ def _time_breakdown(
     stages: Sequence[tuple[StepGraph, OpTimeEstimator]], network: MeshCommCostModel
 ) -> tuple[float, ...]:
     """Return the seconds of compute, pipeline bubble, exposed communication and hidden communication."""
-    graphs, timers = [graph.nodes for graph, _ in stages], [timer for _, timer in stages]
+    graphs = [graph.nodes for graph, _ in stages]
+    timers = [timer for _, timer in stages]
     compute, busiest = max((timers[stage](graph).seconds_if_device_idle, stage) for stage, graph in enumerate(graphs))
     if len(stages) == 1 and stages[0][0].host_memory:  # waiting for the host is not the network's fault
         compute = simulate_step_time(graphs, timers, None)
@@ -245,7 +251,8 @@ def _local_batch_sizes(layout: ParallelLayout, placement: Placement, batch: int)
     """Return the number of samples that each rank loads per step."""
     if layout.world_size != placement.num_workers:
         raise StrategyError(f"the layout has {layout.world_size} ranks, but there are {placement.num_workers} workers")
-    groups, count = layout.group_array(layout.data_axes()), layout.num_microbatches
+    groups = layout.group_array(layout.data_axes())
+    count = layout.num_microbatches
     if placement.speeds is None:
         sizes = [even_split_size(batch, groups.shape[1], index) for index in range(groups.shape[1])]
     else:
@@ -262,7 +269,9 @@ def _local_batch_sizes(layout: ParallelLayout, placement: Placement, batch: int)
 
 def _check_layout_applies_to_model(model: PartitionedModel) -> None:
     """Raise `StrategyError` if the layout requests a kind of parallelism that no block of the model supports."""
-    plans, splits, name = model.layout.plans, set(model.block_shardings), model.workload.name
+    plans = model.layout.plans
+    splits = set(model.block_shardings)
+    name = model.workload.name
     parameters = [parameter.name for block in model.blocks for parameter in block.unsharded.parameters]
     model.layout.check_overrides([module for block in model.workload.blocks for module in block.modules], parameters)
     if any(plan.sequence_parallel for plan in plans) and not any(split.plan.sequence_parallel for split in splits):
@@ -292,7 +301,8 @@ def _check_layout_applies_to_model(model: PartitionedModel) -> None:
 
 
 def _describe_layout(model: PartitionedModel, placement: Placement, local_batch: int, framework: str) -> Iterator[str]:
-    layout, count = model.layout, model.layout.num_microbatches
+    layout = model.layout
+    count = model.layout.num_microbatches
     mesh = " x ".join(f"{axis}={layout.size((axis,))}" for axis in layout.axes) or "one rank"
     chunks = f"; {'+'.join(str(len(chunk.blocks)) for chunk in model.chunks)} blocks" if layout.pp > 1 else ""
     yield f"{mesh}{chunks}; {count} micro-batch(es) of {-(-local_batch // count)} sample(s)"

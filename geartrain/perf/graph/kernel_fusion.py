@@ -116,7 +116,9 @@ def _fuse_experts(layer: Layer, fused: Collection[FusedKernel]) -> Layer:
     matmuls = [kernel for kernel in layer.forward_kernels if "_grouped_mm" in kernel.op]
     if len(matmuls) != 2:
         return layer
-    routed, projected, hidden = matmuls[0].shapes[0], matmuls[0].shapes[-1], matmuls[1].shapes[0]
+    routed = matmuls[0].shapes[0]
+    projected = matmuls[0].shapes[-1]
+    hidden = matmuls[1].shapes[0]
     permute = replace(_make_kernel("index_select", routed, routed), count=2)  # by rank, and then by local expert
     gradients = [kernel for kernel in layer.backward_kernels if "_grouped_mm" in kernel.op]
     if "grad_accumulation" in fused:
@@ -163,7 +165,8 @@ def _fuse_colwise_rowwise_pair(
             saves_output = not row_saves_input or (fuses_linears and row.matmul_format is not None)
             between = [*with_parameters, _fuse_attention(between, kv_features, saves_output)]
     elif "activation" in fused and between:
-        x, y = (outputs[0][0], (sum(shape[1][0] for shape in outputs), 0)), _linear_layer_matmul(row).shapes[-3]
+        x = (outputs[0][0], (sum(shape[1][0] for shape in outputs), 0))
+        y = _linear_layer_matmul(row).shapes[-3]
         kernels = [_make_kernel("silu", x, y)], [_make_kernel("silu_backward", y, x, x)]
         between = [*with_parameters, _layer_with_fused_kernels(Layer(name=between[0].name), *kernels, [x], [x, y])]
     if fuses_linears:  # Latent attention has column-parallel layers with different inputs.
@@ -188,7 +191,9 @@ def _fuse_linear_layers(layers: Sequence[Layer], fused: Collection[FusedKernel])
     """Return one linear layer that computes the outputs of several with the same input."""
     x = tokens, inputs = _linear_layer_matmul(layers[0]).shapes[-3]
     outputs = sum(_linear_layer_matmul(layer).shapes[-1][1][0] for layer in layers), 0
-    weight, y, flop = (outputs, inputs), (tokens, outputs), 2.0 * numel_per_sample((*x, outputs))
+    weight = (outputs, inputs)
+    y = (tokens, outputs)
+    flop = 2.0 * numel_per_sample((*x, outputs))
     weight_grad = _make_kernel("mm", (outputs, tokens), x, weight, flop=flop)
     merged = replace(layers[0], parameters=tuple(parameter for layer in layers for parameter in layer.parameters))
     backward = [

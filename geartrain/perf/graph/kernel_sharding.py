@@ -79,7 +79,8 @@ def _activation_fraction_per_rank(layer: Layer, style: ShardStyle, degree: float
     matmul = find_matmul(layer)
     if style not in ("columns", "rows") or matmul is None:
         return 1.0 if style == "weights" else 1 / degree
-    inputs, outputs = numel_per_sample(matmul.shapes[-3]), numel_per_sample(matmul.shapes[-1])
+    inputs = numel_per_sample(matmul.shapes[-3])
+    outputs = numel_per_sample(matmul.shapes[-1])
     return (outputs / degree + inputs if style == "columns" else outputs + inputs / degree) / (outputs + inputs)
 
 

@@ -57,7 +57,8 @@ class MeshCommCostModel:
     """Estimates the time and traffic of a device mesh's collectives and pipeline sends on a cluster."""
 
     def __init__(self, layout: ParallelLayout, placement: Placement) -> None:
-        self._layout, self._placement = layout, placement
+        self._layout = layout
+        self._placement = placement
         self._sets = dict[Hashable, dict[Hashable, _Ranks]]()
         self._seconds = dict[Hashable, float]()
 
@@ -79,10 +80,12 @@ class MeshCommCostModel:
 
     def _group_comm_costs(self, node: MeshCollective | StageSend, stage: int) -> Iterator[tuple[_Ranks, _CommCost]]:
         if isinstance(node, StageSend):
-            key, call = (MeshAxes(), tuple([stage, node.stage])), ("send", node.nbytes, 1, 0)
+            key = (MeshAxes(), tuple([stage, node.stage]))
+            call = ("send", node.nbytes, 1, 0)
         else:
             node = deduplicate_moe_dispatch_tokens(node, self._layout, stage, self._placement.nodes)
-            key, call = (node.axes, node.stages or (stage,)), (node.kind, node.nbytes, node.element_size, node.root)
+            key = (node.axes, node.stages or (stage,))
+            call = (node.kind, node.nbytes, node.element_size, node.root)
         if key not in self._sets:
             self._sets[key] = self._split_groups_by_bottleneck(pipeline_stage_rank_groups(self._layout, *key))
         cache = self._placement.cache
@@ -118,24 +121,30 @@ class MeshCommCostModel:
 
         Sets with the same traffic pattern are stacked under one key, so that only one of them needs to be timed.
         """
-        cluster, nodes = self._placement.cluster, self._node_by_rank[groups]
-        topology, per_node = cluster.topology, cluster.nodes[0].devices_per_node
+        cluster = self._placement.cluster
+        nodes = self._node_by_rank[groups]
+        topology = cluster.topology
+        per_node = cluster.nodes[0].devices_per_node
         everything: dict[Hashable, _Ranks] = {(groups.shape, groups.tobytes()): groups[None]}
         uniform = isinstance(topology, SwitchedTopology) and len(cluster.nodes) == 1 and not cluster.overrides.links
         if not uniform or (nodes != groups // per_node).any():
             return everything
-        leaves, domains = np.zeros_like(nodes), nodes
+        leaves = np.zeros_like(nodes)
+        domains = nodes
         if isinstance(topology, TwoLevelTopology) and topology.nodes_per_switch:
             leaves = nodes // topology.nodes_per_switch
             if topology.oversubscription > 1 and np.ptp(leaves, axis=1).any():
                 domains = leaves
-        labels, owner = domains.min(axis=1, keepdims=True), np.zeros(domains.max() + 1, dtype=np.int64)
+        labels = domains.min(axis=1, keepdims=True)
+        owner = np.zeros(domains.max() + 1, dtype=np.int64)
         owner[domains] = labels
         sizes = np.unique(labels, return_counts=True)[1]
         if (owner[domains] != labels).any() or np.ptp(sizes):
             return everything
         order = np.argsort(labels.ravel(), kind="stable").reshape(len(sizes), -1)
-        ranks, nodes, leaves = groups[order], nodes[order], leaves[order]
+        ranks = groups[order]
+        nodes = nodes[order]
+        leaves = leaves[order]
         relative = np.stack([ranks - nodes[:, :1, :1] * per_node, leaves - leaves[:, :1, :1]], axis=1)
         equivalent = dict[Hashable, list[int]]()
         for index, pattern in enumerate(relative):

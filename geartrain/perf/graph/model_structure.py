@@ -82,7 +82,8 @@ def analyze_structure(workload: Workload) -> ModelStructure:
     index_of = {module: index for index, block in enumerate(blocks) for module in block.modules}
     traced = list(_assign_layer_sharding_roles(workload, list(_strip_checkpointing_and_casts(workload))))
     layers: list[list[TracedLayer]] = [[] for _ in blocks]
-    current, first_use = 0, dict[str, int]()
+    current = 0
+    first_use = dict[str, int]()
     for item in traced:
         current = index_of.get(enclosing_module(item.layer.name, index_of), current)
         layers[current].append(item)
@@ -121,9 +122,13 @@ def _strip_checkpointing_and_casts(workload: Workload) -> Iterator[TracedLayer]:
     """
     layers = [layer for layer in workload.layers if layer.name != UNUSED_PARAMS_LAYER]
     segments = {end - layer.recomputed_layers: end for end, layer in enumerate(layers, 1) if layer.recomputed_layers}
-    start, saved, fixed = 0, 0.0, 0.0
+    start = 0
+    saved = 0.0
+    fixed = 0.0
     while start < len(layers):
-        segment, recomputed, rebuilt = layers[start : segments.get(start, start + 1)], start in segments, 0.0
+        segment = layers[start : segments.get(start, start + 1)]
+        recomputed = start in segments
+        rebuilt = 0.0
         for layer in segment:
             activation = layer.recomputed_activation if recomputed else layer.activation
             rebuilt += activation
@@ -138,7 +143,8 @@ def _strip_checkpointing_and_casts(workload: Workload) -> Iterator[TracedLayer]:
             fixed += layer.fixed_activation
             plain = _without_weight_casts(plain) if workload.has_master_weights else plain
             yield TracedLayer(remove_quantization_kernels(plain), recomputed=recomputed)
-        start, saved = start + len(segment), saved + sum(layer.activation for layer in segment)
+        start = start + len(segment)
+        saved = saved + sum(layer.activation for layer in segment)
 
 
 def _subtract_from_peak_memory(peak: PeakMemory, fixed: float, per_sample: float) -> PeakMemory:
@@ -193,7 +199,8 @@ def _assign_layer_sharding_roles(workload: Workload, traced: Sequence[TracedLaye
             fused = len(pair.columns) == 1 and column.shapes[-1][-1] != row.shapes[-3][-1]
             member = TracedLayer(layers[pair.rows[0]], "rows", pair.num_slices, has_fused_projection=fused)
             members |= dict.fromkeys(pair.columns, member._replace(role="columns")) | dict.fromkeys(pair.rows, member)
-    special, inside = _find_vocab_and_expert_layers([item.layer for item in traced]), None
+    special = _find_vocab_and_expert_layers([item.layer for item in traced])
+    inside = None
     for index, item in enumerate(traced):
         if like := members.get(item.layer.name.partition("#")[0], inside):
             inside = None if like.role == "rows" else like._replace(role="between")

@@ -112,7 +112,10 @@ class Subgraph:
     @cached_property
     def memory(self) -> MemoryUse:
         """The net device bytes that this subgraph allocates, per memory category, at its peak and at its end."""
-        live, peak, total, peak_total = dict[str, int](), dict[str, int](), 0, 0
+        live = dict[str, int]()
+        peak = dict[str, int]()
+        total = 0
+        peak_total = 0
         for node in self.nodes:
             if isinstance(node, Subgraph):
                 highest, end = node.memory
@@ -131,7 +134,8 @@ class Subgraph:
     @cached_property
     def peak_bytes_by_category(self) -> Mapping[str, int]:
         """The most bytes that each memory category holds at any time. The categories may peak at different times."""
-        live, peaks = Counter[str](), Counter[str]()
+        live = Counter[str]()
+        peaks = Counter[str]()
         for node in self.nodes:
             if isinstance(node, Subgraph):
                 for category, nbytes in node.peak_bytes_by_category.items():
@@ -145,7 +149,8 @@ class Subgraph:
     @cached_property
     def comm_call_counts(self) -> Counter[MeshCollective | StageSend]:
         """The number of calls of each collective and send. Sends are counted regardless of their tags."""
-        counts, nested = Counter[MeshCollective | StageSend](), Counter[Subgraph]()
+        counts = Counter[MeshCollective | StageSend]()
+        nested = Counter[Subgraph]()
         for node in self.nodes:
             if isinstance(node, Subgraph):
                 nested[node] += 1

@@ -63,8 +63,12 @@ class ParameterSyncModel:
     """
 
     def __init__(self, model: PartitionedModel, stage: int, out: GraphNodeRecorder) -> None:
-        self._model, self._stage, self._out, self._units = model, stage, out, model.stage_fsdp_units(stage)
-        self._workload, self._layout = model.workload, model.layout
+        self._model = model
+        self._stage = stage
+        self._out = out
+        self._units = model.stage_fsdp_units(stage)
+        self._workload = model.workload
+        self._layout = model.layout
         self._stored_size = model.workload.element_size
         self._param_size = _ELEMENT_SIZES.get(model.layout.precision.param_dtype, model.workload.compute_element_size)
         reduce_dtype = model.layout.precision.reduce_dtype or model.framework.reduce_dtype
@@ -103,7 +107,8 @@ class ParameterSyncModel:
 
     def _reduce_tied_gradients(self) -> None:
         tied = {name for block in self._workload.blocks for name in block.tied_parameters}
-        holders, numels = dict[str, set[int]](), dict[str, int]()
+        holders = dict[str, set[int]]()
+        numels = dict[str, int]()
         for index, chunk in enumerate(self._model.chunks):
             for parameter in (parameter for parameter in chunk.root_unit.trainable if parameter.name in tied):
                 holders.setdefault(parameter.name, set()).add(index % self._layout.pp)
@@ -139,7 +144,8 @@ class DistributedOptimizerSyncModel(ParameterSyncModel):
     """Megatron-LM's distributed optimizer: full 16-bit parameters and gradients, and sharded master weights."""
 
     def begin_step(self) -> None:
-        hold, trained = self._out.allocate, sum(unit.grad_numel for unit in self._units)
+        hold = self._out.allocate
+        trained = sum(unit.grad_numel for unit in self._units)
         hold("parameters", "parameters", sum(u.shard_bytes(self._param_size) * u.num_shards for u in self._units))
         hold("gradients", "gradients", self._reduce_size * sum(u.grad_numel * u.num_shards for u in self._units))
         hold("optimizer", "optimizer", round(trained * self._stored_size * (1 + self._workload.optimizer_state)))
@@ -194,7 +200,8 @@ class DistributedOptimizerSyncModel(ParameterSyncModel):
         return [collective for collective in collectives if collective.axes and nbytes]
 
     def end_step(self) -> None:
-        buffers, touched = Counter[tuple[MeshAxes, MeshAxes]](), 0
+        buffers = Counter[tuple[MeshAxes, MeshAxes]]()
+        touched = 0
         for unit in self._units:
             reduced = unit.plan.optim_shard or unit.replica_axes
             touched += unit.grad_numel * unit.num_shards * (3 if reduced else 1)  # zeroing and scaling
@@ -236,7 +243,8 @@ class FSDPSyncModel(ParameterSyncModel):
 
     def __init__(self, model: PartitionedModel, stage: int, out: GraphNodeRecorder, staging_copy: bool) -> None:
         super().__init__(model, stage, out)
-        self._staging_copy, self._pipelined = staging_copy, model.layout.pp > 1
+        self._staging_copy = staging_copy
+        self._pipelined = model.layout.pp > 1
 
     def begin_step(self) -> None:
         for unit in self._units:
@@ -257,7 +265,8 @@ class FSDPSyncModel(ParameterSyncModel):
             self.host["delayed update"] = 2 * self.host["gradients"]
 
     def _host_optimizer_step_ops(self) -> list[OpCost]:
-        nbytes, state = self.host["gradients"], self._workload.optimizer_state
+        nbytes = self.host["gradients"]
+        state = self._workload.optimizer_state
         disk = [disk_transfer_cost(round(2 * state * nbytes))] if self._layout.nvme_path else []
         return [host_optimizer_step_cost(nbytes, state), *disk]
 
@@ -285,7 +294,9 @@ class FSDPSyncModel(ParameterSyncModel):
         self._out.nodes += expand_two_level_collective(AsyncCollective(collective, event, after), self._layout)
 
     def _start_param_all_gather(self, unit: FSDPUnitSpec) -> None:
-        out, plan, size = self._out, unit.plan, self._param_size
+        out = self._out
+        plan = unit.plan
+        size = self._param_size
         if ("parameters", unit) in out.live_buffers or ("gather", unit) in out.live_buffers:
             return
         axes = plan.optim_shard if self._pipelined else plan.param_shard or plan.optim_shard
@@ -321,7 +332,8 @@ class FSDPSyncModel(ParameterSyncModel):
                 self._out.allocate(parameter.name, "gradients", parameter.numel * self._param_size)
 
     def after_backward(self, unit: FSDPUnitSpec, last: bool) -> None:
-        out, numel = self._out, unit.grad_numel * unit.num_shards
+        out = self._out
+        numel = unit.grad_numel * unit.num_shards
         if self._should_reshard(unit) or (last and not self._pipelined):
             out.free(("parameters", unit))
         if ("accumulated", unit) in out.live_buffers:
@@ -333,9 +345,12 @@ class FSDPSyncModel(ParameterSyncModel):
             out.allocate(("accumulated", unit), "gradients", numel * self._reduce_size)
 
     def _reduce_gradients(self, unit: FSDPUnitSpec, last: bool) -> None:
-        out, plan, size = self._out, unit.plan, self._reduce_size
+        out = self._out
+        plan = unit.plan
+        size = self._reduce_size
         axes = plan.optim_shard if self._pipelined else plan.grad_shard or plan.optim_shard
-        full, shard = unit.grad_numel * unit.num_shards * size, unit.grad_numel * size
+        full = unit.grad_numel * unit.num_shards * size
+        shard = unit.grad_numel * size
         if not full:
             return
         if axes:

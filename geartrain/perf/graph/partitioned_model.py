@@ -113,7 +113,8 @@ class PartitionedModel:
     @cached_property
     def chunks(self) -> tuple[LocalModelChunk, ...]:
         """The model's pipeline chunks, in order. Raises `StrategyError` if split points are unknown or out of order."""
-        blocks, points = self.blocks, self.layout.split_points
+        blocks = self.blocks
+        points = self.layout.split_points
         index_of = {module: index for index, block in enumerate(blocks) for module in block.unsharded.block.modules}
         bounds = [0, *(index_of.get(point, 0) for point in points), len(blocks)]
         if len(points) + 1 != self.layout.num_chunks or bounds != sorted(set(bounds)):
@@ -122,7 +123,8 @@ class PartitionedModel:
                 f"in order and without the first; got {'+'.join(points) or 'none'}.\n"
                 f"  its blocks start with {', '.join(list(index_of)[:4])}"
             )
-        runs, pp = [blocks[start:stop] for start, stop in pairwise(bounds)], self.layout.pp
+        runs = [blocks[start:stop] for start, stop in pairwise(bounds)]
+        pp = self.layout.pp
         roots = [self._build_root_fsdp_unit([block for run in runs[stage::pp] for block in run]) for stage in range(pp)]
         return tuple(LocalModelChunk(run, roots[index % pp]) for index, run in enumerate(runs))
 
@@ -138,7 +140,8 @@ class PartitionedModel:
     @cached_property
     def block_shardings(self) -> list[BlockSharding]:
         """The tensor-, context- and expert-parallel sharding of each model block. Identical blocks share one object."""
-        cache, splits = dict[tuple[BlockLayerCosts, BlockPlan, bool], BlockSharding](), []
+        cache = dict[tuple[BlockLayerCosts, BlockPlan, bool], BlockSharding]()
+        splits = []
         blocks = analyze_structure(self.workload).blocks
         numbered = {block for block in blocks if block.name[-1:].isdigit()} or set(blocks)
         for block in blocks:
@@ -181,7 +184,8 @@ class PartitionedModel:
                     local = shard_parameter(parameter, "columns", self.layout.world_size)
                 module = self.layout.submodule_with_sharding_override(parameter.name, block.name)
                 if sliced := split.slicing and self._weight_slicing_axes(block, parameter):
-                    module, local = parameter.name, shard_parameter(parameter, "weights", self.layout.size(sliced))
+                    module = parameter.name
+                    local = shard_parameter(parameter, "weights", self.layout.size(sliced))
                 key = module or enclosing_module(parameter.name, modules), sliced or expert
                 groups.setdefault(key, []).append(local)
             root = tuple(groups.pop(("", ()), ()))
@@ -209,7 +213,8 @@ class PartitionedModel:
         """Return a block's sharding without the options that do not apply, e.g. sequence parallelism for an
         embedding.
         """
-        size, everywhere = self.layout.size, self.framework.splits_whole_sequence
+        size = self.layout.size
+        everywhere = self.framework.splits_whole_sequence
         slices = [item.num_slices for item in template.layers if item.role == "columns"]
         divisible = template.seq_len > 0 and all(count % size(plan.tensor) == 0 for count in slices)
         attends = any("attention" in kernel.op for item in template.layers for kernel in item.layer.forward_kernels)

@@ -62,7 +62,8 @@ class PipelineCommCostModel(MeshCommCostModel):
 
         A send's `stage` is relative to the sender.
         """
-        layout, placement = self._layout, self._placement
+        layout = self._layout
+        placement = self._placement
         transfers = list[tuple[list[int], float, Mapping[int, int]]]()  # ranks, fixed seconds, bytes per link
         if isinstance(call, StageSend):
             for row in layout.groups(("pp",)):

@@ -36,7 +36,8 @@ def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
     for _ in range(count - 1):
         largest = np.maximum(largest[:, None], spans).min(axis=0)
     squares = np.where(spans <= largest[-1] * (1 + 1e-9), spans**2, np.inf)
-    best, starts = squares[0], []
+    best = squares[0]
+    starts = []
     for _ in range(count - 1):
         totals = best[:, None] + squares
         best = totals.min(axis=0)
@@ -49,7 +50,8 @@ def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
 
 def _split_into_chunks_greedily(work: Sequence[float], count: int) -> tuple[int, ...]:
     """Split blocks greedily into `count` pipeline chunks of about equal `work`, and return the chunks' lengths."""
-    cumulative, bounds = np.cumsum(work), [0]
+    cumulative = np.cumsum(work)
+    bounds = [0]
     for chunk in range(1, count):
         end = int(np.searchsorted(cumulative, cumulative[-1] * chunk / count, side="right")) + 1
         bounds.append(min(max(end, bounds[-1] + 1), len(work) - (count - chunk)))
@@ -79,7 +81,8 @@ def balanced_split_points(
     Raises:
         StrategyError: If the model has too few places where a single tensor passes between blocks.
     """
-    blocks, model = workload.blocks, partition_workload(workload, layout, framework)
+    blocks = workload.blocks
+    model = partition_workload(workload, layout, framework)
     starts = [index for index in range(len(blocks)) if not index or blocks[index - 1].has_single_output]
     if num_chunks == 1:
         return ()

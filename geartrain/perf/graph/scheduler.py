@@ -53,7 +53,9 @@ class OpTimeEstimator:
     """Times operators on the device of `rank`, caching the results."""
 
     def __init__(self, placement: Placement, rank: int, compute_model: ComputeModel) -> None:
-        self._placement, self._rank, self._compute_model = placement, rank, compute_model
+        self._placement = placement
+        self._rank = rank
+        self._compute_model = compute_model
         self.timing = framework_comm_overheads(compute_model)
         self._cache = dict[OpCost | Subgraph, StreamBusyTime]()
 
@@ -72,11 +74,13 @@ class OpTimeEstimator:
         return total
 
     def _time_op(self, op: OpCost) -> StreamBusyTime:
-        device, speed = self._placement.device(self._rank), self._placement.speed(self._rank)
+        device = self._placement.device(self._rank)
+        speed = self._placement.speed(self._rank)
         if op.name in HOST_OPS:
             seconds = host_resources_per_rank(self._placement, self._rank).seconds(op) or 0.0
         elif self._compute_model.is_async:
-            clocks, launches = HostAndDeviceClocks(), self._compute_model.launches(op, device)
+            clocks = HostAndDeviceClocks()
+            launches = self._compute_model.launches(op, device)
             for launch in launches:
                 clocks.advance_by_kernel(launch)
             return StreamBusyTime(
@@ -144,7 +148,10 @@ class _PipelineStageSimulator:
     def __init__(
         self, stage: int, timer: OpTimeEstimator, network: MeshCommCostModel | None, posted: dict[Hashable, float]
     ) -> None:
-        self._stage, self._timer, self._network, self._posted = stage, timer, network, posted
+        self._stage = stage
+        self._timer = timer
+        self._network = network
+        self._posted = posted
         self.now = self._host = 0.0
         self._streams = defaultdict[Hashable, float](float)
         self._events: dict[Hashable, float] = {None: 0.0}
@@ -195,7 +202,8 @@ class _PipelineStageSimulator:
         seconds, latency = (
             self._comm_seconds(StageSend(self._stage, size, 0), node.stage) for size in (node.nbytes, 1)
         )
-        self._events[node.tag], self._streams[node.stage] = start + seconds, start + seconds - latency
+        self._events[node.tag] = start + seconds
+        self._streams[node.stage] = start + seconds - latency
 
     def _run_cross_stage_collective(self, node: MeshCollective) -> Iterator[bool]:
         self._rounds[node.stages] += 1
@@ -232,7 +240,8 @@ class _PipelineStageSimulator:
             elif isinstance(node, Subgraph):
                 part = self._flatten_subgraph(node)
             elif isinstance(node, MeshCollective) and not node.stages:
-                seconds, host = self._comm_seconds(node, self._stage), self._timer.timing.host_time
+                seconds = self._comm_seconds(node, self._stage)
+                host = self._timer.timing.host_time
                 part = [StreamBusyTime(host, seconds, host + seconds)] if self._network else []
             else:
                 part = [self._timer(node) if isinstance(node, OpCost) else node]
@@ -254,7 +263,8 @@ class _TimelineRecordingSimulator(_PipelineStageSimulator):
             awaits_stage = isinstance(node, WaitEvent) and node.event in self._receives
             yield node  # resumes once the clock has run it
             if isinstance(node, AsyncCollective):
-                end, collective = self._events[node.event], node.collective
+                end = self._events[node.event]
+                collective = node.collective
                 name = f"{collective.kind} over {'+'.join(collective.axes)}"
                 in_flight.append(
                     StageTimelineSpan("in_flight", name, end - self._comm_seconds(collective, self._stage), end)

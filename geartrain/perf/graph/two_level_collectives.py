@@ -14,7 +14,8 @@ from geartrain.perf.layout import MeshAxes, ParallelLayout
 
 def two_level_phases(kind: CollectiveKind, axes: MeshAxes) -> list[tuple[CollectiveKind, MeshAxes]]:
     """Return the collectives that together equal `kind` over `axes`, whose first axis connects the groups."""
-    across, within = axes[:1], axes[1:]
+    across = axes[:1]
+    within = axes[1:]
     if kind == "all_gather":
         return [(kind, across), (kind, within)]
     if kind == "reduce_scatter":
@@ -37,7 +38,8 @@ def two_level_chunk_sizes(layout: ParallelLayout, axes: MeshAxes, numel: int, el
 
 def expand_two_level_collective(node: AsyncCollective, layout: ParallelLayout) -> Iterator[AsyncCollective]:
     """Yield the intra- and inter-group phases of a hierarchical collective, or `node` itself if it has one level."""
-    call, size = node.collective, node.collective.element_size
+    call = node.collective
+    size = node.collective.element_size
     chunks = two_level_chunk_sizes(layout, call.axes, call.nbytes // size, size)
     if not chunks:
         yield node

@@ -96,7 +96,8 @@ def _rank_events(
         yield _metadata_event(rank.rank, "thread_sort_index", {"sort_index": tid}, tid)
     slices = [*_main_thread_timeline_slices(log, rank), *_background_task_timeline_slices(log), *faults, *host_slices]
     for begin, end, thread, name, args in slices:
-        begin, end = max(begin, window[0]), min(end, window[1])
+        begin = max(begin, window[0])
+        end = min(end, window[1])
         if begin < end:
             yield _duration_event(rank.rank, tids[thread], begin, end, name, args)
     for row, transfers in enumerate(rows):

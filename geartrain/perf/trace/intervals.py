@@ -50,7 +50,8 @@ def overlap_per_window(intervals: Sequence[Interval], windows: Sequence[Interval
     for begin, end in windows:
         while first < len(intervals) and intervals[first][1] <= begin:
             first += 1
-        length, index = 0.0, first
+        length = 0.0
+        index = first
         while index < len(intervals) and intervals[index][0] < end:
             length += min(intervals[index][1], end) - max(intervals[index][0], begin)
             index += 1

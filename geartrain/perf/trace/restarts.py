@@ -18,7 +18,9 @@ from math import inf
 
 from geartrain.perf.trace.rank_log import BlockedInterval, RankLog, RunRecord
 
-LOST_WORK, RESTART, NODE_ABSENT = "lost work", "restart", "machine away"
+LOST_WORK = "lost work"
+RESTART = "restart"
+NODE_ABSENT = "machine away"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,7 +36,9 @@ from geartrain.perf.trace.time_breakdown import RankBreakdown, RunBreakdown
 RUN_FORMAT_VERSION = 1
 """Format version of a run's output files."""
 
-RUN_FILE, STEPS_FILE, TRACE_FILE = "run.json", "steps.jsonl", "trace.json.gz"
+RUN_FILE = "run.json"
+STEPS_FILE = "steps.jsonl"
+TRACE_FILE = "trace.json.gz"
 
 CHECKSUM_KEY = "checksum"
 """The key under which a JSON object stores its checksum."""
@@ -104,7 +106,8 @@ def write_trace(
     path: str | Path, record: RunRecord, breakdown: RunBreakdown, metadata: dict[str, Any] | None = None
 ) -> None:
     """Write only a Chrome trace, gzipped unless `path` ends in .json. `metadata` goes into its `otherData`."""
-    target, trace = Path(path), chrome_trace(record, breakdown)
+    target = Path(path)
+    trace = chrome_trace(record, breakdown)
     trace["otherData"].update(metadata or {})
     content = _compact_json(trace).encode() if target.suffix == ".json" else gzip_json(trace)
     write_files_atomically({target: content})

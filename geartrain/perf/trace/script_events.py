@@ -124,7 +124,8 @@ class DataLoaderPrefetchModel:
     """
 
     def __init__(self, start: float, depth: int, num_workers: int, steady_state: bool) -> None:
-        self.num_workers, self._steady_state = num_workers, steady_state
+        self.num_workers = num_workers
+        self._steady_state = steady_state
         self._request_times = deque([start] * depth)
         self._busy_until: dict[int, float] = {}
 

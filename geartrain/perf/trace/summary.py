@@ -115,7 +115,8 @@ def _describe_slowest_rank(breakdown: RunBreakdown, slowest: RankBreakdown) -> s
         end = "it never waited"
     else:
         longest = reasons["stalls"][0]
-        duration, reason = format_time(longest["seconds"]), longest["what"]
+        duration = format_time(longest["seconds"])
+        reason = longest["what"]
         if longest["kind"] == "communication":
             other = "" if longest["on"] is None else f" with rank {longest['on']}"
             end = f"longest stall {duration}, in {reason}{other}"

@@ -94,12 +94,14 @@ def _split_columns_to_fit_width(table: Table) -> list[list[_TextColumn]]:
             return [columns]
     columns = _wrap_columns(table, _MAX_WIDTH_IN_SPLIT_TABLE)
     num_labels = max(1, next((i for i, column in enumerate(columns) if not column.is_label), 1))
-    repeated, others = columns[:num_labels], columns[num_labels:]
+    repeated = columns[:num_labels]
+    others = columns[num_labels:]
     if _total_width(repeated) > _MAX_REPEATED_WIDTH or any(
         _total_width([*repeated, c]) > TERMINAL_WIDTH for c in others
     ):
         row_numbers = _TextColumn([["#"], *([str(index + 1)] for index in range(table.row_count))], is_label=True)
-        repeated, others = [row_numbers], columns
+        repeated = [row_numbers]
+        others = columns
     parts = [list(repeated)]
     for column in others:
         if _total_width([*parts[-1], column]) > TERMINAL_WIDTH:

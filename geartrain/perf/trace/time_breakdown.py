@@ -250,7 +250,8 @@ def _clip_sorted_intervals(intervals: list[Interval], begin: float, end: float) 
 
 def _trim_overlapping_sends(pieces: _InFlightSends) -> _InFlightSends:
     """Sort the time intervals of in-flight sends and trim their overlaps, so that no time is counted twice."""
-    result, covered = [], 0.0
+    result = []
+    covered = 0.0
     for begin, end, op in sorted(pieces, key=itemgetter(0, 1)):
         if end > covered:
             result.append((max(begin, covered), end, op))
@@ -284,7 +285,8 @@ def _classify_stalls(log: RankLog, ready: _ReadyTimeByOp, end: float) -> list[St
     parts: list[Stall] = []
     now = 0.0  # overlapping blocked intervals count once
     for blocked in sorted((b for b in log.blocked if b.task_name == ""), key=_BEGIN_TIME_KEY):
-        begin, stop = max(blocked.begin, now), blocked.end if blocked.end >= blocked.begin else end
+        begin = max(blocked.begin, now)
+        stop = blocked.end if blocked.end >= blocked.begin else end
         if stop <= begin:
             continue
         now = stop
@@ -325,7 +327,8 @@ def _attribute_stall_to_background_comm(
     The main thread blocks on a task or queue because that task is communicating, so the latest completion takes
     precedence.
     """
-    rest, parts = [(begin, end)], []
+    rest = [(begin, end)]
+    parts = []
     first = bisect_right(background_ops, begin, key=_COMPLETION_TIME_KEY)
     for op in reversed(background_ops[first : bisect_right(background_ops, end, key=_COMPLETION_TIME_KEY)]):
         for piece in _clip_intervals(rest, op.posted, op.done):

@@ -94,7 +94,8 @@ def with_8bit_adam_state(workload: Workload) -> Workload:
 
     Source: Dettmers et al.: 8-bit optimizers via block-wise quantization (2021, arXiv 2110.02861).
     """
-    block_numel, min_quantized_numel = 256, 4096
+    block_numel = 256
+    min_quantized_numel = 4096
     moment_bytes = sum(
         4 * numel if numel < min_quantized_numel else numel + 4 * -(-numel // block_numel)
         for numel in (parameter.numel for parameter in workload.parameters)

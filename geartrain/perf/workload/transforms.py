@@ -276,17 +276,17 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
             "expected numbered submodules, like layers.0, that contain several layers"
         )
     layers = list(workload.layers)
-    done, freed = 0, 0.0  # bytes per sample that the segments so far no longer hold
+    # bytes per sample that the segments so far no longer hold
+    done = 0
+    freed = 0.0
     for segment in [*segments, range(len(layers), len(layers))]:
         layers[done : segment.stop] = [
             _lower_peak_memory_per_sample(layer, freed) for layer in layers[done : segment.stop]
         ]
         if segment_layers := layers[segment.start : segment.stop]:
             layers[segment.start : segment.stop] = _with_recomputation(segment_layers)
-            done, freed = (
-                segment.stop,
-                freed + sum(layer.activation for layer in segment_layers) - input_bytes(segment_layers[0]),
-            )
+            done = segment.stop
+            freed = freed + sum(layer.activation for layer in segment_layers) - input_bytes(segment_layers[0])
     return replace(workload, layers=tuple(layers), memory=_memory_with_activation_checkpointing(workload, segments))
 
 
@@ -424,7 +424,9 @@ def _memory_with_activation_checkpointing(workload: Workload, segments: Sequence
         float(workload.element_size * sum(p.numel for layer in layers[start:] for p in layer.parameters))
         for start in (segments[-1].stop, segments[0].start)
     )
-    last, first, gradients = sum(inputs) + recomputed, inputs[0] + recomputed, float(workload.gradient_bytes)
+    last = sum(inputs) + recomputed
+    first = inputs[0] + recomputed
+    gradients = float(workload.gradient_bytes)
     return replace(
         memory,
         forward=_map_peak_memory(memory.forward, reduce_line),
@@ -452,9 +454,11 @@ def _map_peak_memory(peak: PeakMemory, fn: Callable[[LinearInBatchSize], LinearI
 
 def tensor_bytes(kernel: Kernel, index: int) -> LinearInBatchSize:
     """Return the size of a kernel's `index`-th tensor as `(fixed bytes, bytes per sample in the batch)`."""
-    fixed, both = 1, 1
+    fixed = 1
+    both = 1
     for start, slope in kernel.shapes[index]:
-        fixed, both = fixed * start, both * (start + slope)
+        fixed = fixed * start
+        both = both * (start + slope)
     size = ELEMENT_SIZES.get(kernel.dtypes[index], 1)
     return float(size * fixed), float(size * (both - fixed))
 

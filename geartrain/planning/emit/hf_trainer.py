@@ -31,7 +31,8 @@ _CLASS_BY_CONFIG_FILE = {
 
 
 def _render_accelerate_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
-    layout, dtype = planned_layout(job), job.plan.request.workload.dtype
+    layout = planned_layout(job)
+    dtype = job.plan.request.workload.dtype
     config: dict[str, Any] = {
         "compute_environment": "LOCAL_MACHINE",
         "distributed_type": "MULTI_GPU" if layout.ranks > 1 else "NO",
@@ -72,7 +73,8 @@ def _accelerate_fsdp_settings(layout: CandidateLayout) -> dict[str, Any]:
 
 
 def _render_deepspeed_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
-    layout, dtype = planned_layout(job), job.plan.request.workload.dtype
+    layout = planned_layout(job)
+    dtype = job.plan.request.workload.dtype
     stage = int(layout.sharding.removeprefix("zero")) if layout.dp_shard > 1 or layout.cpu_offload else 0
     zero: dict[str, Any] = {"stage": stage, "overlap_comm": True}
     if stage == 3:
@@ -95,7 +97,8 @@ def _render_deepspeed_files(job: JobEstimate, names: ModelAndClusterNames) -> di
 
 def _training_arguments(job: JobEstimate) -> dict[str, Any]:
     """Return the keyword arguments of `transformers.TrainingArguments` for the planned configuration."""
-    layout, dtype = planned_layout(job), job.plan.request.workload.dtype
+    layout = planned_layout(job)
+    dtype = job.plan.request.workload.dtype
     return {
         "per_device_train_batch_size": layout.microbatch_size,
         "gradient_accumulation_steps": layout.num_microbatches,
@@ -108,7 +111,8 @@ def _training_arguments(job: JobEstimate) -> dict[str, Any]:
 
 def _lora_configs(workload: Workload) -> dict[str, dict[str, Any]]:
     """Return the keyword arguments for PEFT and bitsandbytes that LoRA and QLoRA need, by file name."""
-    recipe, configs = workload.recipe, dict[str, dict[str, Any]]()
+    recipe = workload.recipe
+    configs = dict[str, dict[str, Any]]()
     if recipe.tuning != "full":
         configs["lora_config.json"] = {"r": recipe.lora_rank, "target_modules": "all-linear"}
     if recipe.tuning == "qlora":

@@ -66,7 +66,8 @@ def planned_layout(job: JobEstimate) -> CandidateLayout:
 
 def count_nodes(job: JobEstimate) -> int:
     """Return the number of nodes to launch on. Raises `ConfigurationError` if they cannot run equally many ranks."""
-    ranks, node_size = job.plan.best.ranks, job.plan.request.cluster.nodes[0].devices_per_node
+    ranks = job.plan.best.ranks
+    node_size = job.plan.request.cluster.nodes[0].devices_per_node
     if job.plan.request.cluster.name.startswith(("gb200", "gb300")):
         node_size = 4  # the cluster's "node" is an NVLink rack, but each tray of four GPUs is a host
     if ranks > node_size and ranks % node_size:
@@ -78,7 +79,8 @@ def count_layers_per_chunk(job: JobEstimate) -> list[int]:
     """Return the number of transformer layers in each pipeline chunk, as the prediction has split the model."""
     spec = job.plan.best.analytical.spec
     strategy = spec.resolve_strategy(spec.placement(), spec.framework_compute_model)
-    split_points, counts = str(getattr(strategy, "split_points", "")).split("+"), [0]
+    split_points = str(getattr(strategy, "split_points", "")).split("+")
+    counts = [0]
     for block in analyze_structure(spec.workload).blocks:
         if block.block.modules[0] in split_points:
             counts.append(0)

@@ -18,7 +18,8 @@ from geartrain.training.core.strategy_parser import with_options
 
 
 def _render_train_script(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
-    best, workload = job.plan.best, job.plan.request.workload
+    best = job.plan.best
+    workload = job.plan.request.workload
     strategy = best.strategy
     if names.kind == "workload" and workload.has_master_weights and hasattr(strategy, "param_dtype"):
         strategy = with_options(strategy, {"param_dtype": workload.dtype})

@@ -137,7 +137,8 @@ def _relative_change(before: Prediction, after: Prediction) -> float:
 
 
 def _explain_why_parameter_has_no_effect(axis: SweepAxis, curve: Sequence[Prediction]) -> str:
-    prediction, key = curve[0], axis.key
+    prediction = curve[0]
+    key = axis.key
     placement = prediction.spec.placement()
     if key.startswith(STRATEGY_OPTION_PREFIX):
         if key.removeprefix(STRATEGY_OPTION_PREFIX) not in format_options(prediction.spec.strategy):

@@ -165,10 +165,8 @@ def _check_parameter_name(key: str) -> None:
 def _parse_range(key: str, text: str) -> SweepAxis:
     ends, _, count = text.partition(":")
     low_text, _, high_text = ends.partition("..")
-    (low, low_quantity), (high, high_quantity) = (
-        _parse_value(low_text.strip(), key),
-        _parse_value(high_text.strip(), key),
-    )
+    (low, low_quantity) = _parse_value(low_text.strip(), key)
+    (high, high_quantity) = _parse_value(high_text.strip(), key)
     quantity = _common_unit_kind(key, text, [low_quantity, high_quantity])
     if isinstance(low, str) or isinstance(high, str):
         raise ConfigurationError(f"--vary {key}={text}: a range goes from a number to a number")
@@ -206,7 +204,8 @@ def _spaced_values(low: float, high: float, count: int) -> list[float]:
 
 
 def _doubling_values(low: int, high: int) -> tuple[int, ...]:
-    values, value = [], max(low, 1)
+    values = []
+    value = max(low, 1)
     while value < high:
         values.append(value)
         value *= 2

@@ -62,7 +62,8 @@ def _strategy_crossovers(
     after: SweepPoint,
     predictors: Sequence[AxisPredictor],
 ) -> Iterator[StrategyCrossover]:
-    first, second = before.fastest_strategy_index, after.fastest_strategy_index
+    first = before.fastest_strategy_index
+    second = after.fastest_strategy_index
     if first is None or second is None or first == second:
         return
 

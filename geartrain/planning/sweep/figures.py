@@ -92,7 +92,8 @@ def fastest_strategy_heatmap(grid: SweepGrid) -> FigureView | None:
     x, y = grid.axes
     columns = {value: index for index, value in enumerate(x.values)}
     rows = {value: index for index, value in enumerate(reversed(y.values))}
-    cells, colors = [], {}
+    cells = []
+    colors = {}
     for point in grid.points:
         name, letter, color, fits = _fastest_strategy_cell_style(grid, point)
         category = f"{letter}: {name}"

@@ -138,7 +138,8 @@ def _apply_sweep_value(spec: RunSpec, axis: SweepAxis, value: AxisValue, weak_sc
 
 
 def _apply_strategy_option(spec: RunSpec, axis: SweepAxis, value: AxisValue) -> RunSpec:
-    name, options = axis.key.removeprefix(STRATEGY_OPTION_PREFIX), format_options(spec.strategy)
+    name = axis.key.removeprefix(STRATEGY_OPTION_PREFIX)
+    options = format_options(spec.strategy)
     if name not in options:
         return spec
     return replace(spec, strategy=build_strategy(type(spec.strategy), {**options, name: axis.format_option(value)}))

@@ -29,10 +29,12 @@ from geartrain.training.task.evaluation import evaluate_metrics
 
 _Value = TypeVar("_Value")
 
-DEFAULT_TASK_STEPS, DEFAULT_STEPS_WITH_TARGET = 50, 500
+DEFAULT_TASK_STEPS = 50
+DEFAULT_STEPS_WITH_TARGET = 500
 """Default training steps per compared run, and the default limit when training to a target loss or metric."""
 
-MIN_WORKLOAD_STEPS, MAX_WORKLOAD_STEPS = 2, 200
+MIN_WORKLOAD_STEPS = 2
+MAX_WORKLOAD_STEPS = 200
 """Bounds on the default number of timed steps when a model is simulated without training it.
 
 Within them, the number covers whole synchronization periods of all compared strategies if possible.

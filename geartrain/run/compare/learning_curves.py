@@ -55,9 +55,11 @@ def _learning_curve_series(
     """Yield the mean over seeds until the first one stops, and then the rest of each other seed as a thin line."""
     curves = [_loss_or_metric_curve(run, y) for run in seed_group.runs]
     length = min(map(len, curves))  # seeds reach a target at different steps
-    points, band = [], []
+    points = []
+    band = []
     for seeds in zip(*(downsample_curve(curve[:length]) for curve in curves), strict=True):
-        position, values = fmean(getattr(point, x) for point in seeds), [point.loss for point in seeds]
+        position = fmean(getattr(point, x) for point in seeds)
+        values = [point.loss for point in seeds]
         points.append((position, fmean(values)))
         if len(values) > 1:
             band.append((position, fmean(values) - stdev(values), fmean(values) + stdev(values)))

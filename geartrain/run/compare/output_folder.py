@@ -24,7 +24,9 @@ from geartrain.run.compare.grid import ComparisonGrid, without_step_limit
 from geartrain.run.compare.single_run import CHECKPOINT_DIR
 
 FORMAT_VERSION = 2
-COMPARISON_CONFIG_FILE, BASELINES_FILE, COMPARISON_RESULTS_FILE = "grid.json", "baselines.json", "compare.json"
+COMPARISON_CONFIG_FILE = "grid.json"
+BASELINES_FILE = "baselines.json"
+COMPARISON_RESULTS_FILE = "compare.json"
 OP_TIMINGS_FILE = "compute.json"
 
 

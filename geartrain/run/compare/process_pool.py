@@ -118,7 +118,8 @@ class _PoolWorker:
 
     def receive_outcome(self) -> tuple[GridRun, GridRunOutcome]:
         """Wait for the current run and return it with its outcome."""
-        run, self.run = self.run, None
+        run = self.run
+        self.run = None
         assert run is not None, "only a process with a run is waited for"
         try:
             reply = self.connection.recv()

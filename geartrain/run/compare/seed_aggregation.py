@@ -91,7 +91,8 @@ def select_best_lr_groups(results: Sequence[ComparisonRunResult], lower_is_bette
 
 
 def _seed_group_sort_key(seed_group: SeedGroup, lower_is_better: Collection[str]) -> tuple[float, ...]:
-    time, metric = seed_group.statistics("time_to_target"), seed_group.statistics("metric")
+    time = seed_group.statistics("time_to_target")
+    metric = seed_group.statistics("metric")
     sign = 1 if next(iter(seed_group.runs[0].metrics), "") in lower_is_better else -1
     losses = [point.loss for run in seed_group.runs for point in run.loss_curve[-LOSS_SMOOTHING_STEPS:]]
     return (

@@ -323,10 +323,12 @@ def _attempt_run(grid: ComparisonGrid, cell: ComparisonCell, folder: RunFolder |
             if folder and grid.keep_models
             else _run_on_engine(grid, cell, main)
         )
-        error, interrupted = record.interrupted, record.interrupted is not None
+        error = record.interrupted
+        interrupted = record.interrupted is not None
     except RunError as problem:
         record = problem.record if isinstance(problem.record, RunRecord) else None
-        error, interrupted = str(problem), record is not None and record.interrupted == str(problem)
+        error = str(problem)
+        interrupted = record is not None and record.interrupted == str(problem)
     if record:
         record, missing = merge_earlier_logs(record, saved)
         notes += missing
@@ -374,7 +376,8 @@ def _metrics_at_target(grid: ComparisonGrid, record: RunRecord | None) -> dict[s
 
 def _resolve_strategy(grid: ComparisonGrid, cell: ComparisonCell) -> Strategy:
     """Return the strategy as it will run, with options such as split points chosen for the model and the cluster."""
-    placement, batch = grid.placement(cell), grid.global_batch_size(cell.ranks)
+    placement = grid.placement(cell)
+    batch = grid.global_batch_size(cell.ranks)
     is_simulated = grid.engine_name == "simulated"
     compute_model = grid.analytical_compute_model(cell) if is_simulated else grid.default_compute_model(cell)
     strategy = cell.strategy.resolve_options(grid.workload, placement, batch, with_contention(compute_model, placement))
@@ -428,7 +431,9 @@ def _find_resume_checkpoint(
 def _build_result(
     grid: ComparisonGrid, cell: ComparisonCell, attempt: _RawRunOutcome, breakdown: RunBreakdown, cost: Cost | None
 ) -> ComparisonRunResult:
-    finished, record, warm_up = list(breakdown.finished_steps()), attempt.record, grid.warmup_steps(cell.strategy)
+    finished = list(breakdown.finished_steps())
+    record = attempt.record
+    warm_up = grid.warmup_steps(cell.strategy)
     mean = mean_step_statistics(breakdown, warm_up, cell.strategy.steps_per_period)
     return ComparisonRunResult(
         cell=cell,
@@ -484,7 +489,8 @@ def _analytical_step_time(
 
 def _global_loss(breakdown: RunBreakdown, step: int) -> float | None:
     """Return a step's loss over the global batch: the workers' losses weighted by their item or sample counts."""
-    total, samples = 0.0, 0
+    total = 0.0
+    samples = 0
     for rank in breakdown.ranks:
         for rank_step in rank.steps:
             if rank_step.step == step and rank_step.values.get("loss") is not None:
@@ -512,9 +518,11 @@ def load_saved_result(grid: ComparisonGrid, cell: ComparisonCell) -> ComparisonR
     folder = grid.out / cell.folder_name
     try:
         run = read_checksummed_json(folder / RUN_FILE, "record of a run", RunSchema)
-        saved, current = run["config"], to_jsonable(grid.config(cell))
+        saved = run["config"]
+        current = to_jsonable(grid.config(cell))
         if run["summary"]["time_to_target"] is not None:  # with more steps, it would stop at its target again
-            saved, current = without_step_limit(saved), without_step_limit(current)
+            saved = without_step_limit(saved)
+            current = without_step_limit(current)
         if saved != current or run["summary"]["error"] is not None:
             return None
         return _result_from_saved_summary(grid, cell, run["summary"], folder)

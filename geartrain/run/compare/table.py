@@ -99,7 +99,8 @@ def _step_time_columns(results: Sequence[ComparisonRunResult], details: bool) ->
 
 
 def _throughput_columns(comparison: GridResults) -> _Columns:
-    results, samples = comparison.results, comparison.grid.samples_per_step
+    results = comparison.results
+    samples = comparison.grid.samples_per_step
     throughputs = (samples(r.cell) / r.mean.step_time if r.mean and r.mean.step_time else None for r in results)
     residuals = [result.residual_memory for result in results] if _any_run_uses_compression(results) else []
     return {
@@ -292,9 +293,11 @@ def collect_warnings(comparison: GridResults) -> list[str]:
 
 def _strategy_notes(comparison: GridResults) -> Iterator[str]:
     """Yield the caveats that a reader needs to compare the strategies fairly."""
-    grid, scales = comparison.grid, comparison.grid.lr_scales
+    grid = comparison.grid
+    scales = comparison.grid.lr_scales
     for seed_group in (seed_group for seed_group in comparison.best_lr_seed_groups if seed_group.succeeded):
-        strategy, scale = seed_group.cell.strategy, seed_group.cell.lr_scale
+        strategy = seed_group.cell.strategy
+        scale = seed_group.cell.lr_scale
         yield from (f"{strategy}: {note}" for note in strategy.warnings_for_task(grid.task))
         if not all(run.ran_full_sync_period for run in seed_group.runs):
             yield (

@@ -82,7 +82,8 @@ def _rank_by_time_to_target(seed_groups: Sequence[SeedGroup]) -> list[tuple[Seed
 
 def _describe_time_to_target(seed_groups: Sequence[SeedGroup]) -> list[str]:
     (best, time), *others = _rank_by_time_to_target(seed_groups)
-    name, reached = best.cell.strategy, f"reaches the target in {time.format(format_time)}"
+    name = best.cell.strategy
+    reached = f"reaches the target in {time.format(format_time)}"
     if not others:
         return [f"{name} wins: it {reached}", "No other strategy reaches it in every run."]
     second, second_time = others[0]
@@ -107,7 +108,8 @@ def _describe_first_to_target(seed_groups: Sequence[SeedGroup]) -> str:
 
 def _describe_ranking(ranked: Sequence[ComparisonRunResult], verb: str) -> list[str]:
     first = ranked[0]
-    name, time = first.cell.strategy, format_time(_step_time(first))
+    name = first.cell.strategy
+    time = format_time(_step_time(first))
     if len(ranked) == 1:
         return [f"{name} takes {time} per step"]
     if _step_time(ranked[-1]) < _MAX_RATIO_FOR_TIE * _step_time(first):
@@ -127,7 +129,8 @@ def _describe_speedup(winner: ComparisonRunResult, loser: ComparisonRunResult) -
 
 def _explain_speedup(winner: ComparisonRunResult, loser: ComparisonRunResult) -> str:
     """Describe the largest contributor to the difference in step time."""
-    fast, slow = winner.mean, loser.mean
+    fast = winner.mean
+    slow = loser.mean
     assert fast is not None and slow is not None
     parts = ("compute", "exposed_communication", "wait")
     largest = max(parts, key=lambda part: float(getattr(slow, part) - getattr(fast, part)))

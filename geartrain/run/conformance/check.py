@@ -81,7 +81,8 @@ def check(
         task, workers + _NUM_REFERENCE_MODEL_COPIES, "check a smaller model of the same architecture", seed
     )
     suite = ConformanceSuite(task=task, cluster=cluster, workers=workers, batch=batch, steps=steps, seed=seed)
-    outcomes, unverified = list[CheckOutcome](), list[str]()
+    outcomes = list[CheckOutcome]()
+    unverified = list[str]()
     with make_progress(progress, len(candidates)) as reporter, fork_rng():
         for strategy in candidates:
             reporter.start(str(strategy))

@@ -163,7 +163,8 @@ class ConformanceSuite:
         if reason := self._why_traffic_is_unknown(strategy):
             return CheckOutcome("skipped", reason)
         assert self._traced_workload is not None
-        placement, cycle = self._placement(strategy, self.workers), strategy.steps_per_period
+        placement = self._placement(strategy, self.workers)
+        cycle = strategy.steps_per_period
         cost_args = (self._traced_workload, placement, self.batch)
         predicted = strategy.resolve_options(*cost_args).cost(*cost_args).sent
         record = self._train(WeightCaptureTask(self.task), strategy, self.workers, 2 * cycle)
@@ -185,7 +186,8 @@ class ConformanceSuite:
         saved_steps = max(self.steps // 2, cycle + 1)
 
         def difference(steps: int) -> tuple[str, float] | None:
-            uninterrupted, resumed = WeightCaptureTask(self.task), WeightCaptureTask(self.task)
+            uninterrupted = WeightCaptureTask(self.task)
+            resumed = WeightCaptureTask(self.task)
             with tempfile.TemporaryDirectory() as directory:
                 first = CheckpointConfig(folder=Path(directory, "first"), every=saved_steps)
                 self._train(uninterrupted, strategy, self.workers, steps, first)
@@ -212,7 +214,8 @@ class ConformanceSuite:
             return CheckOutcome("skipped", f"{subject}: the loss draws random numbers even in eval mode")
 
         def difference(steps: int) -> tuple[str, float] | None:
-            left, right = actual(steps), expected(steps)
+            left = actual(steps)
+            right = expected(steps)
             if self.tolerance is None:
                 return _first_differing_parameter(left, right, self._reference_run(steps).tolerances)
             close = (name for name in right if torch.allclose(left[name], right[name], self.tolerance, self.tolerance))

@@ -24,7 +24,8 @@ def train_in_one_process(task: Task, steps: int, batch: int, seed: int, *, pertu
     """
     model = task.build_model(seed)
     optimizer = task.build_optimizer(model)
-    scheduler, batches = task.build_scheduler(optimizer), task.batches(0, 1, batch, seed)
+    scheduler = task.build_scheduler(optimizer)
+    batches = task.batches(0, 1, batch, seed)
     with fork_rng(seed):
         for _ in range(steps):
             if perturb:

@@ -45,12 +45,12 @@ class WeightCaptureTask(Task):
     """
 
     def __init__(self, task: Task) -> None:
-        self._task, self.name, self.static_graph = task, task.name, task.static_graph
-        self.max_grad_norm, self.autocast, self.sync_batch_norm = (
-            task.max_grad_norm,
-            task.autocast,
-            task.sync_batch_norm,
-        )
+        self._task = task
+        self.name = task.name
+        self.static_graph = task.static_graph
+        self.max_grad_norm = task.max_grad_norm
+        self.autocast = task.autocast
+        self.sync_batch_norm = task.sync_batch_norm
         self.kind = task.kind
         self._disable_dropout = self._load_global_batch = self._reshuffle_other_shards = False
         self.weights: Weights = {}
@@ -81,7 +81,9 @@ class WeightCaptureTask(Task):
 
     def has_random_loss(self, batch: int) -> bool:
         """Return whether the loss of a fixed batch depends on the random state."""
-        model, example, losses = self.build_model(0), self.example_batch(batch), []
+        model = self.build_model(0)
+        example = self.example_batch(batch)
+        losses = []
         state = copy.deepcopy(model.state_dict())
         for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
             model.load_state_dict(state)
@@ -90,7 +92,8 @@ class WeightCaptureTask(Task):
         return tensor_lists_differ(losses)
 
     def _has_random_data(self, batch: int) -> bool:
-        batches, draws = self.batches(0, 1, batch, 0), []
+        batches = self.batches(0, 1, batch, 0)
+        draws = []
         if not isinstance(batches, ShardedBatches) or batches.source.split_batch:
             return False
         for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):

@@ -28,7 +28,8 @@ def predict(spec: RunSpec) -> Prediction:
         spec, placement, cost.hidden_communication, simulated=not spec.strategy.has_analytical_model
     )
     memory_pressure = metrics.memory_pressure_overhead(spec, memory, cost.step_time)
-    compute, step_time = cost.compute + overhead + memory_pressure, cost.step_time + overhead + memory_pressure
+    compute = cost.compute + overhead + memory_pressure
+    step_time = cost.step_time + overhead + memory_pressure
     if step_time <= 0:
         raise ConfigurationError(f"a step of {spec} takes no time by {spec.compute_model}; give another --compute")
     joules, notes = metrics.energy_per_step(placement, step_time, compute + cost.codec, cost.exposed_communication)

@@ -122,7 +122,8 @@ def _describe_accuracy(spec: RunSpec) -> str:
 
 def assumptions_as_json(spec: RunSpec) -> dict[str, Any]:
     """Return the JSON entries "assumptions", "accuracy", "unmodeled_ops" and "caveats" of a predicted run."""
-    recipe, accuracy = spec.workload.recipe, step_time_accuracy(spec)
+    recipe = spec.workload.recipe
+    accuracy = step_time_accuracy(spec)
     return {
         "assumptions": {
             "precision": _effective_precision(spec.workload_in_compute_dtype),

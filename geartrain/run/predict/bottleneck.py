@@ -200,7 +200,8 @@ def _classify_compute_bottleneck(base: Prediction) -> Bottleneck:
 def _describe_break_even_bandwidth(base: Prediction) -> str:
     """Describe the link bandwidth at which the multi-node run is as fast as a single node."""
     spec = base.spec
-    single_node, bandwidth = single_node_spec(spec), get_cluster_value(spec.cluster, "links.bandwidth")
+    single_node = single_node_spec(spec)
+    bandwidth = get_cluster_value(spec.cluster, "links.bandwidth")
     if single_node is None or bandwidth is None:
         return ""
     throughput = predict(single_node).throughput
@@ -252,7 +253,8 @@ def _describe_memory_shortage(prediction: Prediction) -> str:
 
 def _describe_max_batch(spec: RunSpec) -> str:
     """Describe the largest local batch size that fits, found by bisection."""
-    low, high = 0, spec.batch // spec.ranks
+    low = 0
+    high = spec.batch // spec.ranks
     largest = 0
     while high - low > 1:
         middle = (low + high) // 2

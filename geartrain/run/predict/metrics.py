@@ -95,7 +95,8 @@ def energy_per_step(
     """
     workers = {(placement.node(rank), placement.device_index(rank)) for rank in range(placement.num_workers)}
     busy = min(1.0, computing / step_time) if step_time else 0.0
-    joules, notes = 0.0, dict[str, None]()
+    joules = 0.0
+    notes = dict[str, None]()
     for node in _used_nodes(placement):
         group, _ = placement.cluster.node(node)
         device = group.device

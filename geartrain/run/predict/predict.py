@@ -106,7 +106,8 @@ def build_prediction_specs(
         cluster = LOCAL_CLUSTER_NAME if cluster is None else cluster
         runs = expand_run_grid(cluster=cluster, strategies=strategies, workers=workers, **options)
     else:
-        runs, node_size = [], next((config.gpus_per_node for config in configs if config.gpus_per_node), None)
+        runs = []
+        node_size = next((config.gpus_per_node for config in configs if config.gpus_per_node), None)
         for name, count in product(
             arguments.resolve_gpu_presets(gpu, cluster), arguments.resolve_worker_counts(workers)
         ):

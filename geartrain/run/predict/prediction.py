@@ -129,7 +129,8 @@ class Prediction(Result):
 
     def records(self) -> list[dict[str, Any]]:
         """Return the prediction as one table row. `memory` and `memory_limit` are of the rank closest to its limit."""
-        spec, worst = self.spec, self.peak_memory
+        spec = self.spec
+        worst = self.peak_memory
         return [
             {
                 "workload": spec.workload.name,
@@ -269,7 +270,8 @@ def _describe_memory_shortage(prediction: Prediction) -> str:
 
 
 def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
-    spec, seq_len = prediction.spec, prediction.spec.workload.recipe.seq_len
+    spec = prediction.spec
+    seq_len = prediction.spec.workload.recipe.seq_len
     step_time = assumptions.format_prediction_interval(spec, prediction.step_time, format_duration)
     if prediction.fits:
         yield Paragraph(f"A step takes {step_time}; memory: {prediction.verdict}\n", "bold")
@@ -301,7 +303,8 @@ def _describe_resource_use(prediction: Prediction) -> Iterator[str]:
 
 def _describe_memory_remedy(prediction: Prediction) -> Iterator[Paragraph]:
     """Yield the cheapest change that would make a run fit in memory, if it needs one."""
-    remedy, spec = prediction.remedy, prediction.spec
+    remedy = prediction.remedy
+    spec = prediction.spec
     if remedy is not None:
         flags = [f"--strategies {remedy.strategy}"]
         if remedy.ranks != spec.ranks:

@@ -70,7 +70,8 @@ class RunSpec:
         Raises:
             StrategyError: If only geartrain implements the strategy, but another framework was requested.
         """
-        strategy, args = self.strategy, (self.workload, placement, self.batch, compute_model)
+        strategy = self.strategy
+        args = (self.workload, placement, self.batch, compute_model)
         if not hasattr(strategy, "framework") and not self.framework_profile.is_eager:
             strategy = self._as_parallel_layout(strategy.resolve_options(*args))
         if self.framework and hasattr(strategy, "framework"):
@@ -119,7 +120,8 @@ class RunSpec:
     def local_batch_text(self) -> str:
         """The per-worker batch size, or its range, as text."""
         sizes = local_batch_sizes(self.placement(), self.batch, self.strategy.data_shard)
-        smallest, largest = min(sizes), max(sizes)
+        smallest = min(sizes)
+        largest = max(sizes)
         if largest - smallest < 2:  # equal except for the remainder
             return f"{self.batch // self.ranks} sample(s)"
         return f"{smallest} to {largest} sample(s)"

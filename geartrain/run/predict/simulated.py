@@ -52,7 +52,8 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     memory = rank_memory(cost, placement)
     overhead = metrics.loop_and_overlap_overhead(spec, placement, mean.hidden_communication, simulated=True)
     overhead += metrics.memory_pressure_overhead(spec, memory, mean.step_time)
-    compute, step_time = mean.compute + overhead, mean.step_time + overhead
+    compute = mean.compute + overhead
+    step_time = mean.step_time + overhead
     joules, notes = metrics.energy_per_step(placement, step_time, compute, mean.exposed_communication)
     bubble_notes = ("the simulation has the bubble in its wait",) if cost.bubble else ()
     return Prediction(

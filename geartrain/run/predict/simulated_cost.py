@@ -102,7 +102,11 @@ class _MetaTrainingProgram:
     def __init__(
         self, strategy: Strategy, task: TimingOnlyTask, steps: int, batch: int, speeds: Sequence[float] | None
     ) -> None:
-        self.strategy, self.task, self.batch, self.worker_speeds, self._steps = strategy, task, batch, speeds, steps
+        self.strategy = strategy
+        self.task = task
+        self.batch = batch
+        self.worker_speeds = speeds
+        self._steps = steps
 
     def __call__(self, ctx: Context) -> tuple[int, int] | None:
         if ctx.rank:

@@ -135,7 +135,8 @@ def get_cluster_value(cluster: Cluster, key: str) -> float | None:
 
     Returns 1 for "device.flops", which is a multiplier, and None if the cluster has no such field.
     """
-    topology, device = cluster.topology, cluster.nodes[0].device
+    topology = cluster.topology
+    device = cluster.nodes[0].device
     section, _, name = key.partition(".")
     if section == "links":
         if isinstance(topology, Matrix):

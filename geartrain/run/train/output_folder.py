@@ -60,7 +60,8 @@ def collect_history_for_resume(folder: Path, start: CheckpointMetadata | None) -
     They are also written to a separate file. Checkpoints with a new parallel layout drop the earlier logs, which would
     otherwise be lost if the resumed run were interrupted too.
     """
-    history, notes = TrainHistory(), list[str]()
+    history = TrainHistory()
+    notes = list[str]()
     if start is None:
         return history, ()
     history_path = folder / CHECKPOINT_DIR / _HISTORY_FILE

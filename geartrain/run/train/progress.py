@@ -20,7 +20,8 @@ from geartrain.run.predict.number_format import format_metric
 from geartrain.run.train.result import format_metrics
 from geartrain.training.trainer import StepCallback
 
-_POLL_SECONDS, _PROGRESS_PRINT_INTERVAL_SECONDS = 0.25, 10.0
+_POLL_SECONDS = 0.25
+_PROGRESS_PRINT_INTERVAL_SECONDS = 10.0
 
 _ShowStepFn = Callable[[int, str, bool], None]
 """Callback that displays training progress, given (step, text, is_evaluation).
@@ -47,7 +48,8 @@ def show_training_progress(
         tempfile.TemporaryDirectory(prefix="geartrain-") as folder,
         _open_progress_display(option, console, first_step, steps) as show,
     ):
-        file, stop = Path(folder, "progress.jsonl"), threading.Event()
+        file = Path(folder, "progress.jsonl")
+        stop = threading.Event()
         file.touch()
         calls = count(first_step + 1)
         report = (lambda *_: show(next(calls), "all models", False)) if count_calls else show
@@ -67,7 +69,8 @@ def _append_to_progress_file(file: Path, step: int, loss: float | None, metrics:
 
 def _tail_progress_file(file: Path, show: _ShowStepFn, stop: threading.Event) -> None:
     with file.open(encoding="utf-8") as stream:
-        unfinished, stopped = "", False
+        unfinished = ""
+        stopped = False
         while not stopped:
             stopped = stop.wait(_POLL_SECONDS)
             *lines, unfinished = (unfinished + stream.read()).split("\n")

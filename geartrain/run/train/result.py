@@ -142,7 +142,8 @@ class FinalWeightsHandle:
     """A picklable handle to a run's final weights, which are read from `folder` on demand unless `in_memory` is set."""
 
     def __init__(self, folder: Path, *, in_memory: bool) -> None:
-        self._folder, self._checksum = folder.absolute(), file_checksum(folder / ".metadata")
+        self._folder = folder.absolute()
+        self._checksum = file_checksum(folder / ".metadata")
         self._buffer = io.BytesIO() if in_memory else None
         if self._buffer is not None:
             torch.save(read_final_weights(folder), self._buffer)
@@ -163,7 +164,8 @@ def format_metrics(metrics: dict[str, float]) -> str:
 
 def global_mean_loss_by_step(logs: Sequence[RankLog]) -> dict[int, float]:
     """Return each step's loss: the mean of the workers' losses, weighted by the items or samples that they average."""
-    sums, weights = defaultdict[int, float](float), defaultdict[int, float](float)
+    sums = defaultdict[int, float](float)
+    weights = defaultdict[int, float](float)
     for log in logs:
         # After a restart the log has some steps twice, and the later one counts.
         for step, values in {mark.step + 1: mark.values for mark in log.steps}.items():

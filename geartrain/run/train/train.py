@@ -211,7 +211,8 @@ def _train_and_write_outputs(
             record = _run_trainer(folder, replace(trainer, on_step=on_step), run, options)
     notes += (*history_notes, *record.notes, *map(str, record.restarts))
     notes += tuple(f"worker {rank} was lost: {reason}" for rank, reason in record.lost.items())
-    outcome, mean = next(filter(None, record.results)), mean_step_statistics(compute_run_time_breakdown(record))
+    outcome = next(filter(None, record.results))
+    mean = mean_step_statistics(compute_run_time_breakdown(record))
     losses = history.losses | global_mean_loss_by_step(record.logs)
     result = TrainResult(
         task=trainer.task,
@@ -239,7 +240,8 @@ def _train_and_write_outputs(
 def build_trainer(folder: Path, run: RunConfig, options: TrainOptions, start: CheckpointMetadata | None) -> Trainer:
     """Return the validated `Trainer` that every rank runs."""
     check_batch_size(run.strategy, run.workers, run.batch)
-    task, strategy = run.task, run.strategy
+    task = run.task
+    strategy = run.strategy
     assert task is not None, "train requires a task"
     if start and start.step > options.steps:
         raise ConfigurationError(

@@ -234,7 +234,8 @@ def _run_training_jobs(
     models: Sequence[_TrainingJob], options: TrainOptions, workers: int, layer_groups: int | None
 ) -> list[dict[str, Any]]:
     """Train all models, and return a record of each period that a model ran on a device, in start order."""
-    cluster, first_steps = models[0].run.cluster, [model.first_step for model in models]
+    cluster = models[0].run.cluster
+    first_steps = [model.first_step for model in models]
     if layer_groups:
         from geartrain.distributed.parallel.multi_model_offload.offloaded_model import (
             check_layer_groups,  # slow to import

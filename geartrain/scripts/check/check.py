@@ -71,7 +71,8 @@ def check_script(
     if steps is not None:
         check_int_range("--steps", arguments.require_int("steps", steps), minimum=2)
     validate_script_launch_args(script, workers, module=module, simulated=True)
-    ignored, main = parse_ignored_rules(ignore), MainModule(str(script), tuple(map(str, args)), module)
+    ignored = parse_ignored_rules(ignore)
+    main = MainModule(str(script), tuple(map(str, args)), module)
 
     def record_run(cluster: ClusterLike, num_ranks: int, options: RecordingOptions) -> ScriptRecording:
         resolved_cluster = cluster_without_faults(arguments.resolve_cluster(cluster))

@@ -43,7 +43,9 @@ class ScriptChecker:
     def __init__(
         self, record_run: Callable[[int, RecordingOptions], ScriptRecording], num_ranks: int, steps: int | None
     ) -> None:
-        self._record_run, self._num_ranks, self._may_extend = record_run, num_ranks, steps is None
+        self._record_run = record_run
+        self._num_ranks = num_ranks
+        self._may_extend = steps is None
         self.notes: list[str] = []
         self._reference_error = "the script failed"
         self.run = record_run(num_ranks, DEFAULT_BOUNDS if steps is None else RecordingOptions(max_steps=steps))
@@ -54,7 +56,8 @@ class ScriptChecker:
 
     def apply_rules(self) -> Iterator[RuleOutcome]:
         """Yield all findings, and the rules that could not be checked."""
-        reference, equal_steps = None, -1
+        reference = None
+        equal_steps = -1
         if self.run.num_steps:
             if not self.run.error:
                 steps = self.run.num_steps * self._num_ranks + 1 if self.run.ran_to_completion else _COMPARISON_STEPS
@@ -122,11 +125,13 @@ class ScriptChecker:
         self, verdict: OneRankComparisonResult, reference: ScriptRecording
     ) -> tuple[OneRankComparisonResult, str]:
         """Rerun with equal global batches and no dropout if needed to compare with one rank; list those changes."""
-        options, changes = replace(self.run.options, max_steps=min(self.run.num_steps, _COMPARISON_STEPS)), ""
+        options = replace(self.run.options, max_steps=min(self.run.num_steps, _COMPARISON_STEPS))
+        changes = ""
         factor = round(len(self.run.global_batch_hashes(0)) / max(len(reference.global_batch_hashes(0)), 1))
         can_scale = not verdict.equal_steps and factor > 1 and reference.ranks[0].records_of_type(LoaderEpochRecord)
         if can_scale and (scaled := self._record_one_rank_run(replace(options, batch_factor=factor))):
-            reference, verdict = scaled, OneRankComparison(self.run, scaled).compare_steps()
+            reference = scaled
+            verdict = OneRankComparison(self.run, scaled).compare_steps()
             changes += f", with {factor} times the loader's batch size"
         if verdict.depends_on_split:
             options = replace(options, split_invariant=True)

@@ -59,7 +59,8 @@ def _merge_findings(findings: list[Finding]) -> tuple[Finding, ...]:
     for finding in sorted(findings, key=lambda finding: (FINDING_RULES.index(finding.rule), finding.step)):
         key = finding.rule, finding.location, finding.fix
         first = merged.get(key, finding)
-        ranks, tensors = sorted({*first.ranks, *finding.ranks}), dict.fromkeys((*first.tensors, *finding.tensors))
+        ranks = sorted({*first.ranks, *finding.ranks})
+        tensors = dict.fromkeys((*first.tensors, *finding.tensors))
         modules = dict.fromkeys((*first.modules, *finding.modules))
         merged[key] = replace(first, ranks=tuple(ranks), tensors=tuple(tensors), modules=tuple(modules))
     return tuple(merged.values())

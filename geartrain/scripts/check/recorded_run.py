@@ -45,7 +45,8 @@ class RankRecording:
     """What was recorded on one rank of a training script. `exit` is None if another rank's end stopped it early."""
 
     def __init__(self, rank: int, records: list[object]) -> None:
-        self.rank, self._records = rank, records
+        self.rank = rank
+        self._records = records
         self.steps = self.records_of_type(ScriptStep)
         self.parameters = {record.name: record for record in self.records_of_type(ParameterRecord)}
         self.exit = next(iter(self.records_of_type(RankExit)), None)
@@ -152,9 +153,11 @@ def record_script(
                 on_restart=discard_first_attempt,
             )
         except RunError as failure:
-            record, error = failure.record, f"{type(failure).__name__}: {failure}"
+            record = failure.record
+            error = f"{type(failure).__name__}: {failure}"
         except ScriptError as failure:  # such as a wait for input
-            record, error = None, f"{type(failure).__name__}: {failure}"
+            record = None
+            error = f"{type(failure).__name__}: {failure}"
         except SignalReceived:
             raise KeyboardInterrupt from None
         ranks = [RankRecording(rank, read_records(Path(folder), rank)) for rank in range(num_ranks)]

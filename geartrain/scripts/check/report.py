@@ -92,7 +92,8 @@ class ScriptCheckReport(Result):
 
 
 def _list_first(names: tuple[str, ...]) -> str:
-    listed, rest = names[:_MAX_LISTED_NAMES], names[_MAX_LISTED_NAMES:]
+    listed = names[:_MAX_LISTED_NAMES]
+    rest = names[_MAX_LISTED_NAMES:]
     return ", ".join(listed) + (f" and {len(rest)} more" if rest else "")
 
 

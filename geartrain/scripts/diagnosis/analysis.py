@@ -52,7 +52,8 @@ def diagnose_script_run(record: RunRecord, breakdown: RunBreakdown) -> StepDiagn
 def _sort_causes_by_gain(run: RecordedRun, replayed: float, observed: float) -> tuple[SlowStepCause, ...]:
     """Return the causes of slow steps by the time that fixing them saves, then those that the largest one hides."""
     proposed = [*propose_host_fixes(run), *propose_communication_fixes(run), propose_balanced_compute(run)]
-    visible, without_gain = [], []
+    visible = []
+    without_gain = []
     for candidate in filter(None, proposed):
         fix, gain = _choose_fix(run, candidate, WhatIfChange(), replayed)
         if gain >= MIN_GAIN_FRACTION * replayed:

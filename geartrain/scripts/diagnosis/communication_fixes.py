@@ -33,7 +33,9 @@ class _TransferGroup:
     """
 
     def __init__(self, run: RecordedRun, kind: str, origin: str) -> None:
-        self.run, self.kind, self.origin = run, kind, origin
+        self.run = run
+        self.kind = kind
+        self.origin = origin
         self.batches: dict[tuple[int, int, tuple[int, ...]], list[RecordedTransfer]] = defaultdict(list)
 
     @functools.cached_property
@@ -84,7 +86,8 @@ def _group_transfers(run: RecordedRun) -> list[_TransferGroup]:
     for rank in run.ranks:
         tensor_lines = {item.site.line for item in rank.transfers.values() if item.op.size > _SCALAR_BYTES}
         for transfer in rank.transfers.values():
-            op, site = transfer.op, transfer.site
+            op = transfer.op
+            site = transfer.site
             kind = "p2p" if op.kind in ("send", "recv") else op.kind
             is_scalar = site.origin == "script" and site.line not in tensor_lines and kind not in ("p2p", "barrier")
             key = kind, "scalars" if is_scalar else site.origin
@@ -176,7 +179,8 @@ def _propose_backward_overlap(group: _TransferGroup) -> CandidateFix | None:
     """Propose to hide a script's own all-reduces behind the backward pass."""
     if (group.kind, group.origin) != ("all_reduce", "script"):
         return None
-    run, rank_number = group.run, group.steady_state_transfers[0][0]
+    run = group.run
+    rank_number = group.steady_state_transfers[0][0]
     rank = next(rank for rank in run.ranks if rank.rank == rank_number)
     transfer_seconds = sum(
         transfer.seconds for number, transfer in group.steady_state_transfers if number == rank_number

@@ -70,7 +70,8 @@ def describe_shapes_only_assumptions(record: RunRecord) -> Iterator[Paragraph]:
         if lines:
             sentences.append(sentence.format(", ".join(lines[:_MAX_LISTED_LINES]) + more))
     yield Paragraph(" ".join(sentences), label="Values")
-    running, total = len(record.equivalent_ranks), record.world_size
+    running = len(record.equivalent_ranks)
+    total = record.world_size
     if running < total:
         yield Paragraph(
             f"{running} of {total:,} ran, and the rest are assumed to do the same. This hides stragglers, "
@@ -81,7 +82,8 @@ def describe_shapes_only_assumptions(record: RunRecord) -> Iterator[Paragraph]:
 
 def memory_and_shapes_json(record: RunRecord) -> dict[str, Any]:
     """Return the "memory" and "shapes_only" entries of `geartrain simulate --json`. Sizes are in bytes."""
-    fullest, ranks = fullest_gpu_memory(record), [_rank_memory_json(memory) for memory in _memory_by_rank(record)]
+    fullest = fullest_gpu_memory(record)
+    ranks = [_rank_memory_json(memory) for memory in _memory_by_rank(record)]
     shapes_only = {
         "equivalent_ranks": {str(rank): members for rank, members in record.equivalent_ranks.items()},
         "placeholder_uses": [asdict(use) for use in record.placeholder_uses],

@@ -67,7 +67,8 @@ def _propose_removing_host_work(run: RecordedRun, category: TimeCategory, events
     slow_ranks = spent.most_affected_ranks()
     batches = [event for rank, event in events if event.action == "batch" and rank in slow_ranks]
     if batches:
-        workers, seconds = max(event.ref[2] for event in batches), fmean(event.host for event in batches)
+        workers = max(event.ref[2] for event in batches)
+        seconds = fmean(event.host for event in batches)
         return replace(removal, detail=f"a batch takes {format_time(seconds)}; num_workers={workers}")
     if category is TimeCategory.HOST_SYNC and waits:
         return replace(removal, detail=_format_events_per_step(run, waits))

@@ -121,7 +121,8 @@ def _parse_rank_log(log: RankLog, ready_times: dict[OpKey, float], last_posts: d
             continue
         previous, previous_done = last_in_queue.get(op.key[:-1], (None, 0.0))
         if previous_done > op.done:  # gloo runs some operations concurrently
-            previous, previous_done = None, 0.0
+            previous = None
+            previous_done = 0.0
         last_in_queue[op.key[:-1]] = event.ref, op.done
         rank.transfers[event.ref] = RecordedTransfer(
             op,

@@ -46,7 +46,9 @@ class _RankReplay:
     ) -> None:
         self.now = self._launch_clock = self._last_update = 0.0
         self.step_ends: list[float] = []
-        self._rank, self._change, self._post_times = rank, change, post_times
+        self._rank = rank
+        self._change = change
+        self._post_times = post_times
         self._num_participants = run.num_ranks_by_op
         self._streams = GpuTimeline(self)
         self._streams.high_priority = rank.activity.high_priority_streams
@@ -123,7 +125,8 @@ class _RankReplay:
             last_id = self._rank.transfers[last_id].queued_behind
         for transfer_id in reversed(pending):
             transfer = self._rank.transfers[transfer_id]
-            key, end = transfer.op.key, self._done[transfer.queued_behind]
+            key = transfer.op.key
+            end = self._done[transfer.queued_behind]
             if transfer_id in self._posted:
                 if transfer.needs_peers and len(self._post_times[key]) < self._num_participants[key]:
                     yield key

@@ -34,7 +34,8 @@ def find_straggler(run: RecordedRun, step_time: float) -> SlowRank | None:
         return None
     device_times = [sum(e.device for e in run.steady_state_events(rank)) / run.window.num_steps for rank in run.ranks]
     for times in (step_times_without_communication(run), device_times):
-        slowest, typical = times.index(max(times)), _median_index(times)
+        slowest = times.index(max(times))
+        typical = _median_index(times)
         extra = times[slowest] - times[typical]
         if extra <= _MIN_STEP_FRACTION * step_time:
             continue
@@ -105,5 +106,6 @@ def _busy_time_by_category(events: Iterable[ActivityEvent]) -> dict[TimeCategory
 def _extra_time_by_source_line(work: _SecondsByLine, typical: _SecondsByLine) -> _SecondsByLine:
     """Attribute a straggler's extra time, `work` minus `typical`, to the source lines on which it is slower."""
     longer = {line: extra for line, seconds in work.items() if (extra := seconds - typical.get(line, 0.0)) > 0}
-    net_excess, gross_excess = sum(work.values()) - sum(typical.values()), sum(longer.values())
+    net_excess = sum(work.values()) - sum(typical.values())
+    gross_excess = sum(longer.values())
     return {line: extra * net_excess / gross_excess for line, extra in longer.items()}

@@ -52,7 +52,9 @@ class _AttentionCall:
                 grad, self.q, self.k, self.v, out, logsumexp, 0.0, self.causal, attn_mask=self.bias, scale=self.scale
             )
             return (*gradients, None)
-        grad, scores, dtype = grad.float(), self._masked_scores(), self.q.dtype
+        grad = grad.float()
+        scores = self._masked_scores()
+        dtype = self.q.dtype
         weights = (scores - logsumexp[..., None]).exp().masked_fill_(scores == -inf, 0.0)
         kept_weights = weights * self._scaled_dropout_mask(scores)
         grad_scores = kept_weights * (grad @ self._repeat_kv_heads(self.v).mT) - weights * (grad * out).sum(-1, True)
@@ -81,7 +83,8 @@ class _AttentionCall:
     def _scaled_dropout_mask(self, scores: Tensor) -> Tensor | float:
         if self.dropout in (0.0, 1.0):
             return 1.0 - self.dropout
-        generator, keep = torch.Generator().manual_seed(int(self.seed)), 1.0 - self.dropout
+        generator = torch.Generator().manual_seed(int(self.seed))
+        keep = 1.0 - self.dropout
         return torch.empty_like(scores).bernoulli_(keep, generator=generator).div_(keep)
 
 
@@ -126,7 +129,8 @@ def _split_sequences(tensor: Tensor, boundaries: Tensor | None) -> list[Tensor]:
 
 def _sliding_window_mask(q: Tensor, k: Tensor, left: int | None, right: int | None) -> Tensor:
     """Return a sliding window mask that aligns the last query with the last key. None or -1 leaves a side open."""
-    masked, shift = q.new_full((q.shape[2], k.shape[2]), -inf), k.shape[2] - q.shape[2]
+    masked = q.new_full((q.shape[2], k.shape[2]), -inf)
+    shift = k.shape[2] - q.shape[2]
     bias = torch.zeros_like(masked)
     if left is not None and left >= 0:
         bias += masked.tril(shift - left - 1)
@@ -141,7 +145,8 @@ def _split_varlen_call(args: tuple[Any, ...], seed: Tensor, options: dict[str, A
         if options.get(name) is not None:
             raise NotImplementedError(f"flash attention with {name} is not simulated; use an explicit attention mask")
     queries, keys, values, q_bounds, k_bounds, _, _, dropout, causal, *_ = args
-    left, right = options.get("window_size_left"), 0 if causal else options.get("window_size_right")
+    left = options.get("window_size_left")
+    right = 0 if causal else options.get("window_size_right")
     sequences = map(_split_sequences, (queries, keys, values), (q_bounds, k_bounds, k_bounds))
     for index, (q, k, v) in enumerate(zip(*sequences, strict=True)):
         yield _AttentionCall(
@@ -152,7 +157,8 @@ def _split_varlen_call(args: tuple[Any, ...], seed: Tensor, options: dict[str, A
 def _varlen_forward(*args: Any, **options: Any) -> tuple[Tensor, ...]:
     q, _, _, q_bounds, _, _, _, dropout, *_ = args
     seed = _draw_dropout_seed(q, dropout)
-    out, logsumexp = torch.zeros_like(q), q.new_zeros(q[..., 0].mT.shape, dtype=torch.float32)
+    out = torch.zeros_like(q)
+    logsumexp = q.new_zeros(q[..., 0].mT.shape, dtype=torch.float32)
     targets = _split_sequences(out, q_bounds), _split_sequences(logsumexp.mT, q_bounds)
     for call, *views in zip(_split_varlen_call(args, seed, options), *targets, strict=True):
         torch._foreach_copy_(views, call.forward())

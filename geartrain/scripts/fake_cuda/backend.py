@@ -23,9 +23,14 @@ torch_c: Any = torch._C
 BACKEND_NAME = "simulated_cuda"
 """Internal name of the fake device type, which appears in PyTorch's C++ error messages."""
 
-_CPU_DEVICE_TYPE, _CUDA_DEVICE_TYPE, _LAZY_DEVICE_TYPE, _BACKEND_DEVICE_TYPE = 0, 1, 17, 20  # c10::DeviceType
+# c10::DeviceType
+_CPU_DEVICE_TYPE = 0
+_CUDA_DEVICE_TYPE = 1
+_LAZY_DEVICE_TYPE = 17
+_BACKEND_DEVICE_TYPE = 20
 _EXCHANGE_STREAM_SLOT = 9  # among the virtual methods of c10::impl::DeviceGuardImplInterface
-_VTABLE_HEADER_SLOTS, _MAX_VTABLE_SLOTS = 2, 40
+_VTABLE_HEADER_SLOTS = 2
+_MAX_VTABLE_SLOTS = 40
 
 _objects_kept_alive: list[Any] = []  # the core does not keep these alive
 
@@ -91,8 +96,10 @@ def _make_stream_guard_native() -> None:
     Autograd restores the stream in a destructor. The original method calls into Python, which aborts the process if an
     exception from the backward pass is pending.
     """
-    guards, word = _device_guard_registry(), ctypes.c_size_t
-    vtable_type, header_bytes = word * _MAX_VTABLE_SLOTS, _VTABLE_HEADER_SLOTS * ctypes.sizeof(word)
+    guards = _device_guard_registry()
+    word = ctypes.c_size_t
+    vtable_type = word * _MAX_VTABLE_SLOTS
+    header_bytes = _VTABLE_HEADER_SLOTS * ctypes.sizeof(word)
     vtable_pointer = word.from_address(guards[_BACKEND_DEVICE_TYPE])
     vtable = vtable_type.from_buffer_copy(vtable_type.from_address(vtable_pointer.value - header_bytes))
     cpu_methods = vtable_type.from_address(word.from_address(guards[_CPU_DEVICE_TYPE]).value)

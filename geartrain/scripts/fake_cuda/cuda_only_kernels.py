@@ -25,7 +25,8 @@ def fused_rms_norm_backward(
     grad: Tensor, batch: Tensor, shape: list[int], rstd: Tensor, weight: Tensor | None, needs_grad: list[bool]
 ) -> tuple[Tensor | None, Tensor | None]:
     """Return the gradients of RMSNorm's input and weight."""
-    grad, normalized = grad.to(rstd.dtype), batch * rstd
+    grad = grad.to(rstd.dtype)
+    normalized = batch * rstd
     scaled = grad if weight is None else grad * weight
     projection = (scaled * normalized).mean(list(range(-len(shape), 0)), keepdim=True)
     return (

@@ -19,7 +19,8 @@ from torch import Tensor
 from geartrain.common.errors import ConfigurationError
 from geartrain.scripts.fake_cuda.backend import torch_c
 
-_CUDA_TYPE, _PRIVATEUSE1_TYPE = 1, 20
+_CUDA_TYPE = 1
+_PRIVATEUSE1_TYPE = 20
 _CPU_DEVICE_BITS = 0xFF00  # type 0, index -1
 _MAX_TENSOR_IMPL_WORDS = 24  # stays within a TensorImpl
 _MAX_GENERATOR_IMPL_WORDS = 16
@@ -35,7 +36,8 @@ class DeviceRelabeler:
     """Rewrites a tensor's device in place. Raises `ConfigurationError` on unsupported builds."""
 
     def __init__(self) -> None:
-        cpu_tensor, device_tensor = torch.empty(2, 3), torch_c._acc.create_empty_tensor((2, 3), torch.float32)
+        cpu_tensor = torch.empty(2, 3)
+        device_tensor = torch_c._acc.create_empty_tensor((2, 3), torch.float32)
         self._keys_offset = _find_dispatch_keys_offset(cpu_tensor)
         self._keys_xor_mask = _dispatch_key_bits(cpu_tensor) ^ _dispatch_key_bits(device_tensor)
         self._device_offset = _find_device_offset(cpu_tensor, device_tensor, self._keys_offset)
@@ -98,7 +100,8 @@ def _dispatch_key_bits(tensor: Tensor) -> int:
 
 def _find_dispatch_keys_offset(tensor: Tensor) -> int:
     """Return the offset of the dispatch key set in `TensorImpl`, in 64-bit words."""
-    impl, keys = tensor._cdata >> 3, _dispatch_key_bits(tensor)
+    impl = tensor._cdata >> 3
+    keys = _dispatch_key_bits(tensor)
     for word in range(_MAX_TENSOR_IMPL_WORDS):
         if _address_space_u64[impl + word] == keys:
             return word

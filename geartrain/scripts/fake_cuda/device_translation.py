@@ -21,7 +21,8 @@ _PLAIN_TENSOR_TYPES = (Tensor, torch.nn.Parameter)
 
 _OriginalDevice = torch.device
 _TensorBase: Any = torch_c.TensorBase
-_original_device_getter, _device_index = _TensorBase.device.__get__, _TensorBase.get_device
+_original_device_getter = _TensorBase.device.__get__
+_device_index = _TensorBase.get_device
 _has_compatible_type = torch._has_compatible_shallow_copy_type
 _original_set_default_type = torch_c._set_default_tensor_type
 _cuda_devices: list[torch.device] = [_OriginalDevice("cuda", index) for index in range(_MAX_DEVICES)]
@@ -51,7 +52,8 @@ class DeviceTranslator:
     """
 
     def __init__(self, relabeler: DeviceRelabeler, current_device: Callable[[], int]) -> None:
-        self._relabeler, self._current_device = relabeler, current_device
+        self._relabeler = relabeler
+        self._current_device = current_device
         self._backend_devices = [_OriginalDevice(BACKEND_NAME, index) for index in range(_MAX_DEVICES)]
 
     def to_backend_device(self, device: Any) -> Any:
@@ -73,14 +75,17 @@ class DeviceTranslator:
             _TensorBase.data
         )
         tensor.to = self._with_device_translation(_TensorBase.to)
-        tensor.new_tensor, tensor.new = self._make_new_tensor_method(), _patched_tensor_new
-        tensor.cuda, tensor.type = self._make_cuda_method(), _patched_tensor_type
+        tensor.new_tensor = self._make_new_tensor_method()
+        tensor.new = _patched_tensor_new
+        tensor.cuda = self._make_cuda_method()
+        tensor.type = _patched_tensor_type
         tensor._make_wrapper_subclass = staticmethod(self._with_device_translation(_TensorBase._make_wrapper_subclass))
         for name in FACTORIES_FROM_DATA:
             setattr(torch, name, _default_to_current_gpu(self._with_device_translation(getattr(torch, name))))
         namespace: Any = torch
         namespace._has_compatible_shallow_copy_type = _can_assign_tensor_data
-        group, key_of = torch_c._group_tensors_by_device_and_dtype, torch_c._dispatch_key_for_device
+        group = torch_c._group_tensors_by_device_and_dtype
+        key_of = torch_c._dispatch_key_for_device
         torch_c._group_tensors_by_device_and_dtype = lambda *args: {
             (device and to_user_visible_device(device), dtype): tensors
             for (device, dtype), tensors in group(*args).items()
@@ -123,7 +128,8 @@ class DeviceTranslator:
 
     def _set_tensor_data(self, tensor: Tensor, data: Tensor) -> None:
         """Set `tensor.data`, which may change the device, as `Module.to` does for parameters."""
-        old_index, new_index = _device_index(tensor), _device_index(data)
+        old_index = _device_index(tensor)
+        new_index = _device_index(data)
         if old_index != new_index and _has_real_storage(tensor) and _has_real_storage(data):
             if old_index >= 0:
                 self._relabeler.mark_cpu(tensor)
@@ -176,7 +182,9 @@ class _LegacyTensorType(type):
     """Metaclass of `torch.cuda.FloatTensor` and its siblings."""
 
     dtype: torch.dtype
-    is_cuda, is_sparse, layout = True, False, torch.strided
+    is_cuda = True
+    is_sparse = False
+    layout = torch.strided
 
     def __call__(cls, *args: Any, device: Any = None) -> Any:
         cpu_args = [arg.cpu() if isinstance(arg, Tensor) else arg for arg in args]

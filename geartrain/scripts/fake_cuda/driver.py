@@ -85,12 +85,17 @@ class FakeCudaDriver:
     def __init__(
         self, devices: FakeGpuSpec, streams: GpuTimeline, memory: FakeCudaMemory, on_first_use: Callable[[], None]
     ) -> None:
-        self.devices, self.streams, self.memory = devices, streams, memory
-        self.index, self.used, self._on_first_use = 0, False, on_first_use
+        self.devices = devices
+        self.streams = streams
+        self.memory = memory
+        self.index = 0
+        self.used = False
+        self._on_first_use = on_first_use
         self.available = devices.name != "cpu"
         self.on_synchronize: list[Callable[[], None]] = []
         self.sync_debug_mode = 0
-        self._current_streams, self._main_thread_id = _CurrentStreams(), threading.get_ident()
+        self._current_streams = _CurrentStreams()
+        self._main_thread_id = threading.get_ident()
 
     def install(self, generators: tuple[Any, ...]) -> None:
         """Install the fake bindings in `torch._C` and `torch.cuda`.
@@ -101,7 +106,8 @@ class FakeCudaDriver:
         cuda: Any = torch.cuda
         for name, function in self._fake_torch_c_bindings().items():
             setattr(torch_c, name, function)
-        cuda._exchange_device, cuda._maybe_exchange_device = self._exchange_device, self._maybe_exchange_device
+        cuda._exchange_device = self._exchange_device
+        cuda._maybe_exchange_device = self._maybe_exchange_device
         cuda._lazy_init = self._wrap_lazy_init(cuda._lazy_init)
         cuda._device_count_nvml = lambda: -1  # NVML would count the real devices
         cuda._is_in_bad_fork = lambda: False  # A CUDA build sets this if the parent merely counted devices.
@@ -122,7 +128,8 @@ class FakeCudaDriver:
         return self.devices.count if visible is None else min(len(visible), self.devices.count)
 
     def _device_properties(self, index: int) -> Any:
-        devices, (major, minor) = self.devices, self.devices.capability
+        devices = self.devices
+        (major, minor) = self.devices.capability
         return SimpleNamespace(
             name=devices.name,
             major=major,
@@ -280,7 +287,8 @@ class FakeCudaDriver:
 
     def _memory_info(self, index: int) -> tuple[int, int]:
         """(free, total) bytes of a device."""
-        total, stats = self.devices.memory, self.memory.device_stats(index)
+        total = self.devices.memory
+        stats = self.memory.device_stats(index)
         return max(0, total - stats.reserved - stats.other_ranks_bytes), total
 
     def _init(self) -> None:

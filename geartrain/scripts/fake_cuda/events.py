@@ -31,7 +31,8 @@ def install(streams: GpuTimeline) -> None:
     cuda: Any = torch.cuda
     namespace: Any = torch
     for owner in (cuda, cuda.streams, namespace):
-        owner.Stream, owner.Event = Stream, Event
+        owner.Stream = Stream
+        owner.Event = Event
     cuda.ExternalStream = cuda.streams.ExternalStream = ExternalStream
 
 
@@ -48,7 +49,8 @@ class Stream(torch.Stream):
 
     def __new__(cls, device: Any = None, priority: int = 0, **kwargs: Any) -> Self:
         if "stream_id" in kwargs:
-            stream_id, index = kwargs["stream_id"], kwargs["device_index"]
+            stream_id = kwargs["stream_id"]
+            index = kwargs["device_index"]
         else:
             index = torch.cuda.current_device() if device is None else torch.cuda._utils._get_device_index(device, True)
             stream_id = next(_stream_ids)
@@ -136,7 +138,8 @@ class Event(torch.Event):
     @capturable
     def record(self, stream: Any = None) -> None:
         key = timeline.current if stream is None else stream.key
-        self.time, self._cause = timeline.end_time(key), timeline.wait_causes.get(key)
+        self.time = timeline.end_time(key)
+        self._cause = timeline.wait_causes.get(key)
 
     @capturable
     def wait(self, stream: Any = None) -> None:

@@ -48,7 +48,8 @@ class _PatchingLoader(importlib.abc.Loader):
     """Import loader that delegates to another loader and then patches the module."""
 
     def __init__(self, loader: Any, patch: ModulePatch) -> None:
-        self._loader, self._patch = loader, patch
+        self._loader = loader
+        self._patch = patch
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)

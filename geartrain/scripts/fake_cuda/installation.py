@@ -49,7 +49,9 @@ class FakeCudaReport:
     """Handle to the installed fake GPUs. As a string, it is the notice that says which GPU was simulated."""
 
     def __init__(self, driver: FakeCudaDriver, memory: FakeCudaMemory, kernel_wrappers: KernelWrappers) -> None:
-        self._driver, self.memory, self.kernel_wrappers = driver, memory, kernel_wrappers
+        self._driver = driver
+        self.memory = memory
+        self.kernel_wrappers = kernel_wrappers
 
     @property
     def gpu_used(self) -> bool:
@@ -92,7 +94,9 @@ def install(
     """
     hide_host_gpus()
     backend.register_backend()
-    relabeler, memory, generators = DeviceRelabeler(), FakeCudaMemory(devices), FakeCudaGenerators(devices.count)
+    relabeler = DeviceRelabeler()
+    memory = FakeCudaMemory(devices)
+    generators = FakeCudaGenerators(devices.count)
     wrappers = KernelWrappers()
     sparse = SparseKernels(relabeler, lambda: driver.index)
     _device_constructors()  # remembers the factories as they are, before they are wrapped

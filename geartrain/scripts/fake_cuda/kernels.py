@@ -79,13 +79,13 @@ class FakeCudaKernels:
         wrappers: KernelWrappers | None = None,
     ) -> None:
         self._wrappers = wrappers or KernelWrappers()
-        self._relabeler, self._extra_kernels, self._on_alloc, self._current_device = (
-            relabeler,
-            extra_kernels,
-            memory.on_alloc,
-            current_device,
-        )
-        self._memory, self._on_op, self._wrap_random = memory, on_op, wrap_random
+        self._relabeler = relabeler
+        self._extra_kernels = extra_kernels
+        self._on_alloc = memory.on_alloc
+        self._current_device = current_device
+        self._memory = memory
+        self._on_op = on_op
+        self._wrap_random = wrap_random
 
     def make_kernel(self, op: Any) -> KernelFn:
         """Build the fake CUDA kernel for `op`."""
@@ -119,7 +119,8 @@ class FakeCudaKernels:
 
     def register(self) -> None:
         """Permanently register all kernels with the dispatcher."""
-        aten, others = kernel_registrar("aten"), kernel_registrar("_")
+        aten = kernel_registrar("aten")
+        others = kernel_registrar("_")
         has_kernel = torch_c._dispatch_has_kernel_for_dispatch_key
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # overriding composite kernels is intended
@@ -212,22 +213,23 @@ class FakeCudaKernels:
         self, call: KernelFn, returns_view: bool, check_devices: device_checks.DeviceCheck | None
     ) -> KernelFn:
         """Return a fake CUDA kernel that runs the CPU kernel of an operator that returns new tensors or views."""
-        to_cpu_arg, to_device, cpu_view, output_device = (
-            self._to_cpu_arg,
-            self._to_device_result,
-            self._relabeler.cpu_view,
-            self._output_device,
-        )
+        to_cpu_arg = self._to_cpu_arg
+        to_device = self._to_device_result
+        cpu_view = self._relabeler.cpu_view
+        output_device = self._output_device
 
         def run(*args: Any, **kwargs: Any) -> Any:
-            index, maybe_mixed, cpu_args = -1, False, []
+            index = -1
+            maybe_mixed = False
+            cpu_args = []
             for arg in args:
                 arg_type = type(arg)
                 if arg_type in _TENSOR_TYPES:
                     arg_device = _device_index(arg)
                     if arg_device >= 0:
                         maybe_mixed |= 0 <= index != arg_device
-                        index, arg = arg_device, cpu_view(arg)
+                        index = arg_device
+                        arg = cpu_view(arg)
                     elif _tensor_ndim(arg):
                         maybe_mixed = True
                 elif arg_type not in _SCALAR_TYPES:
@@ -250,10 +252,12 @@ class FakeCudaKernels:
 
     def _inplace_kernel(self, call: KernelFn, check_devices: device_checks.DeviceCheck | None) -> KernelFn:
         """Return a fake CUDA kernel that runs the CPU kernel of an in-place operator."""
-        to_cpu_arg, cpu_view = self._to_cpu_arg, self._relabeler.cpu_view
+        to_cpu_arg = self._to_cpu_arg
+        cpu_view = self._relabeler.cpu_view
 
         def run(target: Any, *args: Any, **kwargs: Any) -> Any:
-            target_device, cpu_args = _device_index(target), []
+            target_device = _device_index(target)
+            cpu_args = []
             for arg in args:
                 if type(arg) in _TENSOR_TYPES:
                     arg_device = _device_index(arg)

@@ -51,7 +51,8 @@ class FakeCudaMemory:
     """
 
     def __init__(self, devices: FakeGpuSpec) -> None:
-        self._spec, self._total = devices, devices.memory
+        self._spec = devices
+        self._total = devices.memory
         self._node_usage = devices.node_usage or allocate_gpu_memory_counters(devices.count)
         self._live_storages: dict[int, _StorageRef] = {}  # by `id` of the storage
         self._devices: dict[int, _DeviceMemoryStats] = {}
@@ -61,7 +62,8 @@ class FakeCudaMemory:
     @contextmanager
     def untracked(self) -> Iterator[None]:
         """Within this context, do not count the results of operators."""
-        previous, self._tracks_results = self._tracks_results, False
+        previous = self._tracks_results
+        self._tracks_results = False
         try:
             yield
         finally:
@@ -99,7 +101,9 @@ class FakeCudaMemory:
         ref = self._live_storages.get(id(storage))
         if ref is None:
             ref = self._live_storages[id(storage)] = _StorageRef(storage, self._on_free)
-            ref.storage_id, ref.device_index, ref.nbytes = id(storage), index, 0
+            ref.storage_id = id(storage)
+            ref.device_index = index
+            ref.nbytes = 0
         if nbytes == ref.nbytes:
             return
         stats = self.device_stats(ref.device_index)
@@ -155,7 +159,8 @@ class _DeviceMemoryStats:
     """Allocator statistics of one device, in bytes and allocation counts."""
 
     def __init__(self, bytes_by_rank: memoryview, local_rank: int) -> None:
-        self._bytes_by_rank, self._local_rank = bytes_by_rank, local_rank
+        self._bytes_by_rank = bytes_by_rank
+        self._local_rank = local_rank
         self.current = self.peak = self.reserved = self.reserved_peak = self.allocated = self.freed = 0
         self.count = self.count_peak = self.allocations = self.frees = 0
         self.fraction = 1.0  # of the device's capacity that this process may use

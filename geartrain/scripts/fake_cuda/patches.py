@@ -33,7 +33,9 @@ def reject_multi_gpu_data_parallel() -> None:
     def gather(tensors: list[torch.Tensor], dim: int, destination: int) -> torch.Tensor:
         return torch.cat([tensor.cpu() if destination < 0 else tensor.cuda(destination) for tensor in tensors], dim)
 
-    core._broadcast_coalesced, core._scatter, core._gather = raise_unsupported, scatter, gather
+    core._broadcast_coalesced = raise_unsupported
+    core._scatter = scatter
+    core._gather = gather
     core._broadcast = core._broadcast_out = core._scatter_out = core._gather_out = raise_unsupported
 
 
@@ -43,7 +45,8 @@ def reject_strided_nested_ops() -> None:
     Their components are created in C++, where they cannot be relabeled. Call this once; the registration is permanent.
     """
 
-    aten, core = kernel_registrar("aten"), torch._C
+    aten = kernel_registrar("aten")
+    core = torch._C
     for name in core._dispatch_get_registrations_for_dispatch_key("NestedTensorCPU"):
         for key in ("NestedTensorPrivateUse1", "NestedTensorCUDA"):
             aten.impl(name.removeprefix("aten::"), key, _raise_nested_unsupported, False)
@@ -65,7 +68,8 @@ def reject_strided_nested_creation() -> None:
 
 
 def _raise_nested_unsupported(*args: Any, **kwargs: Any) -> None:
-    action, suggestion = "has a nested tensor of the old layout on a GPU", "make it with layout=torch.jagged"
+    action = "has a nested tensor of the old layout on a GPU"
+    suggestion = "make it with layout=torch.jagged"
     raise ScriptError(unsupported.unsupported_message(action, suggestion))
 
 
@@ -154,7 +158,8 @@ def fake_nvidia_smi_output(describe_gpus: Callable[[], str]) -> None:
         words = args.split() if isinstance(args, str) else args
         is_listing = isinstance(words, list | tuple) and list(words) in (["nvidia-smi"], ["nvidia-smi", "-L"])
         if is_listing and torch.cuda.is_available():
-            args, kwargs = ["echo", describe_gpus()], kwargs | {"shell": False}
+            args = ["echo", describe_gpus()]
+            kwargs = kwargs | {"shell": False}
         original(self, args, *more, **kwargs)
 
     popen.__init__ = start_process

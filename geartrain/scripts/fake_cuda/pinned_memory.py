@@ -79,7 +79,8 @@ class PinnedMemoryPatches:
     def install(self) -> None:
         """Install the fake pinning functions once the script has used a GPU."""
         tensor: Any = Tensor
-        tensor.pin_memory, tensor.is_pinned = _pin_memory, _is_pinned
+        tensor.pin_memory = _pin_memory
+        tensor.is_pinned = _is_pinned
         self._wrap_tensor_factories(lambda owner, name, factory: _wrap_factory_to_pin(factory))
 
     def _wrap_tensor_factories(self, wrap: Callable[[Any, str, Callable[..., Tensor]], Callable[..., Tensor]]) -> None:

@@ -22,7 +22,10 @@ def lstm_cell(
     """Return the new hidden state, the new cell state, and the gates saved for backward."""
     gates = _add_optional_bias(hidden_gates, state_bias) + _add_optional_bias(input_gates, input_bias)
     i, f, g, o = gates.chunk(4, 1)
-    i, f, g, o = i.sigmoid(), f.sigmoid(), g.tanh(), o.sigmoid()
+    i = i.sigmoid()
+    f = f.sigmoid()
+    g = g.tanh()
+    o = o.sigmoid()
     new_cell = f * cell + i * g
     return o * new_cell.tanh(), new_cell, torch.cat([i, f, g, o], 1)
 
@@ -53,7 +56,8 @@ def gru_cell(
     """Run a GRU cell and return the new hidden state and the workspace saved for backward."""
     x_r, x_z, x_n = _add_optional_bias(input_gates, input_bias).chunk(3, 1)
     h_r, h_z, h_n = _add_optional_bias(hidden_gates, state_bias).chunk(3, 1)
-    r, z = (x_r + h_r).sigmoid(), (x_z + h_z).sigmoid()
+    r = (x_r + h_r).sigmoid()
+    z = (x_z + h_z).sigmoid()
     n = (x_n + r * h_n).tanh()
     return n + z * (state - n), torch.cat([r, z, n, state, h_n], 1)
 
@@ -62,11 +66,10 @@ def gru_cell_backward(grad: Tensor, workspace: Tensor, has_bias: bool) -> tuple[
     """Return the gradients of the input gates, the hidden gates, the state and both biases."""
     r, z, n, state, h_n = workspace.chunk(5, 1)
     grad_n = grad * (1 - z) * (1 - n**2)
-    grad_r, grad_z = grad_n * h_n * r * (1 - r), grad * (state - n) * z * (1 - z)
-    grad_input_gates, grad_hidden_gates = (
-        torch.cat([grad_r, grad_z, grad_n], 1),
-        torch.cat([grad_r, grad_z, grad_n * r], 1),
-    )
+    grad_r = grad_n * h_n * r * (1 - r)
+    grad_z = grad * (state - n) * z * (1 - z)
+    grad_input_gates = torch.cat([grad_r, grad_z, grad_n], 1)
+    grad_hidden_gates = torch.cat([grad_r, grad_z, grad_n * r], 1)
     biases = (grad_input_gates.sum(0), grad_hidden_gates.sum(0)) if has_bias else (None, None)
     return grad_input_gates, grad_hidden_gates, grad * z, *biases
 

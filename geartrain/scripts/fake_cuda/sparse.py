@@ -48,11 +48,13 @@ class SparseKernels:
     """
 
     def __init__(self, relabeler: DeviceRelabeler, current_device: Callable[[], int]) -> None:
-        self._relabeler, self._current_device = relabeler, current_device
+        self._relabeler = relabeler
+        self._current_device = current_device
 
     def register(self) -> None:
         """Permanently register the sparse kernels with the dispatcher."""
-        aten, others = kernel_registrar("aten"), kernel_registrar("_")
+        aten = kernel_registrar("aten")
+        others = kernel_registrar("_")
         names = [name for name in torch_c._dispatch_get_all_op_names() if name.startswith("aten::")]
         sparse_ops = [name for name in names if torch_c._dispatch_has_kernel_for_dispatch_key(name, "SparseCPU")]
         for key in DISPATCH_KEYS:
@@ -70,7 +72,8 @@ class SparseKernels:
     def _run_op(self, op: Any, *args: Any, **kwargs: Any) -> Any:
         if op._schema.name in _ACCESSOR_OPS:
             return self._call_accessor(args[0], op._op)
-        schema, index = op._schema, self._output_device((*args, *kwargs.values()))
+        schema = op._schema
+        index = self._output_device((*args, *kwargs.values()))
         mutated = args[0] if schema.arguments and schema.arguments[0].is_write else None
         cpu_args = [self._to_cpu_arg(item) for item in args]
         result = op._op(*cpu_args, **{name: self._to_cpu_arg(item) for name, item in kwargs.items()})

@@ -13,11 +13,9 @@ from geartrain.scripts.fake_cuda.backend import torch_c
 _storage_of = torch_c.TensorBase.untyped_storage
 _original_storage_from_pointer = torch_c._construct_storage_from_data_pointer
 _StorageBase: Any = torch_c.StorageBase
-_original_device_getter, _new_storage, resize_host_storage = (
-    _StorageBase.device.__get__,
-    _StorageBase.__new__,
-    _StorageBase.resize_,
-)
+_original_device_getter = _StorageBase.device.__get__
+_new_storage = _StorageBase.__new__
+resize_host_storage = _StorageBase.resize_
 
 
 def patch_storage_creation(track_storage: Callable[[Any, int, int], None]) -> None:
@@ -34,11 +32,9 @@ def patch_storage_creation(track_storage: Callable[[Any, int, int], None]) -> No
         return created
 
     storage: Any = torch.UntypedStorage
-    storage.__new__, storage.to, storage.device = (
-        new_storage,
-        _patched_storage_to,
-        property(_patched_storage_device),
-    )
+    storage.__new__ = new_storage
+    storage.to = _patched_storage_to
+    storage.device = property(_patched_storage_device)
 
 
 def install(on_resize: Callable[[Any, int], None]) -> None:
@@ -54,14 +50,16 @@ def install(on_resize: Callable[[Any, int], None]) -> None:
 
     tensor: Any = Tensor
     storage: Any = torch.UntypedStorage
-    tensor.untyped_storage, storage.resize_ = _storage_with_cuda_device, resize
+    tensor.untyped_storage = _storage_with_cuda_device
+    storage.resize_ = resize
     torch_c._construct_storage_from_data_pointer = _storage_from_pointer
 
 
 def _storage_from_pointer(pointer: int, device: torch.device, nbytes: int) -> Any:
     """Return a storage for memory that it does not own, such as the null storage of a recomputed activation."""
     storage = _original_storage_from_pointer(pointer, torch.device("cpu") if device.type == "cuda" else device, nbytes)
-    storage.home, storage.is_borrowed = _resolve_cuda_device(device), True
+    storage.home = _resolve_cuda_device(device)
+    storage.is_borrowed = True
     return storage
 
 

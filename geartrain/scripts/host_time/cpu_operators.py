@@ -38,12 +38,14 @@ class ScriptOpTimingMode(OpTimingMode):
 
     def __init__(self, host: SimulatedHost, in_optimizer_step: Callable[[], bool], *args: Any) -> None:
         super().__init__(*args)
-        self._host, self._in_optimizer_step = host, in_optimizer_step
+        self._host = host
+        self._in_optimizer_step = in_optimizer_step
         self._launch_clock = 0.0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         host = self._host
-        was_running, gpu_ops = host.pause_python_profiler(), host.gpu_ops
+        was_running = host.pause_python_profiler()
+        gpu_ops = host.gpu_ops
         try:
             result = super().__torch_dispatch__(func, types, args, kwargs)
             if (
@@ -71,13 +73,16 @@ class ScriptOpTimingMode(OpTimingMode):
         self._host.add_host_time(seconds * self._speed_sampler.slowdown, category)
 
     def _advance_clock(self, op_cost: OpCost) -> None:
-        host, thread = self._host, self._thread
-        begin, launch_begin = thread.now, thread.host_time
+        host = self._host
+        thread = self._thread
+        begin = thread.now
+        launch_begin = thread.host_time
         if launch_begin != self._launch_clock:
             host.record_event(ActivityEvent("drain"))
         super()._advance_clock(op_cost)
         self._launch_clock = thread.host_time
-        category, line = host.category or TimeCategory.COMPUTE, host.kernel_launch_source_line()
+        category = host.category or TimeCategory.COMPUTE
+        line = host.kernel_launch_source_line()
         slowdown = self._speed_sampler.slowdown
         if self._op_times.queued:
             times = [(launch.host, launch.device) for launch in self._op_times.kernel_launches(op_cost)]
@@ -97,7 +102,8 @@ class ScriptOpTimingMode(OpTimingMode):
 
 def _is_nonscalar_cpu_op(output: Any, args: Any) -> bool:
     """Return whether an operator ran on the CPU. Scalar ones, like Adam's step counts, count as launch time instead."""
-    output, operand = _first_leaf(output), _first_leaf(args)
+    output = _first_leaf(output)
+    operand = _first_leaf(args)
     if type(output) not in (Tensor, torch.nn.Parameter) or not output.is_cpu:
         return False
     return output.dim() > 0 or (isinstance(operand, Tensor) and operand.dim() > 0)

@@ -123,7 +123,9 @@ class DataLoaderTiming:
     """
 
     def __init__(self, host: SimulatedHost, steady_state: bool) -> None:
-        self._host, self._steady_state, self._loader_ids = host, steady_state, count()
+        self._host = host
+        self._steady_state = steady_state
+        self._loader_ids = count()
         self._epochs: weakref.WeakKeyDictionary[Any, _EpochTimingState] = weakref.WeakKeyDictionary()
 
     def install(self) -> None:
@@ -135,13 +137,15 @@ class DataLoaderTiming:
         warnings.filterwarnings("ignore", "This DataLoader will create", UserWarning)
 
     def _start_epoch(self, iterator: Any, loader: Any, new_workers: bool) -> None:
-        host, workers = self._host, loader.num_workers
+        host = self._host
+        workers = loader.num_workers
         if not host.is_timing_current_thread():
             return
         host.update_clock()
         if new_workers:
             host.add_host_time(workers * WORKER_STARTUP_SECONDS, TimeCategory.WORKER_STARTUP)
-        loader_id, depth = next(self._loader_ids), workers * loader.prefetch_factor
+        loader_id = next(self._loader_ids)
+        depth = workers * loader.prefetch_factor
         workers_per_core = max(1.0, workers / (host.resources.cores or workers))
         options = depth, workers, self._steady_state
         self._epochs[iterator] = _EpochTimingState(
@@ -167,7 +171,8 @@ class DataLoaderTiming:
         return batch.data if isinstance(batch, _TimedBatch) else batch
 
     def _time_main_process_batch(self, load: Callable[[], Any]) -> Any:
-        host, gpu_ops = self._host, self._host.gpu_ops
+        host = self._host
+        gpu_ops = self._host.gpu_ops
         if not host.measures:
             return load()
         overhead = host.sleep_overhead
@@ -181,7 +186,8 @@ class DataLoaderTiming:
         return batch
 
     def _wait_for_worker_batch(self, epoch: _EpochTimingState, load: Callable[[], Any]) -> Any:
-        host, batch = self._host, load()
+        host = self._host
+        batch = load()
         if isinstance(batch, _TimedBatch):
             cpu_seconds = batch.cpu_seconds if host.measures else 0.0
             host.record_measured_time(TimeCategory.DATA_LOADER, cpu_seconds)

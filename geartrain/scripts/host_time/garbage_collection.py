@@ -23,7 +23,8 @@ _OLDEST_GENERATION = 2
 
 def time_garbage_collection(host: SimulatedHost) -> None:
     """Advance the simulated host's clock for `gc.collect` calls and for automatic full garbage collections."""
-    original_collect, original_freeze = gc.collect, gc.freeze
+    original_collect = gc.collect
+    original_freeze = gc.freeze
     heap_seconds = PYTORCH_HEAP_SECONDS
     automatic_start: float | None = None
 

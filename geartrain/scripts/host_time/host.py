@@ -21,7 +21,9 @@ from geartrain.perf.trace.script_events import (
 from geartrain.scripts.host_time.python_profiler import PythonTimeProfiler
 
 # Recording stops after the first step that exceeds both soft limits, which bounds the time that replays take.
-_ENOUGH_EVENTS, _ENOUGH_STEPS, _MAX_EVENTS = 100_000, 5, 2_000_000
+_ENOUGH_EVENTS = 100_000
+_ENOUGH_STEPS = 5
+_MAX_EVENTS = 2_000_000
 
 
 class SimulatedHost:
@@ -41,20 +43,25 @@ class SimulatedHost:
     """
 
     def __init__(self, thread: SimThread, resources: HostResourcesPerRank, measures: bool) -> None:
-        self.thread, self.resources, self.measures = thread, resources, measures
-        self.activity, self.profiler = ScriptActivity(), PythonTimeProfiler()
+        self.thread = thread
+        self.resources = resources
+        self.measures = measures
+        self.activity = ScriptActivity()
+        self.profiler = PythonTimeProfiler()
         self.category: TimeCategory | None = None
         self.gpu_ops = 0
         self.sleep_overhead = 0.0
         self.device_busy_until: Callable[[], float] = float
         self.notes: set[str] = set()
-        self._recorded_until, self._recording = 0.0, True
+        self._recorded_until = 0.0
+        self._recording = True
         self._interned_events: dict[ActivityEvent, ActivityEvent] = {}
         self._thread_id: int | None = threading.get_ident()
         os.register_at_fork(after_in_child=self._disable_timing_after_fork)
 
     def _disable_timing_after_fork(self) -> None:
-        self._thread_id, self._recording = None, False
+        self._thread_id = None
+        self._recording = False
 
     def is_timing_current_thread(self) -> bool:
         """Return whether the caller is the rank's main thread, outside code that takes no virtual time."""
@@ -81,7 +88,8 @@ class SimulatedHost:
         if threading.get_ident() != self._thread_id:
             yield
             return
-        was_running, previous = self.pause_python_profiler(), self.category
+        was_running = self.pause_python_profiler()
+        previous = self.category
         self.category = previous or category
         try:
             yield
@@ -103,7 +111,8 @@ class SimulatedHost:
 
     def advance_to(self, end: float, event: ActivityEvent) -> None:
         """Keep the host busy with `event` until virtual time `end`."""
-        begin, intervals = self.thread.now, self.activity.host_intervals
+        begin = self.thread.now
+        intervals = self.activity.host_intervals
         if end > begin:
             self.thread.now = self.thread.host_time = end
             interval = HostActivityInterval(
@@ -118,12 +127,14 @@ class SimulatedHost:
         """Record an event that ends now on the host. `begin` is its start if it has advanced the clock."""
         if not self._recording:
             return
-        events, now = self.activity.events, self.thread.now
+        events = self.activity.events
+        now = self.thread.now
         unexplained = (now if begin is None else begin) - self._recorded_until
         if unexplained > 0:  # for example, a wait for the store or for another thread
             events.append(ActivityEvent("host", host=unexplained))
         events.append(self._interned_events.setdefault(event, event) if event.device else event)
-        self._recorded_until, self._recording = now, len(events) < _MAX_EVENTS
+        self._recorded_until = now
+        self._recording = len(events) < _MAX_EVENTS
 
     def kernel_launch_source_line(self) -> SourceLine | None:
         """Return the line of the training loop that is launching a kernel."""

@@ -78,7 +78,9 @@ class PythonTimeProfiler:
         self.begin_interval()
 
     def begin_interval(self) -> None:
-        self._samples, self._interval_start, self.running = None, thread_time(), True
+        self._samples = None
+        self._interval_start = thread_time()
+        self.running = True
 
     def end_interval(self) -> tuple[float, SourceLine | None]:
         """Return the CPU seconds that the script used since `begin_interval`, and the line that used most of them."""
@@ -96,7 +98,8 @@ class PythonTimeProfiler:
         return seconds * samples.user_code_fraction(), max(by_line, key=by_line.__getitem__, default=None)
 
     def _take_sample(self, signal_number: int, frame: FrameType | None) -> None:
-        previous, self._last_sample_time = self._last_sample_time, _user_cpu_seconds()
+        previous = self._last_sample_time
+        self._last_sample_time = _user_cpu_seconds()
         if self.running and frame is not None:
             start = thread_time()
             self._record_sample(frame, self._last_sample_time - previous)

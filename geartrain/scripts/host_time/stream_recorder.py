@@ -33,7 +33,8 @@ class RecordedGpuTimeline(GpuTimeline):
 
     def __init__(self, host: SimulatedHost, on_idle: Callable[[Any, float, float], None]) -> None:
         super().__init__(host.thread, on_idle)
-        self._recorder, self._mark_ids = host, count()
+        self._recorder = host
+        self._mark_ids = count()
         host.activity.high_priority_streams = self.high_priority
         host.device_busy_until = self.peek_end_time
 
@@ -46,10 +47,12 @@ class RecordedGpuTimeline(GpuTimeline):
         tensor_core_seconds: float | None = None,
     ) -> float:
         """Launch work on the current stream. For an fp32 matmul, `tensor_core_seconds` is its time on tensor cores."""
-        recorder, begin = self._recorder, self.host.now
+        recorder = self._recorder
+        begin = self.host.now
         end = super().launch(host_seconds, device_seconds, engine=engine)
         if recorder.category is not None:
-            category, line = recorder.category, current_script_line()
+            category = recorder.category
+            line = current_script_line()
         else:
             category = TimeCategory.COMPUTE if tensor_core_seconds is None else TimeCategory.FP32_MATMUL
             line = recorder.kernel_launch_source_line()

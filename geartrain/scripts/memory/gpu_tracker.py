@@ -55,13 +55,16 @@ class GpuMemoryProfile:
     """
 
     def __init__(self, steps: TrainingStepTracker, device: Device) -> None:
-        self._steps, self._device = steps, device
+        self._steps = steps
+        self._device = device
         self.nccl_groups: set[tuple[int, ...]] = set()
         self._modules: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
         self._live: dict[int, _GpuAllocation] = {}  # by `id` of the storage
         self._made_by_backward: set[_GpuAllocation] = set()
         self._events: list[tuple[_GpuAllocation, bool]] = []
-        self._current, self._at_peak, self._category_peaks = Counter[str](), Counter[str](), Counter[str]()
+        self._current = Counter[str]()
+        self._at_peak = Counter[str]()
+        self._category_peaks = Counter[str]()
 
     def install_hooks(self) -> None:
         """Observe the modules and optimizer updates of this process."""
@@ -100,7 +103,8 @@ class GpuMemoryProfile:
     def describe_allocations(self) -> str:
         """Return the lines of an out-of-memory message: the failing source line, and what fills the GPU."""
         self._categorize_live_tensors()
-        sizes, counts = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
+        sizes = Counter[tuple[str, str]]()
+        counts = Counter[tuple[str, str]]()
         for allocation in list(self._live.values()):
             key = allocation.category, short_source_line(*allocation.location[:2])
             sizes[key] += allocation.nbytes
@@ -163,9 +167,11 @@ class GpuMemoryProfile:
                 self._set_category("buffers", vars(module).get("_buffers", {}).values())
 
     def _update_peak_memory(self) -> None:
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         self._categorize_live_tensors()
-        current, peaks = self._current, self._category_peaks
+        current = self._current
+        peaks = self._category_peaks
         for allocation in list(self._live.values()):
             if allocation.counted_as not in ("", allocation.category):
                 current[allocation.counted_as] -= allocation.nbytes
@@ -173,7 +179,8 @@ class GpuMemoryProfile:
                 allocation.counted_as = allocation.category
         if self._steps.completed_steps == 2 and any(allocation.step == 1 and is_new for allocation, is_new in events):
             peaks.clear()  # initialization is over, and later steps reuse the blocks that it freed
-        total, peak = current.total(), self._at_peak.total()
+        total = current.total()
+        peak = self._at_peak.total()
         for allocation, is_new in events:
             category = allocation.counted_as = allocation.counted_as or allocation.category
             change = allocation.nbytes if is_new else -allocation.nbytes
@@ -181,7 +188,8 @@ class GpuMemoryProfile:
             total += change
             peaks[category] = max(peaks[category], current[category])
             if total >= peak:
-                peak, self._at_peak = total, current.copy()
+                peak = total
+                self._at_peak = current.copy()
         peaks |= current
 
 

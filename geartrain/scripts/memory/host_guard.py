@@ -26,7 +26,8 @@ def guard_host_memory(
 
     A background thread polls the free memory, and calls `after_poll` each time.
     """
-    initially_free, finished = available_memory_bytes() or 0, threading.Event()
+    initially_free = available_memory_bytes() or 0
+    finished = threading.Event()
     reserve = min(_MAX_RESERVE_BYTES, initially_free * _RESERVE_FRACTION)
     advice = _ADVICE_WITH_SHAPES_ONLY if shapes_only else SHAPES_ONLY_ADVICE
 

@@ -68,7 +68,8 @@ class _ProcessState:
 
 def set_current_rank_setup(setup: RankSetup) -> None:
     """Store the rank, placement and seed with which this process takes part in the simulation."""
-    _ProcessState.setup, _ProcessState.context = setup, None
+    _ProcessState.setup = setup
+    _ProcessState.context = None
 
 
 def rank_context() -> Context | None:
@@ -107,12 +108,14 @@ class RankProcessContext(Context):
 
     def __init__(self, setup: RankSetup, generation: int, backend: str) -> None:
         placement = setup.placement
-        self.rank, self.seed = setup.rank, setup.seed
+        self.rank = setup.rank
+        self.seed = setup.seed
         self.world_size = self.num_workers = placement.num_ranks
         self.nodes = placement.nodes
         self._backend = {"cuda:nccl": "nccl", "cpu:gloo,cuda:gloo": "gloo"}.get(backend, backend)
         self.scope = f"script-{generation}-"
-        self._notifier, self._log = _RemoteObject("changes"), _RemoteObject("log")
+        self._notifier = _RemoteObject("changes")
+        self._log = _RemoteObject("log")
         self.clock, self.trace = _RemoteClock(), _RemoteTraceRecorder(self._log)
         self._generators: dict[str, torch.Generator] = {}
         self._shared: dict[str, torch.Tensor] = {}
@@ -244,12 +247,14 @@ class _RemoteBackgroundTask(BackgroundTask):
 
     def __init__(self, notifier: _RemoteObject, fn: Callable[[], None], name: str, daemon: bool) -> None:
         self.name = name
-        self._fn, self._daemon = fn, daemon
+        self._fn = fn
+        self._daemon = daemon
         self._ended = _RemoteObject("queue")
         self._joined = False
         client = get_client()
         client.shared.serialize_threads = True
-        now, grad_enabled = client.sim_thread.now, torch.is_grad_enabled()
+        now = client.sim_thread.now
+        grad_enabled = torch.is_grad_enabled()
         opened = threading.Event()
 
         def run() -> None:
@@ -326,7 +331,10 @@ class _RemoteControlPlane(ControlPlane):
         log: _RemoteObject,
         speed_sampler: ComputeSpeedSampler,
     ) -> None:
-        self._ctx, self._generators, self._log, self._speed_sampler = ctx, generators, log, speed_sampler
+        self._ctx = ctx
+        self._generators = generators
+        self._log = log
+        self._speed_sampler = speed_sampler
 
     def open_coordination_log(self, name: str) -> CoordinationLog:
         return _RemoteCoordinationLog(self._ctx.scope + name)

@@ -87,14 +87,14 @@ class SimulatedGpu:
         overlap: OverlapSlowdown,
         host: SimulatedHost,
     ) -> None:
-        self._client, self._costs, self._op_times, self._speed_sampler, self._mode = (
-            client,
-            costs,
-            op_times,
-            speed_sampler,
-            mode,
-        )
-        self._get_client, self._overlap, self._host = get_client, overlap, host
+        self._client = client
+        self._costs = costs
+        self._op_times = op_times
+        self._speed_sampler = speed_sampler
+        self._mode = mode
+        self._get_client = get_client
+        self._overlap = overlap
+        self._host = host
         self.devices, self.streams = devices, RecordedGpuTimeline(host, self._report_comm_stall)
         self._supports_tf32 = devices.capability >= (8, 0)
         self._tensor_core_costs: dict[OpCost, OpCost] = {}
@@ -140,7 +140,8 @@ class SimulatedGpu:
             tensor_core_cost: For an fp32 matmul, its cost if it used tensor cores.
         """
         self._client.sim_thread.polls = 0
-        launches, slowdown = self._kernel_launches(op_cost), self._current_slowdown()
+        launches = self._kernel_launches(op_cost)
+        slowdown = self._current_slowdown()
         faster = () if tensor_core_cost is None else self._kernel_launches(tensor_core_cost)
         alternative = faster[0].device * slowdown if len(faster) == len(launches) == 1 else None
         for launch in launches:
@@ -180,7 +181,8 @@ class SimulatedGpu:
         """Time a copy between host and device. If it `allocates` a non-blocking target, PyTorch pins that."""
         if not self._host.is_timing_current_thread():  # a background thread's copy does not hold up the main thread
             return
-        to_host, nbytes = target.get_device() < 0, stored_bytes([target])
+        to_host = target.get_device() < 0
+        nbytes = stored_bytes([target])
         pinned = (to_host and allocates) or (target if to_host else source).is_pinned()
         blocks = not non_blocking or (to_host and not pinned)
         is_read = blocks and to_host and nbytes <= _MAX_READ_BYTES
@@ -228,7 +230,8 @@ class SimulatedGpu:
     def launch_on_current_stream(self) -> Iterator[None]:
         """Within this context, start communication when the current CUDA stream finishes, without blocking the host."""
         thread = self._get_client().sim_thread
-        now, thread.now = thread.now, max(thread.now, self.streams.peek_end_time())
+        now = thread.now
+        thread.now = max(thread.now, self.streams.peek_end_time())
         try:
             yield
         finally:

@@ -46,7 +46,8 @@ class KernelFusionEstimator:
     """Fuses the operators of one rank's compiled regions. `charge` queues a kernel on the current stream."""
 
     def __init__(self, memory: FakeCudaMemory, charge: Callable[[OpCost], None]) -> None:
-        self._memory, self._charge = memory, charge
+        self._memory = memory
+        self._charge = charge
         self._in_region = False
         self._region_bounds: list[int] = []  # autograd node numbers at which regions begin and end, alternately
         self._fused_gradients: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()

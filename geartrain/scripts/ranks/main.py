@@ -148,7 +148,8 @@ def _finish_rank(client: SchedulerClient, notes: Sequence[str]) -> NoReturn:
     atexit_module: Any = atexit
     atexit_module._run_exitfuncs()
     _flush_output()
-    gpu, host = client.shared.gpu, client.shared.host
+    gpu = client.shared.gpu
+    host = client.shared.host
     host.pause_python_profiler()
     client.send("record_activity", host.activity)
     memory = gpu.memory_profile.peak_memory() if gpu is not None and gpu.report.gpu_used else None
@@ -247,7 +248,9 @@ def _install_host_timing(host: SimulatedHost, shapes_only: bool) -> None:
 
 
 def _track_training_steps(client: SchedulerClient) -> None:
-    steps, gpu, host = client.shared.steps, client.shared.gpu, client.shared.host
+    steps = client.shared.steps
+    gpu = client.shared.gpu
+    host = client.shared.host
     steps.install_hooks(lambda: client.sim_thread.now if gpu is None else gpu.streams.peek_end_time(), capturable)
     steps.after_update.append(lambda _: _add_comm_overlap_slowdown(client))
     steps.after_update.append(
@@ -281,7 +284,11 @@ class ForwardedOutput:
     """
 
     def __init__(self, client: SchedulerClient, name: str, stream: Any, prefix: str) -> None:
-        self._client, self._name, self._stream, self._prefix, self._line = client, name, stream, prefix, ""
+        self._client = client
+        self._name = name
+        self._stream = stream
+        self._prefix = prefix
+        self._line = ""
 
     def write(self, text: str) -> int:
         if main_thread_client() is None:  # in a process that the rank has started
@@ -342,7 +349,8 @@ def install_rpc_hooks(rank: int, world_size: int) -> None:
 
     def make_rpc_store() -> Store:
         """Create a real TCP store, which PyTorch's native RPC threads can query."""
-        shared, is_master = RemoteStore("rpc/"), rank == 0
+        shared = RemoteStore("rpc/")
+        is_master = rank == 0
         port = 0 if is_master else int(shared.get("port"))  # 0: any that is free
         store = make_store(_LOOPBACK_ADDRESS, port, world_size, is_master=is_master, wait_for_workers=False)
         if is_master:

@@ -46,7 +46,8 @@ def _scan_program_imports(files: Sequence[Path], folder: Path) -> set[str]:
 
 def _module_files(module: str, folder: Path) -> list[Path]:
     """Return the files under `folder` that importing `module` runs. Trailing attributes are ignored."""
-    module_files, path = [], folder
+    module_files = []
+    path = folder
     for part in module.split("."):
         path /= part
         candidates = [path.with_name(f"{part}.py"), path / "__init__.py"]

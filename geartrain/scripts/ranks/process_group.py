@@ -77,8 +77,12 @@ class SchedulerBackedWork(dist.Work):
         blocks_host: bool = True,
     ) -> None:
         super().__init__()
-        self._outputs, self._result, self._timeout = outputs, result, timeout
-        self._gpu, self._blocks_host, self._end_time = gpu, blocks_host, 0.0
+        self._outputs = outputs
+        self._result = result
+        self._timeout = timeout
+        self._gpu = gpu
+        self._blocks_host = blocks_host
+        self._end_time = 0.0
         self.number = next(_handle_ids)
         self.launch_time: float | None = None  # set for collectives
         self.completion = threading.Event()
@@ -90,7 +94,8 @@ class SchedulerBackedWork(dist.Work):
 
     def add_to_pending_queue(self, queue: dict[int, SchedulerBackedWork], completes_earlier: bool) -> None:
         """Add this operation to its group's pending `queue`. With `completes_earlier`, it ends after earlier ones."""
-        self._queue, self._completes_earlier = queue, completes_earlier
+        self._queue = queue
+        self._completes_earlier = completes_earlier
         queue[self.number] = self
 
     @property
@@ -188,7 +193,8 @@ class SchedulerBackedWork(dist.Work):
                 if earlier.number < self.number and (earlier.runs_on_stream or self._blocks_host):
                     earlier.deliver_outputs()
         self.completion.set()
-        self._source, self._end_time = outcome.source, outcome.end_time
+        self._source = outcome.source
+        self._end_time = outcome.end_time
         shared = get_client().shared
         if self.launch_time is not None:
             shared.overlap.record_transfer(self.launch_time, outcome.end_time)
@@ -215,7 +221,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
 
     def __init__(self, name: str, ranks: tuple[int, ...], group_rank: int, timeout: timedelta | None = None) -> None:
         super().__init__(group_rank, len(ranks))
-        self._ranks, self._group_id = ranks, next(_handle_ids)
+        self._ranks = ranks
+        self._group_id = next(_handle_ids)
         self._timeout = timeout if timeout is not None and timeout < MIN_IGNORED_TIMEOUT else None
         self._backend = "gloo"
         self._pending_collectives: dict[int, SchedulerBackedWork] = {}
@@ -224,7 +231,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
 
     def set_requested_backend(self, backend: str, rendezvous: bool = True) -> None:
         """Adopt the semantics of the requested backend. With gloo, a `rendezvous` waits for all ranks."""
-        self._backend, self.supports_splitting = backend, "nccl" in backend
+        self._backend = backend
+        self.supports_splitting = "nccl" in backend
         gpu = get_client().shared.gpu
         if gpu is not None and "nccl" in backend:
             gpu.report.driver.available = True
@@ -372,7 +380,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
 
     def _post_p2p(self, tensor: Tensor, is_send: bool, peer: int | None, tag: int) -> dist.Work:
         reject_dtensor("send" if is_send else "recv", tensor)
-        gpu, client = self._find_gpu([tensor]), get_client()
+        gpu = self._find_gpu([tensor])
+        client = get_client()
         if gpu is not None and graph_state.capture is not None:
             return GraphCapturedWork(lambda replayed: self._post_p2p(replayed, is_send, peer, tag), tensor, [tensor])
         uses_nccl = self._uses_nccl(gpu)
@@ -436,7 +445,8 @@ def _resolve_reduce_op(call: CollectiveCall) -> None:
     """Replace `call.op` with its name. PREMUL_SUM becomes a sum of inputs that are scaled by this rank's factor."""
     if call.op is None:
         return
-    op, call.op = call.op, reduce_op_name(call.op)
+    op = call.op
+    call.op = reduce_op_name(call.op)
     if call.op == "premul_sum":
         _, factor = op.__getstate__()
         factor = as_cpu_view(factor).reshape(()) if isinstance(factor, Tensor) else factor

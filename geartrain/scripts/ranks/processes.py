@@ -91,7 +91,9 @@ class CpuTimeMeter:
     """
 
     def __init__(self, rank_cpu_time: Callable[[], float]) -> None:
-        self._rank_cpu_time, self._overhead, self._lock = rank_cpu_time, 0.0, threading.Lock()
+        self._rank_cpu_time = rank_cpu_time
+        self._overhead = 0.0
+        self._lock = threading.Lock()
         self._excluded_seconds_by_thread: dict[int, float] = {}
 
     def exclude_current_thread(self) -> None:
@@ -102,7 +104,8 @@ class CpuTimeMeter:
     def __call__(self) -> float:
         with self._lock:
             excluded = self._overhead + sum(self._excluded_seconds_by_thread.values())
-            start_time, parent_time = time.thread_time(), time.process_time() - excluded
+            start_time = time.thread_time()
+            parent_time = time.process_time() - excluded
             total = parent_time + self._rank_cpu_time()
             self._overhead += time.thread_time() - start_time
         return total
@@ -136,7 +139,8 @@ class StoppedRankDetector:
     """Fails the run if a signal keeps a rank stopped for `IDLE_TIMEOUT` seconds."""
 
     def __init__(self, simulation: SimulationState, processes: Sequence[ForkedRank]) -> None:
-        self._scheduler, self._processes = simulation.scheduler, processes
+        self._scheduler = simulation.scheduler
+        self._processes = processes
         self._stopped_since: dict[int, float] = {}
 
     def check(self, cpu_time: Callable[[], float]) -> float:
@@ -181,7 +185,8 @@ def fork_ranks(
 
 def _make_fake_gpu_specs(program: SimulatedScript, placement: Placement) -> list[FakeGpuSpec]:
     """Return the GPUs that each rank sees. The ranks of a node share one table of memory use."""
-    specs, usage_by_node = [], dict[str, memoryview]()
+    specs = []
+    usage_by_node = dict[str, memoryview]()
     for rank in range(placement.num_ranks):
         env = program.environment[rank]
         count = max(placement.cluster.node(placement.node(rank))[0].devices_per_node, int(env["LOCAL_WORLD_SIZE"]))
@@ -231,7 +236,10 @@ def _run_child(
         )
         if speed_sampler.varies:
             client.on_blocked = speed_sampler.resample
-        device, costs, mode, op_times = placement.device(rank), OpCostCache(), None, None
+        device = placement.device(rank)
+        costs = OpCostCache()
+        mode = None
+        op_times = None
         host = shared.host = SimulatedHost(sim_thread, host_resources_per_rank(placement, rank), program.measure_host)
         if compute is not None:
             op_times = OpTimeCache(compute, device, host.resources)
@@ -287,7 +295,8 @@ def run_script_in_forked_ranks(
     scheduler.cpu_time = cpu_meter = CpuTimeMeter(scheduler.external_cpu_time)
     try:
         store = SimulatedStore(simulation)
-        results_region, detector = SharedMemoryRegion(memory, len(processes)), DesyncDetector()
+        results_region = SharedMemoryRegion(memory, len(processes))
+        detector = DesyncDetector()
         simulation.findings = detector.findings
         proxy_states = {
             process.thread_socket: _start_proxy_threads(simulation, store, memory, results_region, detector, process)

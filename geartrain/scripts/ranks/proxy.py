@@ -108,7 +108,9 @@ class RankProxy:
     """
 
     def __init__(self, state: RankProxyState, connection: Connection, native_id: int) -> None:
-        self._state, self._connection, self._native_id = state, connection, native_id
+        self._state = state
+        self._connection = connection
+        self._native_id = native_id
         self._simulation = state.simulation
         self._sim_thread: SimThread
         self._last_stack: Sequence[SourceLocation] = ()  # call stack of the last request
@@ -125,7 +127,8 @@ class RankProxy:
         """
         sim_thread = self._sim_thread = self._simulation.scheduler.current_thread()
         sim_thread.get_stack = self.get_stack
-        results, works = self._state.results, self._state.works
+        results = self._state.results
+        works = self._state.works
         while not self._ended:
             message = self._receive_request()
             for work in message.copied_work_ids:
@@ -133,8 +136,10 @@ class RankProxy:
             self._last_stack = message.stack or self._last_stack
             sim_thread.single_threaded = message.single_threaded
             # A thread's clock does not advance while it waits for a sibling thread, so catch it up.
-            sim_thread.now, sim_thread.host_time = max(message.now, self._simulation.scheduler.now), message.host_time
-            sim_thread.polls, sim_thread.polls_at_last_read = message.polls, message.polls_at_last_read
+            sim_thread.now = max(message.now, self._simulation.scheduler.now)
+            sim_thread.host_time = message.host_time
+            sim_thread.polls = message.polls
+            sim_thread.polls_at_last_read = message.polls_at_last_read
             self._replied = not message.expects_reply
             getattr(self, f"handle_{message.command}")(*message.arguments)
             if not self._replied:
@@ -152,7 +157,8 @@ class RankProxy:
 
         If that thread is blocked, possibly on another thread of its rank, other simulated threads run meanwhile.
         """
-        own_fd, sleep_marker = self._connection.fileno(), ""
+        own_fd = self._connection.fileno()
+        sleep_marker = ""
         while True:
             wait = (
                 REQUEST_WAIT_SECONDS * 1000 if self._state.num_threads and not self._state.serialize_threads else None
@@ -163,7 +169,8 @@ class RankProxy:
             if ready:
                 self._state.accept_thread_connection()
                 continue
-            previous_marker, sleep_marker = sleep_marker, sleeping_thread_stats(self._native_id, self._state.pid)
+            previous_marker = sleep_marker
+            sleep_marker = sleeping_thread_stats(self._native_id, self._state.pid)
             if sleep_marker and sleep_marker == previous_marker:
                 self._simulation.scheduler.wait_for_external_event(self._has_request)
         try:
@@ -176,7 +183,8 @@ class RankProxy:
 
     def _reply(self, value: Any, *, raised: bool = False, now: float | None = None) -> None:
         self._replied = True
-        sim_thread, freed_offsets = self._sim_thread, self._state.freed_offsets
+        sim_thread = self._sim_thread
+        freed_offsets = self._state.freed_offsets
         freed = tuple(freed_offsets)
         del freed_offsets[: len(freed)]
         reply = ProxyReply(raised, value, sim_thread.now if now is None else now, sim_thread.polls, freed)
@@ -237,11 +245,10 @@ class RankProxy:
         handle = self._state.groups[group]
         work = self._state.works[work_id] = handle.launch(call, _unreachable_forward_callback)
         self._state.ops[work_id] = work.op
-        group_state, sequence = handle.group_state, handle.sequence - 1
-        description, call_site = (
-            f"{kind} #{sequence} of group {group_state.name}",
-            CollectiveCallSite(progress[0], tuple(self._last_stack), *progress[1:]),
-        )
+        group_state = handle.group_state
+        sequence = handle.sequence - 1
+        description = f"{kind} #{sequence} of group {group_state.name}"
+        call_site = CollectiveCallSite(progress[0], tuple(self._last_stack), *progress[1:])
         self._state.desync_detector.record_collective(
             group_state, group_state.num_running, sequence, description, self._sim_thread.rank, call_site
         )
@@ -281,7 +288,8 @@ class RankProxy:
 
     def handle_wait_for_work(self, work_id: int, timeout: float | None, log_blocked: bool) -> None:
         """Wait for a communication operation on the rank's behalf, and log the wait as idle time if `log_blocked`."""
-        work, sim_thread = self._get_work_handle(work_id), self._sim_thread
+        work = self._get_work_handle(work_id)
+        sim_thread = self._sim_thread
 
         def reply_early(now: float) -> None:
             sim_thread.on_wake_scheduled = None
@@ -352,7 +360,8 @@ class RankProxy:
     def _work_result(self, work_id: int) -> WorkResult:
         """Return the result of a finished communication operation, and drop its handle if it has no output tensors."""
         state = self._state
-        source, ended = state.works[work_id].source, state.works[work_id].end_time
+        source = state.works[work_id].source
+        ended = state.works[work_id].end_time
         result_refs = {
             position: [to_shared_ref(tensor, state.results_region) for tensor in outputs]
             for position, outputs in state.results[work_id].items()

@@ -91,7 +91,8 @@ class RemoteRankLog:
     """Remote interface for writing and reading a rank's log."""
 
     def __init__(self, simulation: SimulationState, state: RankState) -> None:
-        self._simulation, self._state = simulation, state
+        self._simulation = simulation
+        self._state = state
 
     def span(self, span: Span) -> None:
         self._state.log.spans.append(span)

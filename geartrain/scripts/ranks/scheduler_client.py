@@ -147,7 +147,9 @@ class SchedulerClient:
     """
 
     def __init__(self, connection: Connection, sim_thread: SimThread, shared: RankProcessState) -> None:
-        self._connection, self.sim_thread, self.shared = connection, sim_thread, shared
+        self._connection = connection
+        self.sim_thread = sim_thread
+        self.shared = shared
         self.on_blocked: Callable[[], None] = _noop
         """Called after the thread has been blocked for some virtual time."""
         self.awaiting_reply = False
@@ -176,7 +178,8 @@ class SchedulerClient:
             os._exit(1)  # the run is over
         self.awaiting_reply = False
         sim_thread = self.sim_thread
-        sim_thread.now, sim_thread.polls = reply.now, reply.polls
+        sim_thread.now = reply.now
+        sim_thread.polls = reply.polls
         self.shared.region.free(reply.freed_offsets)
         if reply.now > start_time:
             self.on_blocked()
@@ -187,7 +190,8 @@ class SchedulerClient:
     def _send(
         self, command: str, arguments: tuple[Any, ...], stack: Sequence[SourceLocation], *, expects_reply: bool
     ) -> None:
-        sim_thread, shared = self.sim_thread, self.shared
+        sim_thread = self.sim_thread
+        shared = self.shared
         copied = tuple(shared.copied_work_ids)
         del shared.copied_work_ids[: len(copied)]
         clock = sim_thread.now, sim_thread.host_time, sim_thread.polls, sim_thread.polls_at_last_read

@@ -86,7 +86,8 @@ class SharedMemory:
     def view(self, packed: SharedTensorRef | SharedSparseRef) -> Tensor:
         """Return a new tensor that views the referenced shared memory."""
         if isinstance(packed, SharedSparseRef):
-            indices, values = self.view(packed.indices), self.view(packed.values)
+            indices = self.view(packed.indices)
+            values = self.view(packed.values)
             return torch.sparse_coo_tensor(indices, values, packed.shape, is_coalesced=True, check_invariants=False)
         if packed.offset is None:
             return torch.empty(packed.shape, dtype=packed.dtype, device="meta")
@@ -143,7 +144,8 @@ class SharedMemoryRegion:
                 return free.pop()
             if self._next + size > self._end:
                 raise RunError(f"a simulated rank exchanges more than {self._memory.region_size} bytes at a time")
-            offset, self._next = self._next, self._next + size
+            offset = self._next
+            self._next = self._next + size
             self._sizes[offset] = size
             return offset
 
@@ -163,7 +165,8 @@ class SharedBlockFinalizer:
     __slots__ = ("_freed_offsets", "_offset")
 
     def __init__(self, offset: int, freed_offsets: list[int]) -> None:
-        self._offset, self._freed_offsets = offset, freed_offsets
+        self._offset = offset
+        self._freed_offsets = freed_offsets
 
     def __del__(self) -> None:
         self._freed_offsets.append(self._offset)

@@ -23,7 +23,8 @@ class RemoteStore(Store):
 
     def __init__(self, name: str = "", timeout: timedelta = DEFAULT_TIMEOUT) -> None:
         super().__init__()
-        self._name, self._timeout = name, timeout
+        self._name = name
+        self._timeout = timeout
 
     def _call(self, method: str, *arguments: Any) -> Any:
         return get_client().request("store_call", method, arguments)
@@ -76,7 +77,8 @@ class TCPStore(RemoteStore):
         wait_for_workers: bool = True,
         **sockets: Any,
     ) -> None:
-        self.host, self.port = host_name, port or get_client().sim_thread.rank + 30_000
+        self.host = host_name
+        self.port = port or get_client().sim_thread.rank + 30_000
         super().__init__(f"tcp:{self.port}/", timeout)
         if world_size and wait_for_workers:
             if self.add("workers", 1) == get_client().request("count_running_ranks", world_size):

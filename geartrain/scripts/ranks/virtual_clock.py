@@ -48,7 +48,8 @@ _PATCHED_TIME_FUNCTIONS: dict[str, tuple[float, int | None]] = {
 _REAL_TIME_PACKAGES = frozenset({"concurrent", "multiprocessing", "queue", "subprocess", "threading"})
 """Packages of the standard library that measure how long they have waited for a thread or a process."""
 
-_real_perf_counter, _real_thread_time = time.perf_counter, time.thread_time
+_real_perf_counter = time.perf_counter
+_real_thread_time = time.thread_time
 _imported_clocks: list[tuple[dict[str, Any], str, str]] = []
 
 
@@ -108,7 +109,8 @@ class VirtualClock(threading.local):
     def __init__(self, main: SchedulerClient) -> None:
         self._last_time, self._reads, self._next_check = -1.0, 0, self.READS_PER_BUSY_WAIT_CHECK
         self._loop: ActivePythonLoop | None = None
-        self._loop_start_reads, self._waited = 0, 0.0
+        self._loop_start_reads = 0
+        self._waited = 0.0
         self._busy_wait_loops: set[tuple[Any, int]] = set()
         self._origin = main.sim_thread.now, _real_perf_counter()
         self._real_since: list[tuple[float, float]] = []
@@ -243,12 +245,15 @@ def _wrap_sleep(sleep: Callable[[float], None], clock: VirtualClock) -> Callable
 
 def _sleep_in_main_thread(client: SchedulerClient, seconds: float) -> None:
     """Sleep in a rank's main thread. Its GPU keeps running what is queued."""
-    host, gpu, thread = client.shared.host, client.shared.gpu, client.sim_thread
+    host = client.shared.host
+    gpu = client.shared.gpu
+    thread = client.sim_thread
     cpu_start = _real_thread_time()
     with host.attribute_time_to(TimeCategory.SLEEP):
         begin = thread.now
         host.add_host_time(seconds, TimeCategory.SLEEP)
-        end, thread.now = thread.now, begin
+        end = thread.now
+        thread.now = begin
         if gpu is not None and gpu.report.gpu_used:
             # The scheduler has advanced to the last collective on the GPU, which the host did not wait for.
             client.request("sleep_until", end)

@@ -98,7 +98,9 @@ def _wrap_save_to_memory(save: Callable[..., None]) -> Callable[..., None]:
     def save_unless_placeholder(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         if isinstance(f, io.BytesIO):  # part of a message, or of an enclosing save
             return save(obj, f, *args, **kwargs)
-        path, buffer, _current_save.has_placeholder = _absolute_path(f), io.BytesIO(), False
+        path = _absolute_path(f)
+        buffer = io.BytesIO()
+        _current_save.has_placeholder = False
         try:
             save(obj, buffer, *args, **kwargs)
             if _current_save.has_placeholder:
@@ -139,7 +141,10 @@ class _DatalessSlice:
     """A large floating-point tensor in a safetensors file. Indexing it reads nothing."""
 
     def __init__(self, stored: Any, like: Tensor, device: Any) -> None:
-        self.get_shape, self.get_dtype, self._like, self._device = stored.get_shape, stored.get_dtype, like, device
+        self.get_shape = stored.get_shape
+        self.get_dtype = stored.get_dtype
+        self._like = like
+        self._device = device
 
     def __getitem__(self, index: Any) -> Tensor:
         tensor = torch.ones(self._like[index].shape, dtype=self._like.dtype, device=self._device)
@@ -151,7 +156,8 @@ class _SafetensorsFile:
     """Wraps an open safetensors file, so that pretrained weights take no memory."""
 
     def __init__(self, file: Any, device: Any) -> None:
-        self._file, self._device = file, device
+        self._file = file
+        self._device = device
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._file, name)
@@ -201,7 +207,8 @@ def _patch_safetensors_torch(module: Any) -> None:
             _unwritten_files.pop(_absolute_path(filename), None)
             save_file(tensors, filename, *args, **kwargs)
 
-    module.save_file, module.safe_open = save_unless_placeholder, safetensors.safe_open
+    module.save_file = save_unless_placeholder
+    module.safe_open = safetensors.safe_open
 
 
 def _patch_distributed_checkpoint(module: Any) -> None:
@@ -215,4 +222,6 @@ def _patch_distributed_checkpoint(module: Any) -> None:
         return future
 
     for owner in (module, module.state_dict_saver):
-        owner.save, owner.save_state_dict, owner.async_save = skip_save, skip_save, skip_async_save
+        owner.save = skip_save
+        owner.save_state_dict = skip_save
+        owner.async_save = skip_async_save

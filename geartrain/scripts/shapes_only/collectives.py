@@ -36,7 +36,8 @@ class EquivalentRanksGroupState(SimulatedGroupState):
     def __init__(self, symmetry: RankSymmetry, simulation: SimulationState, name: str, ranks: tuple[int, ...]) -> None:
         super().__init__(simulation, name, ranks)
         running = {rank: index for index, rank in enumerate(ranks) if rank in symmetry.classes}
-        self._symmetry, self.num_running = symmetry, len(running)
+        self._symmetry = symmetry
+        self.num_running = len(running)
         self._mirrored = [running.get(symmetry.representatives[rank], min(running.values())) for rank in ranks]
         self._siblings = symmetry.equivalent_groups(ranks)
         self._relevant_siblings: dict[Hashable, list[tuple[int, ...]]] = {}
@@ -118,7 +119,8 @@ class EquivalentRanksGroupState(SimulatedGroupState):
         link_bytes: Callable[[tuple[int, ...]], _BytesByLink],
     ) -> list[tuple[int, ...]]:
         """Return the equivalent process groups that share a network link with `ranks` or with the slowest group."""
-        links, loads = self.simulation.placement.links, {group: link_bytes(group) for group in (ranks, *siblings)}
+        links = self.simulation.placement.links
+        loads = {group: link_bytes(group) for group in (ranks, *siblings)}
 
         def transfer_seconds(group: tuple[int, ...]) -> float:
             return max((nbytes / links[link].capacity for link, nbytes in loads[group].items()), default=0.0)
@@ -143,7 +145,8 @@ def _collective_outputs_for_rank(
     call: CollectiveCall, items: Sequence[CollectiveBuffers], receiver: int
 ) -> Sequence[Tensor]:
     """Return one rank's outputs, given every member's buffers. A meta tensor stands for unknown values."""
-    unknown, is_root = items[receiver].outputs, receiver == call.root
+    unknown = items[receiver].outputs
+    is_root = receiver == call.root
     match call.kind:
         case "all_reduce" | "reduce" if is_root or call.kind == "all_reduce":
             return _reduce_unless_meta([item.inputs[0] for item in items], call.op) or unknown

@@ -18,7 +18,8 @@ def strip_collective_data(call: CollectiveCall, group_rank: int) -> None:
     with without_dispatch_modes():
         for item in call.items:
             # The buffers of a gather or scatter are usually chunks of one tensor.
-            inputs, outputs = _deduplicate_by_storage(item.inputs), _deduplicate_by_storage(item.outputs)
+            inputs = _deduplicate_by_storage(item.inputs)
+            outputs = _deduplicate_by_storage(item.outputs)
             if any(map(storage.is_dataless, (*inputs, *outputs))):
                 for output in outputs if all(map(storage.is_large, outputs)) else item.outputs:
                     storage.write_placeholder(output)

@@ -60,7 +60,9 @@ class ShapesOnlyOperator:
 
     def __init__(self, op: Any, kernel: Callable[..., Any], on_gpu: bool) -> None:
         schema = op._schema
-        self._op, self._kernel, self._on_gpu = op, kernel, on_gpu
+        self._op = op
+        self._kernel = kernel
+        self._on_gpu = on_gpu
         self._name: str = schema.name.partition("::")[2]
         self._argument_names = [argument.name for argument in schema.arguments]
         written = [argument for argument in schema.arguments if argument.alias_info and argument.alias_info.is_write]
@@ -140,7 +142,8 @@ class ShapesOnlyOperator:
 
     def _mark_mutated_as_placeholders(self, named: dict[str, Any]) -> None:
         """Turn the mutated arguments into placeholders. Small ones keep their values unless they are overwritten."""
-        value, overwrites = fill_value(self._name, named), self._has_out or "copy" in self._name
+        value = fill_value(self._name, named)
+        overwrites = self._has_out or "copy" in self._name
         for target in _collect_tensors(map(named.get, self._written_names)):
             if overwrites or is_dataless(target) or _is_large_float_tensor(target):
                 storage.write_placeholder(target, value)

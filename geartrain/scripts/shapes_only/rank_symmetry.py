@@ -52,7 +52,8 @@ class RankSymmetry:
         """Return the process groups that have no running rank and are assumed to communicate whenever `ranks` do."""
         if not any(self.pipeline_position_of(rank) == rank for rank in ranks):
             return []
-        covered, siblings = {*ranks, *self.classes}, []
+        covered = {*ranks, *self.classes}
+        siblings = []
         for offset in self.classes[0]:
             if ranks[0] + offset not in covered:
                 shifted = tuple(rank + offset for rank in ranks)
@@ -85,7 +86,8 @@ class RankSymmetry:
         others = list(self.message_axes)
         while overlapping := next((axis for axis in others if stride % axis[1] and axis[0] % span), None):
             others.remove(overlapping)
-            stride, span = math.gcd(stride, overlapping[0]), math.lcm(span, overlapping[1])
+            stride = math.gcd(stride, overlapping[0])
+            span = math.lcm(span, overlapping[1])
         refined = replace(self, message_axes=(*others, (stride, span)))
         return refined if peer in refined.classes else refined.with_running_rank(peer)
 

@@ -40,7 +40,8 @@ def run_shapes_only(
         try:
             return replace(run(simulation), equivalent_ranks=symmetry.classes)
         except MissingRankProcessError as request:
-            symmetry, simulation = request.symmetry, make_simulation()
+            symmetry = request.symmetry
+            simulation = make_simulation()
             write_output("stderr", f"{request}: starting again with {format_ranks(list(symmetry.classes))}.\n")
         except RunError as error:
             if "CUDA out of memory" not in str(error):

@@ -64,7 +64,8 @@ def install_shapes_only_hooks(gpu_kernels: KernelWrappers | None) -> None:
         gpu_kernels.on_cpu = shapes_only_kernel
     tensor: Any = Tensor
     untyped_storage: Any = torch.UntypedStorage
-    resize, clone = storages.resize_host_storage, untyped_storage.clone
+    resize = storages.resize_host_storage
+    clone = untyped_storage.clone
     untyped_storage.resize_ = storages.resize_host_storage = lambda self, nbytes: (
         self if storage.resize_if_dataless(self, nbytes) else resize(self, nbytes)
     )

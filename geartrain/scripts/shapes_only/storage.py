@@ -31,7 +31,9 @@ MAX_INTEGER_BYTES = 1 << 24
 
 _ADDRESS_SPACE_SIZES = (1 << 44, 1 << 41, 1 << 38)
 _CPU = torch.device("cpu")
-_empty, _storage_from_pointer = torch.empty, torch_c._construct_storage_from_data_pointer  # before they are patched
+# before they are patched
+_empty = torch.empty
+_storage_from_pointer = torch_c._construct_storage_from_data_pointer
 storage_of = torch_c.TensorBase.untyped_storage
 
 
@@ -39,7 +41,8 @@ class _FakeAddressAllocator:
     """Provides data pointers for storages that hold no data. Their ranges may overlap, since nothing is stored."""
 
     def __init__(self, mapping: mmap.mmap) -> None:
-        self._mapping, self._offset = mapping, 0
+        self._mapping = mapping
+        self._offset = 0
         self._start = ctypes.addressof(ctypes.c_char.from_buffer(mapping))
 
     def next_address(self, nbytes: int) -> int:
@@ -135,7 +138,8 @@ def new_placeholder(like: Tensor, value: Any, *, dataless: bool) -> Tensor:
 
 def write_placeholder(tensor: Tensor, value: Any = None) -> None:
     """Stand in for a write to a CPU tensor. A large one becomes dataless, and a small one is filled with `value`."""
-    storage, value = storage_of(tensor), default_value(tensor) if value is None else value
+    storage = storage_of(tensor)
+    value = default_value(tensor) if value is None else value
     storage.is_placeholder = True
     if hasattr(storage, "constant_fill_value") or is_large(tensor):
         storage.constant_fill_value = value

@@ -158,7 +158,8 @@ class LowRankBucket:
         device: torch.device,
         shared_rng: torch.Generator,
     ) -> None:
-        self._strategy, self._shared_rng = strategy, shared_rng
+        self._strategy = strategy
+        self._shared_rng = shared_rng
         ends = [sum(shape.numel() for shape in shapes[: k + 1]) for k in range(len(shapes))]
         spans = [slice(end - shape.numel(), end) for end, shape in zip(ends, shapes, strict=True)]
         ranks = [_compression_rank(strategy, shape) for shape in shapes]
@@ -261,7 +262,8 @@ class LowRankExchange(BucketExchange):
     """Sums gradient buckets across workers in place, by all-reducing their two low-rank factors in turn."""
 
     def __init__(self, strategy: PowerSGD, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
-        self._ctx, self._shared_rng = ctx, same_seed_generator(ctx)
+        self._ctx = ctx
+        self._shared_rng = same_seed_generator(ctx)
         self.buckets = [
             LowRankBucket(
                 strategy,
@@ -277,7 +279,8 @@ class LowRankExchange(BucketExchange):
     @torch.no_grad()
     def start(self, flat: Tensor) -> None:
         """Compress the gradient bucket `flat`, and start all-reducing its first low-rank factor asynchronously."""
-        bucket, work = self.buckets[len(self._started)], None
+        bucket = self.buckets[len(self._started)]
+        work = None
         if not bucket.has_matrices:
             work = self._start_all_reduce(flat) if flat.numel() else None
         else:
@@ -308,7 +311,8 @@ class LowRankExchange(BucketExchange):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the error-feedback residuals, the low-rank factors Q that start the next step, and the RNG state."""
-        residuals, q = [bucket.residual for bucket in self.buckets], [bucket.q_buffer for bucket in self.buckets]
+        residuals = [bucket.residual for bucket in self.buckets]
+        q = [bucket.q_buffer for bucket in self.buckets]
         return {"left": residuals, "q": q, "shared": self._shared_rng.get_state()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

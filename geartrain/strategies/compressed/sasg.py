@@ -152,8 +152,10 @@ class _SASGServer(Service):
     """
 
     def __init__(self, strategy: SASG, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
-        self._ctx, self._step = ctx, 0
-        self._codec, self._specs = strategy.make_codec(), bucket_specs(layouts)
+        self._ctx = ctx
+        self._step = 0
+        self._codec = strategy.make_codec()
+        self._specs = bucket_specs(layouts)
         self._remote_workers = [rank for rank in range(ctx.num_workers) if rank != ctx.rank]
         self._payload_templates = [
             self._codec.encode(zeros, spec, self._codec.init_state(spec), _UNUSED_GENERATORS)[0].sent
@@ -217,7 +219,9 @@ class _SASGHooks(GradientSyncHooks):
     def __init__(self, strategy: SASG, ctx: Context, loop: TrainingLoop) -> None:
         self._layouts = bucket_layouts(trainable_parameters(loop.model), None)
         super().__init__(loop, self._layouts, BucketExchange(), ctx.workers, overlap=False)
-        self._strategy, self._ctx, self._loop = strategy, ctx, loop
+        self._strategy = strategy
+        self._ctx = ctx
+        self._loop = loop
         self._codec, self._specs = strategy.make_codec(), bucket_specs(self._layouts)
         self._residuals = [self._codec.init_state(spec) for spec in self._specs]
         self._has_dedicated_server = ctx.world_size > ctx.num_workers
@@ -236,7 +240,8 @@ class _SASGHooks(GradientSyncHooks):
         optimizer_step()
 
     def _gradient_changed_enough_to_send(self) -> bool:
-        workers, allowed = self._ctx.num_workers, self._strategy.slack * sum(self._squared_norms) / self._strategy.delay
+        workers = self._ctx.num_workers
+        allowed = self._strategy.slack * sum(self._squared_norms) / self._strategy.delay
         pairs = zip(self._buckets.flat_buffers, self._recompute_gradients_at_old_weights(), strict=True)
         change = workers**2 * _squared_norm(now - before for now, before in pairs)
         return not change <= allowed / workers**2  # written so that NaN also triggers an upload

@@ -232,14 +232,19 @@ class _ABSSGDWorker(Worker):
     """Accumulates micro-batches in one gradient buffer while the other buffer is all-reduced."""
 
     def __init__(self, strategy: ABSSGD, ctx: Context, task: Task) -> None:
-        self._strategy, self._ctx, self._task = strategy, ctx, task
+        self._strategy = strategy
+        self._ctx = ctx
+        self._task = task
         self.model = task.build_model(ctx.seed).to(ctx.device)
         parameters = trainable_parameters(self.model)
         self._reject_half_precision_parameters(parameters)
         self._nonfinite_flag_param = find_nonfinite_flag_param(self.model)
         self._optimizer = OptimizerStep(task, self.model, lr_scale=strategy.lr_scale)
-        self._accumulating, self._in_flight = _GradientAccumulator(parameters), _GradientAccumulator(parameters)
-        self._items, self._has_gradients = 0.0, False  # loss items accumulated; whether any are unsent
+        self._accumulating = _GradientAccumulator(parameters)
+        self._in_flight = _GradientAccumulator(parameters)
+        # loss items accumulated; whether any are unsent
+        self._items = 0.0
+        self._has_gradients = False
         self._microbatch_limit = 1  # set by the first micro-batch, whose weight gives the global batch size
         self._vote = torch.zeros(2, dtype=torch.float32, device=ctx.device)  # [samples, at its limit]
         if ctx.uses_meta_tensors and strategy.target_batch is not None:
@@ -284,7 +289,11 @@ class _ABSSGDWorker(Worker):
 
     def _run_microbatches(self, batches: Batches) -> tuple[float | None, int]:
         """Accumulate micro-batches until all workers agree to stop. Return the mean loss and the sample count."""
-        strategy, total, count, vote_pending, ended = self._strategy, 0.0, 0, False, False
+        strategy = self._strategy
+        total = 0.0
+        count = 0
+        vote_pending = False
+        ended = False
         self._accumulating.bind_parameter_grads()
         while not ended:
             if count < self._microbatch_limit:
@@ -319,7 +328,8 @@ class _ABSSGDWorker(Worker):
         A worker votes once its all-reduce has finished and it has run enough micro-batches. It keeps computing until
         all workers have voted, or blocks if it has reached its limit. All workers get the same result.
         """
-        samples, at_limit = count * self._strategy.microbatch_size, count >= self._microbatch_limit
+        samples = count * self._strategy.microbatch_size
+        at_limit = count >= self._microbatch_limit
         if not self._queues:
             return False, count >= self._strategy.min_microbatches and self._target_batch_reached(samples, at_limit)
         sums, counts = self._queues
@@ -328,7 +338,8 @@ class _ABSSGDWorker(Worker):
         if not vote_pending:
             if count < self._strategy.min_microbatches or not sums.ready():
                 return False, False
-            self._vote[0], self._vote[1] = samples, at_limit
+            self._vote[0] = samples
+            self._vote[1] = at_limit
             counts.start(self._vote)
         if at_limit:
             counts.wait()
@@ -368,7 +379,8 @@ class _ABSSGDWorker(Worker):
         self._optimizer.load_state_dict(state["optimizer"])
         for flat, saved in zip(self._accumulating.flats, state["sums"], strict=True):
             flat.copy_(saved)
-        self._items, self._has_gradients = state["items"], state["has_gradients"]
+        self._items = state["items"]
+        self._has_gradients = state["has_gradients"]
 
     def close(self) -> None:
         for queue in self._queues:

@@ -261,7 +261,8 @@ class _AdaScaleGainMeter:
     def __init__(
         self, strategy: AdaScale, ctx: Context, parameters: Sequence[nn.Parameter], num_microbatches: int
     ) -> None:
-        self._ctx, self.batches = ctx, ctx.num_workers * num_microbatches
+        self._ctx = ctx
+        self.batches = ctx.num_workers * num_microbatches
         self._scale = strategy.scale or float(self.batches)
         self.gain = GainEstimator()
         if self.batches == 1 and strategy.scale is not None:
@@ -320,7 +321,8 @@ class _AdaScaleHooks(GradientSyncHooks):
             else BucketExchange()
         )
         super().__init__(loop, layouts, exchange, ctx.workers, overlap=strategy.overlap)
-        self._loop, self._num_microbatches = loop, loop.num_microbatches
+        self._loop = loop
+        self._num_microbatches = loop.num_microbatches
         self._loss_is_averaged = loop.is_task_loop or strategy.accumulation == "mean"
 
     @property

@@ -226,14 +226,17 @@ class _MGWFBPHooks(StepHooks):
     sums_gradients = True
 
     def __init__(self, ctx: Context, loop: TrainingLoop) -> None:
-        self._ctx, self._loop = ctx, loop
+        self._ctx = ctx
+        self._loop = loop
         self._parameters = trainable_parameters(loop.model)
         self._profiler = _GradientFusionProfiler(ctx, self._parameters)
-        self._steps, self._merged = 0, False
+        self._steps = 0
+        self._merged = False
         self._set_bucket_layouts(bucket_layouts(self._parameters, None), overlap=False)
 
     def _set_bucket_layouts(self, layouts: Sequence[BucketLayout], *, overlap: bool) -> None:
-        self._layouts, self._merged = list(layouts), overlap
+        self._layouts = list(layouts)
+        self._merged = overlap
         self._inner = GradientSyncHooks(
             self._loop, layouts, _SkipEmptyBucketsReducer(self._ctx.workers), self._ctx.workers, overlap=overlap
         )
@@ -260,7 +263,8 @@ class _MGWFBPHooks(StepHooks):
         return {"steps": self._steps, "groups": groups, "costs": self._profiler.costs}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._steps, self._profiler.costs = state["steps"], state["costs"]
+        self._steps = state["steps"]
+        self._profiler.costs = state["costs"]
         if state["groups"] is not None:
             self._set_bucket_layouts(_buckets_from_parameter_indices(state["groups"], self._parameters), overlap=True)
 

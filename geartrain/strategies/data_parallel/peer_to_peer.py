@@ -50,7 +50,8 @@ MAX_PAIRWISE_WORKERS = 1000
 The limit keeps predictions fast: estimating a million messages takes seconds.
 """
 
-_GRADIENT_TAG, _PARAMETER_TAG = 1, 2
+_GRADIENT_TAG = 1
+_PARAMETER_TAG = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -144,7 +145,8 @@ class PeerToPeer(Strategy):
 
     def _sharded_cost(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        workers, element = placement.num_workers, workload.element_size
+        workers = placement.num_workers
+        element = workload.element_size
         shards = shard_sizes([workload.num_parameters], workers, "even")
         gradients = self._all_to_all_time(placement, lambda source, target: shards[target] * element)
         parameters = self._all_to_all_time(placement, lambda source, target: shards[source] * element)
@@ -158,7 +160,8 @@ class PeerToPeer(Strategy):
         launches_end = compute.host + (workers - 1 - skipped_kernels) * compute.host_per_kernel
         if compute.host_per_kernel:  # the device may have to wait for the host to launch the update
             update_seconds = max(update_seconds, launches_end - compute.forward_backward - gradients)
-        total, num_nonempty = sum(shards), sum(shard > 0 for shard in shards)
+        total = sum(shards)
+        num_nonempty = sum(shard > 0 for shard in shards)
         sent = tuple(
             Traffic(
                 nbytes=(total - shard + (workers - 1) * shard) * element,
@@ -184,7 +187,8 @@ class PeerToPeer(Strategy):
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
     ) -> Cost:
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        workers, size = placement.num_workers, workload.gradient_bytes
+        workers = placement.num_workers
+        size = workload.gradient_bytes
         numel = workload.num_parameters
         reduce_seconds = max(
             cost_terms.reduce_time(placement, rank, numel, workload, compute_model)
@@ -205,7 +209,8 @@ class PeerToPeer(Strategy):
 
     def _all_to_all_time(self, placement: Placement, nbytes: Callable[[int, int], int]) -> float:
         """Return the seconds for all workers to send `nbytes(source, target)` bytes to each other."""
-        workers, sequential = placement.num_workers, self.sends == "one_at_a_time"
+        workers = placement.num_workers
+        sequential = self.sends == "one_at_a_time"
 
         def flows(k: int) -> list[tuple[int, int, int]]:
             return [(i, (i + k) % workers, nbytes(i, (i + k) % workers)) for i in range(workers)]
@@ -230,10 +235,12 @@ def _exchange(
     strategy: PeerToPeer, group: dist.ProcessGroup, outgoing: Sequence[Tensor], incoming: Sequence[Tensor], tag: int
 ) -> None:
     """Send outgoing[j] to each other worker j and receive incoming[j] from it."""
-    rank, size = group.rank(), group.size()
+    rank = group.rank()
+    size = group.size()
     works: list[dist.Work] = []
     for k in range(1, size):
-        source, target = (rank - k) % size, (rank + k) % size
+        source = (rank - k) % size
+        target = (rank + k) % size
         works += post_recv(incoming[source], source, group, tag)
         works += post_send(outgoing[target], target, group, tag)
         if strategy.sends == "one_at_a_time":
@@ -246,7 +253,8 @@ class _ShardedWorker(Stateful, Worker):
     saved = ("model", "_update", "_backward")
 
     def __init__(self, strategy: PeerToPeer, ctx: Context, task: Task) -> None:
-        self._strategy, self._ctx = strategy, ctx
+        self._strategy = strategy
+        self._ctx = ctx
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._backward = TaskBackward(task, self.model, ctx.workers)
         layout = shard_layout(self.model, ctx.num_workers, "even")
@@ -282,13 +290,16 @@ class _BroadcastExchange(BucketExchange):
     """Sends the full gradient, as one flat tensor, to every other worker and sums the results."""
 
     def __init__(self, strategy: PeerToPeer, ctx: Context, layout: BucketLayout) -> None:
-        self._strategy, self._group, first = strategy, ctx.workers, layout.parameters[0]
+        self._strategy = strategy
+        self._group = ctx.workers
+        first = layout.parameters[0]
         self._gradients = [
             torch.empty(layout.numel, dtype=first.dtype, device=first.device) for _ in range(ctx.num_workers)
         ]
 
     def start(self, flat: Tensor) -> None:
-        rank, gradients = self._group.rank(), self._gradients
+        rank = self._group.rank()
+        gradients = self._gradients
         gradients[rank] = flat
         _exchange(self._strategy, self._group, [flat] * len(gradients), gradients, _GRADIENT_TAG)
         sum_in_fixed_order(gradients, into=rank)

@@ -119,7 +119,8 @@ class _PipeSGDHooks(StepHooks):
     def __init__(self, ctx: Context, loop: TrainingLoop) -> None:
         if loop.skip_unused:
             raise StrategyError("pipe_sgd gives parameters that no rank used a gradient of zero; leave out skip_unused")
-        self._loop, self._parameters = loop, trainable_parameters(loop.model)
+        self._loop = loop
+        self._parameters = trainable_parameters(loop.model)
         self._sent, self._next = FlatAllReduce(ctx, self._parameters), FlatAllReduce(ctx, self._parameters)
         self._in_flight = False
 

@@ -211,7 +211,8 @@ class DPSGD(Strategy):
         if self.graph == "uniform":
             return grouped_collective_cost("all_reduce", place, workload, [leaders], sent), (4, 2), 1
         received = gossip_graphs.in_neighbors(self.graph, len(leaders))
-        degree, nbytes = max(map(len, received)), workload.gradient_bytes
+        degree = max(map(len, received))
+        nbytes = workload.gradient_bytes
         for leader, peers in zip(leaders, gossip_graphs.out_neighbors(received), strict=True):
             sent[leader] += Traffic(nbytes=len(peers) * nbytes, messages=len(peers))
         flows = [(leaders[j], leaders[i], nbytes) for i, peers in enumerate(received) for j in peers]
@@ -230,13 +231,17 @@ class _NeighbourModelAverager:
     """Exchanges models with graph neighbours. The local model is not modified until `combine`."""
 
     def __init__(self, strategy: DPSGD, seed: int, replica_group: ReplicaGroup, flats: Sequence[Tensor]) -> None:
-        self._graph, self._seed, self._replica_group, self._flats = strategy.graph, seed, replica_group, flats
+        self._graph = strategy.graph
+        self._seed = seed
+        self._replica_group = replica_group
+        self._flats = flats
         degree = len(gossip_graphs.in_neighbors(self._graph, replica_group.count)[replica_group.index])
         self._recv_buffers = [[torch.empty_like(flat) for flat in flats] for _ in range(degree)]
         self._works: list[dist.Work] = []
 
     def start(self, step: int) -> None:
-        replica_group, group = self._replica_group, self._replica_group.leaders
+        replica_group = self._replica_group
+        group = self._replica_group.leaders
         assert group is not None, "only leaders exchange"
         received = gossip_graphs.in_neighbors(self._graph, replica_group.count, self._seed, step)
         incoming = [
@@ -265,7 +270,8 @@ class _AllReduceModelAverager:
     """Averages over all workers by all-reducing a copy, so that the model stays usable meanwhile."""
 
     def __init__(self, replica_group: ReplicaGroup, flats: Sequence[Tensor]) -> None:
-        self._replica_group, self._flats = replica_group, flats
+        self._replica_group = replica_group
+        self._flats = flats
         self._copies = [torch.empty_like(flat) for flat in flats]
         self._works: list[dist.Work] = []
 
@@ -293,7 +299,10 @@ class _DPSGDHooks(GradientSyncHooks):
     saved = ("_step",)
 
     def __init__(self, strategy: DPSGD, replica_group: ReplicaGroup, ctx: Context, loop: TrainingLoop) -> None:
-        self._strategy, self._replica_group, self._ctx, self._model = strategy, replica_group, ctx, loop.model
+        self._strategy = strategy
+        self._replica_group = replica_group
+        self._ctx = ctx
+        self._model = loop.model
         layouts = bucket_layouts(trainable_parameters(loop.model), None)
         self._flats = self._flat_model(loop, layouts)
         super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=False)
@@ -347,7 +356,8 @@ class _DPSGDHooks(GradientSyncHooks):
 
         If several workers share a replica, only the first reports it.
         """
-        every, group = self._strategy.consensus_every, self._replica_group.leaders
+        every = self._strategy.consensus_every
+        group = self._replica_group.leaders
         if not every or self._step % every or group is None:
             return {}
         with torch.no_grad():
@@ -374,7 +384,8 @@ class _AttachedDPSGDHooks(_DPSGDHooks):
     sums_gradients = False  # each replica group has its own model
 
     def _flat_model(self, loop: TrainingLoop, layouts: Sequence[BucketLayout]) -> list[Tensor]:
-        self._copy, self._sent = FlatTensors(trainable_parameters(loop.model)), False
+        self._copy = FlatTensors(trainable_parameters(loop.model))
+        self._sent = False
         return self._copy.flats
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:

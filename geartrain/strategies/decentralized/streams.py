@@ -148,7 +148,8 @@ class Streams(Strategy):
         def drops_data(batch: int) -> bool:
             return self._step_cost(workload, place, batch, model).step_time * arrival_rate > batch
 
-        arrival_rate, high = self.arrival_rate, place.num_workers
+        arrival_rate = self.arrival_rate
+        high = place.num_workers
         while drops_data(high):
             high *= 2
             if high > MAX_INT_OPTION:
@@ -166,7 +167,8 @@ class Streams(Strategy):
         memory = {**exact.memory, **({"sequences": copies} if copies else {})}
         if not self.rounds or place.num_workers == 1:
             return replace(exact, memory=memory, notes=())
-        received, nbytes = gossip_graphs.in_neighbors(self.graph, place.num_workers), workload.gradient_bytes
+        received = gossip_graphs.in_neighbors(self.graph, place.num_workers)
+        nbytes = workload.gradient_bytes
         degree = max(map(len, received))
         flows = [(source, worker, nbytes) for worker, peers in enumerate(received) for source in peers]
         combining = cost_terms.memory_bound_op_time(place, 2 + 3 * degree, 1 + degree, workload, model)
@@ -191,7 +193,9 @@ class _FixedRateDataStream:
     """
 
     def __init__(self, ctx: Context, arrival_rate: float | None) -> None:
-        self._clock, self._rate, self.dropped = ctx.clock, arrival_rate, 0.0
+        self._clock = ctx.clock
+        self._rate = arrival_rate
+        self.dropped = 0.0
         self._since = ctx.clock.now() if arrival_rate else 0.0
 
     def take(self, batches: Batches) -> Batch:
@@ -218,13 +222,17 @@ class _GossipGradientExchange(BucketExchange):
 
     def __init__(self, ctx: Context, graph: gossip_graphs.GossipGraphName, rounds: int) -> None:
         received = gossip_graphs.in_neighbors(graph, ctx.num_workers)
-        self._sources, self._targets = received[ctx.rank], gossip_graphs.out_neighbors(received)[ctx.rank]
-        self._group, self._num_workers, self._rounds = ctx.workers, ctx.num_workers, rounds
+        self._sources = received[ctx.rank]
+        self._targets = gossip_graphs.out_neighbors(received)[ctx.rank]
+        self._group = ctx.workers
+        self._num_workers = ctx.num_workers
+        self._rounds = rounds
 
     def start(self, flat: Tensor) -> None:
         """Approximate an in-place all-reduce of the gradients `flat` by repeated averaging with neighbours."""
         flat.mul_(self._num_workers)
-        weight, buffers = 1 / (len(self._sources) + 1), [torch.empty_like(flat) for _ in self._sources]
+        weight = 1 / (len(self._sources) + 1)
+        buffers = [torch.empty_like(flat) for _ in self._sources]
         for _ in range(self._rounds):
             works = [
                 w for source, buffer in zip(self._sources, buffers, strict=True) for w in self._recv(buffer, source)
@@ -243,7 +251,10 @@ class _StreamsHooks(GradientSyncHooks):
     owns_step = True
 
     def __init__(self, strategy: Streams, stream: _FixedRateDataStream, ctx: Context, loop: TrainingLoop) -> None:
-        self._strategy, self._stream, self._ctx, self._loop = strategy, stream, ctx, loop
+        self._strategy = strategy
+        self._stream = stream
+        self._ctx = ctx
+        self._loop = loop
         self._models_differ = strategy.rounds > 0 and ctx.num_workers > 1
         layouts = bucket_layouts(trainable_parameters(loop.model), None)
         super().__init__(loop, layouts, self._make_gradient_exchange(), ctx.workers, overlap=False)

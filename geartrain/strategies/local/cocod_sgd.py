@@ -151,7 +151,10 @@ class LocalBatchSizeBalancer:
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self._num_samples: int | None = None
-        self._step_start, self._seconds, self._samples_seen, self._steps = 0.0, 0.0, 0, 0
+        self._step_start = 0.0
+        self._seconds = 0.0
+        self._samples_seen = 0
+        self._steps = 0
 
     def take(self, batches: Batches) -> Batch:
         batch = batches.take(self._num_samples)
@@ -204,5 +207,7 @@ class LocalBatchSizeBalancer:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         if state["workers"] != self._ctx.num_workers:
             return  # measure the speeds again
-        self._num_samples, self._seconds = state["num_samples"], state["seconds"]
-        self._samples_seen, self._steps = state["taken"], state["steps"]
+        self._num_samples = state["num_samples"]
+        self._seconds = state["seconds"]
+        self._samples_seen = state["taken"]
+        self._steps = state["steps"]

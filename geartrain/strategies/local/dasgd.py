@@ -106,7 +106,8 @@ class DaSGD(ModelAveraging):
 
 class _DaSGDHooks(AveragingHooks):
     def __init__(self, strategy: DaSGD, ctx: Context, loop: TrainingLoop) -> None:
-        self._local_weight, self._blends = strategy.local_weight, strategy.merge == "blend"
+        self._local_weight = strategy.local_weight
+        self._blends = strategy.merge == "blend"
         super().__init__(
             ctx, loop, PeriodicSchedule(period=strategy.period, delay=strategy.delay), keep_sent=not self._blends
         )

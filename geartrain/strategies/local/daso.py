@@ -33,7 +33,8 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
 )
 
-_PLATEAU_LOSS_RATIO, _PLATEAU_PATIENCE_EPOCHS = 0.95, 2
+_PLATEAU_LOSS_RATIO = 0.95
+_PLATEAU_PATIENCE_EPOCHS = 2
 """Threshold and patience for detecting a loss plateau, as in `ReduceLROnPlateau`.
 
 An epoch improves if its loss is below the ratio times the best loss. The patience is the number of epochs in a row that
@@ -154,7 +155,8 @@ class DASO(Strategy):
         )
         step = compute.forward_backward + intra_node_exposed + compute.update
         averaging = node_average_cost(placement, workload)
-        inter_node_seconds, broadcast_seconds = averaging.inter_node_time, averaging.broadcast_time
+        inter_node_seconds = averaging.inter_node_time
+        broadcast_seconds = averaging.broadcast_time
         reducing_steps = self.period
         if averaging.num_nodes > 1:
             reducing_steps = sum(map(self.initial_sync_schedule.should_all_reduce_gradients, range(self.period)))
@@ -226,7 +228,8 @@ class LossAdaptiveSyncSchedule:
         if self.num_bad_epochs < _PLATEAU_PATIENCE_EPOCHS:
             return replace(self, num_bad_epochs=self.num_bad_epochs + 1)
         if self.period > 1:
-            period, delay = self.period // 2, self.delay - 1
+            period = self.period // 2
+            delay = self.delay - 1
             local_skip = self.local_skip // 2
         else:
             period = max_period
@@ -241,7 +244,9 @@ class _DASOHooks(GradientSyncHooks):
     sums_gradients = False
 
     def __init__(self, strategy: DASO, ctx: Context, loop: TrainingLoop) -> None:
-        self._strategy, self._ctx, self._loop = strategy, ctx, loop
+        self._strategy = strategy
+        self._ctx = ctx
+        self._loop = loop
         parameters = trainable_parameters(loop.model)
         self._average = average = NodeAverage(ctx, parameters)
         super().__init__(
@@ -286,7 +291,8 @@ class _DASOHooks(GradientSyncHooks):
             self._placement_changed, self._last_sync_step = False, self._step
         if self._average.num_nodes == 1:
             return
-        step, delay = self._step, self._schedule.delay
+        step = self._step
+        delay = self._schedule.delay
         if self._is_epoch_end(step):
             self._adapt_averaging_period_to_loss()
         if self._is_blocking_model_average_step(step):
@@ -331,7 +337,9 @@ class _DASOHooks(GradientSyncHooks):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._step, self._last_sync_step = state["step"], state["last_sync_step"]
+        self._step = state["step"]
+        self._last_sync_step = state["last_sync_step"]
         self._average_start_step = state["average_start_step"]
-        self._schedule, self._loss = LossAdaptiveSyncSchedule(**state["schedule"]), state["loss"]
+        self._schedule = LossAdaptiveSyncSchedule(**state["schedule"])
+        self._loss = state["loss"]
         self._placement_changed = not self._average.load_state_dict(state["average"])

@@ -82,7 +82,8 @@ class _DiLoCoHooks(AveragingHooks):
 
     def __init__(self, strategy: DiLoCo, ctx: Context, loop: TrainingLoop) -> None:
         super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period))
-        self._lr, self._momentum = strategy.outer_lr, strategy.outer_momentum
+        self._lr = strategy.outer_lr
+        self._momentum = strategy.outer_momentum
         self._theta = self._average.clone_parameters()
         self._velocity = [torch.zeros_like(theta) for theta in self._theta]
 

@@ -83,7 +83,8 @@ def strategy_from_framework_config(path: Path, overrides: Mapping[str, str]) -> 
 
 def read_framework_config(path: Path) -> ParsedFrameworkConfig:
     """Read a DeepSpeed or Accelerate config. Raises `StrategyError` if it is invalid or cannot be modeled."""
-    settings, config = _FlattenedConfig(path), ParsedFrameworkConfig()
+    settings = _FlattenedConfig(path)
+    config = ParsedFrameworkConfig()
     (_read_accelerate if "distributed_type" in settings.unread else _read_deepspeed)(settings, config)
     return config
 

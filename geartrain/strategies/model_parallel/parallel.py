@@ -222,7 +222,8 @@ class Parallel(Strategy):
     def resolve_options(
         self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Parallel:
-        layout, resolved = self.layout(placement.num_workers), self
+        layout = self.layout(placement.num_workers)
+        resolved = self
         if workload is not None and workload.tp_pairs and not self.overrides:
             self._check_tensor_parallel_degree(workload, placement.num_workers)
         samples = cost_terms.local_batch_sizes(placement, batch, self.data_shard)
@@ -235,7 +236,8 @@ class Parallel(Strategy):
                 "rank.\n  give a larger batch, or fewer micro-batches"
             )
         if self.pp > 1 and not self.split_points and workload is not None:
-            chunks, device = self.pp * self.virtual_stages, placement.device(0)
+            chunks = self.pp * self.virtual_stages
+            device = placement.device(0)
             points = balanced_split_points(workload, layout, chunks, device, compute_model, self.framework)
             resolved = replace(resolved, split_points=points)
         resolved.roles(placement.num_workers)

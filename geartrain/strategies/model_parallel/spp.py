@@ -156,7 +156,8 @@ class SPP(UnevenPipelineStrategy):
             raise StrategyError("spp: split_points follows from the plan; give plan instead, like plan=2@0/1@1+2")
 
     def _check_stage_plan(self, plan: StagePlan) -> None:
-        stages, chunks = len(plan.stages), len(plan.stages[0].blocks_per_chunk)
+        stages = len(plan.stages)
+        chunks = len(plan.stages[0].blocks_per_chunk)
         if self.pp not in (None, stages) or chunks != self.virtual_stages:
             raise StrategyError(
                 f"spp: plan={plan} has {stages} stage(s) of {chunks} chunk(s), "
@@ -211,7 +212,8 @@ class SPP(UnevenPipelineStrategy):
         return WorkloadStageCostModel(with_sequential_blocks(workload), place, batch, self.num_microbatches, model)
 
     def _check_microbatch_size(self, plan: StagePlan, batch: int) -> None:
-        max_replicas, min_samples = max(len(stage.ranks) for stage in plan.stages), batch // self.num_microbatches
+        max_replicas = max(len(stage.ranks) for stage in plan.stages)
+        min_samples = batch // self.num_microbatches
         if max_replicas > min_samples:
             raise StrategyError(
                 f"spp: plan={plan} splits a micro-batch among {max_replicas} workers, but the smallest of the "
@@ -221,7 +223,8 @@ class SPP(UnevenPipelineStrategy):
 
     def _search_stage_plan(self, costs: WorkloadStageCostModel) -> StagePlan:
         """Partition the model for each number of stages, and return the plan with the shortest step."""
-        devices, num_blocks = costs.num_devices, costs.num_blocks
+        devices = costs.num_devices
+        num_blocks = costs.num_blocks
         order: Sequence[int] = range(devices)
         if self.device_order == "min_cut":
             order = min_cut_order(_bandwidth_matrix(costs.placement))
@@ -231,7 +234,8 @@ class SPP(UnevenPipelineStrategy):
             if requested
             else range(1 + (self.virtual_stages > 1), min(devices, num_blocks // self.virtual_stages) + 1)
         )
-        plans, reasons = list[tuple[float, StagePlan]](), list[str]()
+        plans = list[tuple[float, StagePlan]]()
+        reasons = list[str]()
         for count in counts:
             try:
                 plan, _ = partition_stages(
@@ -261,7 +265,8 @@ class SPP(UnevenPipelineStrategy):
                     costs.stage_fits(blocks, candidate.ranks_of_chunk(i)) for i, blocks in enumerate(candidate.chunks)
                 )
                 if fits and (step_time := self._plan_cost(costs, candidate).step_time) < seconds:
-                    seconds, plan = step_time, candidate
+                    seconds = step_time
+                    plan = candidate
         return seconds, plan
 
     def _interleave_stage_plan(self, plan: StagePlan, costs: WorkloadStageCostModel) -> StagePlan:

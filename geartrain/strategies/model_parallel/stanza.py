@@ -99,7 +99,8 @@ class Stanza(UnevenPipelineStrategy):
             raise StrategyError(
                 "stanza cannot find the dense layers of an untraced model; name the first in split_points"
             )
-        ranks, num_dense = tuple(range(num_workers)), self.dense_workers or 1
+        ranks = tuple(range(num_workers))
+        num_dense = self.dense_workers or 1
         return PipelineChunkPlacement((self.split_points,), (ranks[:-num_dense], ranks[-num_dense:]))
 
     @property
@@ -151,7 +152,8 @@ def find_first_dense_module(workload: Workload) -> str:
     Raises:
         StrategyError: If the model does not end in such blocks.
     """
-    blocks, first_module = with_sequential_blocks(workload).blocks, None
+    blocks = with_sequential_blocks(workload).blocks
+    first_module = None
     for block in reversed(blocks[1:]):
         shapes = [parameter.shape for parameter in workload.parameters if block.contains(parameter.name)]
         if any(len(shape) > 2 for shape in shapes) or (len(block.shape) > 1 and block is not blocks[-1]):

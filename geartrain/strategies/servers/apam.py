@@ -120,8 +120,10 @@ class APAM(AsyncServerStrategy):
     ) -> Cost:
         kernels, tensors = _UPDATE_COST_BY_OPTIMIZER[self.rule]
         if self.weight_decay:
-            kernels, tensors = kernels + 1, tensors + 3
-        numel, nbytes = workload.num_parameters, workload.gradient_bytes
+            kernels = kernels + 1
+            tensors = tensors + 3
+        numel = workload.num_parameters
+        nbytes = workload.gradient_bytes
         work = OpCost("update", kernels * numel, tensors * nbytes, workload.dtype, kernels)
         update_seconds = cost_terms.op_time(work, placement, placement.num_workers, compute_model)
         history_size = self.max_delay + 1 if self.max_delay else 0
@@ -144,13 +146,16 @@ class AMSGradUpdateRule(Stateful):
     saved = ("_k", "m", "v", "vhat")
 
     def __init__(self, strategy: APAM, flat: Tensor, gradient: Tensor | None = None) -> None:
-        self._strategy, self._x, self._k = strategy, flat, 0
+        self._strategy = strategy
+        self._x = flat
+        self._k = 0
         self.gradient = torch.zeros_like(flat) if gradient is None else gradient
         self.m, self.v, self.vhat = (torch.zeros_like(flat) for _ in range(3))
 
     def apply(self, lr_factor: float = 1.0) -> None:
         """Update the parameters with `gradient`, at `lr_factor` times the learning rate."""
-        s, g = self._strategy, self.gradient
+        s = self._strategy
+        g = self.gradient
         self._k += 1
         if s.weight_decay:
             g = g.add(self._x, alpha=s.weight_decay)
@@ -168,7 +173,8 @@ class AMSGradUpdateRule(Stateful):
         self._x.addcdiv_(self.m, second.sqrt().add_(s.eps), value=-lr_factor * self._learning_rate())
 
     def _learning_rate(self) -> float:
-        s, k = self._strategy, self._k
+        s = self._strategy
+        k = self._k
         alpha = s.lr / math.sqrt(k) if s.lr_schedule == "inverse_root" else s.lr
         if not s.bias_correction or s.rule == "sgd":
             return alpha
@@ -183,7 +189,8 @@ class _AMSGradServerOptimizer(Stateful):
 
     def __init__(self, strategy: APAM, task_optimizer: ShardOptimizer) -> None:
         flat, self.gradient = task_optimizer.shards[0]
-        self._rule, self._task_optimizer = AMSGradUpdateRule(strategy, flat, self.gradient), task_optimizer
+        self._rule = AMSGradUpdateRule(strategy, flat, self.gradient)
+        self._task_optimizer = task_optimizer
 
     def apply(self, staleness: Sequence[int]) -> None:
         optimizer = self._task_optimizer

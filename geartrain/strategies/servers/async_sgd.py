@@ -113,7 +113,8 @@ class AsyncSGD(AsyncServerStrategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        numel, tensors = workload.num_parameters, len(workload.parameters)
+        numel = workload.num_parameters
+        tensors = len(workload.parameters)
         update_seconds = cost_terms.update_time(
             placement, placement.num_workers, numel, tensors, workload, compute_model
         )
@@ -135,7 +136,10 @@ class _StalenessScaledUpdate(Stateful):
     saved = ("_optimizer", "_updates")
 
     def __init__(self, strategy: AsyncSGD, optimizer: ShardOptimizer, max_staleness: int) -> None:
-        self._strategy, self._optimizer, self._max_staleness, self._updates = strategy, optimizer, max_staleness, 0
+        self._strategy = strategy
+        self._optimizer = optimizer
+        self._max_staleness = max_staleness
+        self._updates = 0
         _, self.gradient = optimizer.shards[0]
 
     def apply(self, staleness: Sequence[int]) -> None:

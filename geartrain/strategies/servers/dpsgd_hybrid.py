@@ -154,7 +154,8 @@ class _DeltaSumServerOptimizer(Stateful):
     """Server update rule that adds each received delta to the model."""
 
     def __init__(self, flat: Tensor) -> None:
-        self._flat, self.gradient = flat, torch.zeros_like(flat)
+        self._flat = flat
+        self.gradient = torch.zeros_like(flat)
 
     def apply(self, staleness: Sequence[int]) -> None:
         self._flat.add_(self.gradient)
@@ -172,7 +173,9 @@ class _HogwildWorker(Stateful, Worker):
     saved = ("model", "_optimizer", "_backward", "_pulled", "_steps")
 
     def __init__(self, strategy: DPSGDHybrid, ctx: Context, task: Task, machine: dist.ProcessGroup) -> None:
-        self._ctx, self._machine, self._period = ctx, machine, strategy.period
+        self._ctx = ctx
+        self._machine = machine
+        self._period = strategy.period
         self.model, layout, flat = build_flat_model(ctx, task)
         # Processes share only host memory, so a GPU trains a replica and adds its updates to the shared model.
         self._gpu_replica = flat if flat.is_cuda else None
@@ -181,12 +184,15 @@ class _HogwildWorker(Stateful, Worker):
             self._shared = ctx.tensor_shared_within_node(flat).copy_(flat)
         else:
             self._shared = flatten_parameters(layout, out=ctx.tensor_shared_within_node(flat))
-        self._is_leader, self._pulled = machine.rank() == 0, flat  # the weights last pulled from the server
+        # the weights last pulled from the server
+        self._is_leader = machine.rank() == 0
+        self._pulled = flat
         self._backward = TaskBackward(task, self.model)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
         self._optimizer = OptimizerStep(task, self.model)
         self._server = AsyncServerClient(ctx, self._shared)
-        self._steps, self._started = 0, False
+        self._steps = 0
+        self._started = False
 
     def step(self, batches: Batches) -> StepResult:
         if not self._started:

@@ -146,9 +146,11 @@ class HybridSGDWorker(SparseLinearWorker):
     def __init__(self, ctx: Context, task: Task, replicas: int, unroll: int, period: int | None) -> None:
         feature_shards = ctx.num_workers // replicas
         super().__init__(ctx, task, feature_shards)
-        self._unroll, self._period = unroll, period
+        self._unroll = unroll
+        self._period = period
         mesh = ctx.mesh(("samples", replicas), ("features", feature_shards))
-        self._across_replicas, self._within_replica = mesh.get_group("samples"), mesh.get_group("features")
+        self._across_replicas = mesh.get_group("samples")
+        self._within_replica = mesh.get_group("features")
         self._scratch = np.zeros(self.weights.shape[1])
         if ctx.num_workers > 1:
             self.notes = (f"grid: {replicas} replica(s) x {feature_shards} feature shard(s), unroll={unroll}",)
@@ -177,9 +179,11 @@ class HybridSGDWorker(SparseLinearWorker):
         self, shard: SparseBatchShard, rule: SgdHyperparameters, scale: float, bounds: NDArray[np.int64]
     ) -> float:
         """Train on the mini-batches between the row numbers `bounds` with one all-reduce. Return the summed loss."""
-        kernels, weights = self._kernels, self.weights
+        kernels = self._kernels
+        weights = self.weights
         products = kernels.compute_scores_and_gram_matrix(shard.csr, weights, bounds, self._scratch)
-        rows, nonzeros_per_row = int(bounds[-1] - bounds[0]), shard.num_nonzeros / len(shard.positions)
+        rows = int(bounds[-1] - bounds[0])
+        nonzeros_per_row = shard.num_nonzeros / len(shard.positions)
         add_simulated_op_time(
             _unrolled_updates_cost(rows, len(products) - rows * len(weights), nonzeros_per_row, len(weights))
         )

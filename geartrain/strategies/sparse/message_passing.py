@@ -55,7 +55,8 @@ class NeighborSum:
         self._sources = source[order]
         self._sorted_weights = None if weights is None else weights[order]
         self._offsets = self.counts.cumsum(0) - self.counts
-        self._edge_index, self._weights = edge_index, weights
+        self._edge_index = edge_index
+        self._weights = weights
 
     @cached_property
     def transposed(self) -> NeighborSum:
@@ -155,7 +156,8 @@ class _MessagePassingAdapter:
     reducer: CrossPartitionReducer | None
 
     def layer_attribute_patches(self) -> dict[str, Any]:
-        layer, layers = self.layer, import_graph_library().nn
+        layer = self.layer
+        layers = import_graph_library().nn
         if layer.aggr not in _SUM_OR_MEAN_AGGREGATIONS:
             if self.reducer is None:
                 return {}
@@ -181,7 +183,8 @@ class _MessagePassingAdapter:
 
     def _propagate_with_full_degrees(self, edge_index: Tensor, x: Tensor, edge_weight: Tensor | None) -> Tensor:
         """Aggregate as `GCNConv` does, rescaling to make up for neighbors that are missing from the subgraph."""
-        graph, is_weighted = self.subgraph, edge_weight is not None
+        graph = self.subgraph
+        is_weighted = edge_weight is not None
         if edge_index is not graph.edge_index or (
             is_weighted and edge_weight is not graph.edge_inputs.get("edge_weight")
         ):
@@ -232,7 +235,8 @@ class _MessagePassingAdapter:
 
     def _compute_attention_weights(self, edge_index: Tensor, **inputs: Any) -> Tensor:
         """Return GAT's `(edges, heads)` weights, with the softmax taken over the edges of all graph partitions."""
-        layer, is_root = self.layer, self.subgraph.is_root
+        layer = self.layer
+        is_root = self.subgraph.is_root
         assert self.reducer is not None and is_root is not None
         if inputs.get("edge_attr") is not None and layer.lin_edge is not None:
             raise StrategyError("attention over edge features cannot be partitioned")

@@ -37,7 +37,8 @@ def find_subgraph_output_mismatch(
     """
     with fork_rng(0), torch.no_grad():
         graph = build_dry_run_graph(task.unwrap(GraphTask).graph_source.load())
-        reference, model = build_dry_run_model(task, training), build_dry_run_model(task, training)
+        reference = build_dry_run_model(task, training)
+        model = build_dry_run_model(task, training)
         with _DropoutDisabled():
             expected = _compute_reference_outputs(task, reference, graph)
             is_random = training and not torch.equal(

@@ -162,7 +162,8 @@ class SymSGDWorker(SparseLinearWorker):
             self._projection_rows = sample_sparse_projection(rng, num_rows, self._options.projection_dim)
 
     def _train_on_batch(self, shards: list[SparseBatchShard], rule: SgdHyperparameters) -> float:
-        total_decay, loss = rule.cumulative_weight_decay(shards[0].global_batch_size), 0.0
+        total_decay = rule.cumulative_weight_decay(shards[0].global_batch_size)
+        loss = 0.0
         for shard in shards:
             if shard.columns is None:  # a single worker has nothing to combine
                 loss += self._run_per_sample_sgd(
@@ -178,7 +179,8 @@ class SymSGDWorker(SparseLinearWorker):
         self, shard: SparseBatchShard, features: NDArray[np.int64], rule: SgdHyperparameters
     ) -> float:
         initial = self.weights.take(features, axis=1)
-        local, projection = initial.copy(), self._choose_random_projection(len(features))
+        local = initial.copy()
+        projection = self._choose_random_projection(len(features))
         jacobians = np.repeat(projection[None], self._num_jacobians, axis=0)
         add_simulated_op_time(compiled_cpu_loop_cost(local.size, jacobians.size))
         loss = self._run_per_sample_sgd(
@@ -211,7 +213,8 @@ class SymSGDWorker(SparseLinearWorker):
 
     def _send_weights_to_next_rank(self, features: NDArray[np.int64]) -> None:
         """Send the weights of `features` to the next rank, and take the final weights from the last rank."""
-        ctx, last_rank = self._ctx, self._ctx.num_workers - 1
+        ctx = self._ctx
+        last_rank = self._ctx.num_workers - 1
         payload = np.vstack([features, self.weights.take(features, axis=1)])
         add_simulated_op_time(compiled_cpu_loop_cost(payload.size))
         for array in (np.array([len(features)]), payload):

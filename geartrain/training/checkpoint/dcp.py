@@ -65,7 +65,8 @@ def _map_tensors(state: Mapping[str, Any], convert: Callable[[str, str, Any], An
                     del converted[key]
         return converted
 
-    result, entries = dict(state), _model_and_optimizer_entries(state)
+    result = dict(state)
+    entries = _model_and_optimizer_entries(state)
     if "model" in entries:
         result["model"] = convert_all("model", entries["model"])
     if "optimizer" in entries:
@@ -106,7 +107,10 @@ class DistributedCheckpointWriter:
     """
 
     def __init__(self, folder: Path, rank: int, num_workers: int, state: Mapping[str, Any]) -> None:
-        self._folder, self._rank, self._num_workers, self._state = folder, rank, num_workers, state
+        self._folder = folder
+        self._rank = rank
+        self._num_workers = num_workers
+        self._state = state
         self._shards: dict[str, tuple[tuple[int, ...], str]] = {}  # offsets and digest, by key
 
     def _staging_folder(self, rank: int) -> Path:
@@ -183,7 +187,8 @@ def _read_from_staging_folder(read: Callable[[Path], Any], folder: Path) -> Any:
 
 def _write_rank_shards(folder: Path, file_index: int, entries: dict[str, Any], include: Callable[[str], bool]) -> None:
     """Write the entries whose DCP key is selected by `include`, with metadata that describes only them."""
-    planner, writer = DefaultSavePlanner(flatten_sharded_tensors=False), FileSystemWriter(folder)
+    planner = DefaultSavePlanner(flatten_sharded_tensors=False)
+    writer = FileSystemWriter(folder)
     planner.set_up_planner(entries, is_coordinator=True)
     items = [item for item in planner.create_local_plan().items if include(item.index.fqn)]
     (plan,), metadata = create_default_global_save_plan([SavePlan(items)])
@@ -285,10 +290,12 @@ def load_placeholder_tensors(folder: Path, state: Mapping[str, Any], template: M
     targets: dict[str, Any] = {}
 
     def allocate(key: str, name: str, saved: SharedTensor) -> Tensor:
-        entry, like = metadata.state_dict_metadata[key], template.get(name)
+        entry = metadata.state_dict_metadata[key]
+        like = template.get(name)
         if not isinstance(entry, TensorStorageMetadata):
             raise ValueError(f"{key} is not a tensor")
-        dtype, tensor = entry.properties.dtype, saved.local
+        dtype = entry.properties.dtype
+        tensor = saved.local
         if isinstance(like, DTensor) and like.shape == entry.size:
             tensor = torch.zeros_like(like, dtype=dtype)
             if saved.local is not None:

@@ -148,7 +148,8 @@ class _MetadataSchema:
 
 def read_dcp_metadata(folder: Path) -> Metadata:
     """Return the metadata of the distributed checkpoint in `folder`. Raises `ConfigurationError` if it is invalid."""
-    path, description = folder / DCP_METADATA_FILE, "checkpoint index"
+    path = folder / DCP_METADATA_FILE
+    description = "checkpoint index"
     data = read_bytes(path, description, ConfigurationError, MAX_INDEX_BYTES)
     with report_invalid_state(folder):
         parsed = _PickleParser().parse(data)

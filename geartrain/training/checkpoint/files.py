@@ -32,7 +32,9 @@ from geartrain.training.core.strategy import Strategy
 FORMAT_VERSION = 3
 """Version of the checkpoint folder layout."""
 
-METADATA_FILE, LOG_DIR, STAGING_DIR = "checkpoint.json", "log", "staging"
+METADATA_FILE = "checkpoint.json"
+LOG_DIR = "log"
+STAGING_DIR = "staging"
 
 Checksums = Mapping[
     Annotated[str, Field(pattern=r"^([\w-]+/)?\.?\w[\w.-]*$")], Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
@@ -114,10 +116,8 @@ class CheckpointMetadata:
 
 def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
     """Read a checkpoint's metadata. Raises `ConfigurationError` if it is missing or corrupt."""
-    info, description = (
-        read_checksummed_json(checkpoint / METADATA_FILE, "checkpoint"),
-        "resumable checkpoint",
-    )
+    info = read_checksummed_json(checkpoint / METADATA_FILE, "checkpoint")
+    description = "resumable checkpoint"
     if info.pop("format", None) != FORMAT_VERSION:
         raise ConfigurationError(
             f"{str(checkpoint)!r} is not a {description}: it was written by another version of geartrain"

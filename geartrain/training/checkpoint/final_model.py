@@ -30,7 +30,8 @@ from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.worker import Worker
 from geartrain.training.task.definition import Task
 
-MODEL_DIR, WEIGHTS_DIR = "model", "final-weights"
+MODEL_DIR = "model"
+WEIGHTS_DIR = "final-weights"
 """Subfolders of a run with its final model as safetensors, and as the distributed checkpoint that the workers wrote."""
 
 TARGET_WEIGHTS_DIR = "target-weights"
@@ -104,7 +105,8 @@ def save_model(task: Task, model: nn.Module, folder: Path) -> None:
 
 def _untied_state_dict(model: nn.Module) -> dict[str, Tensor]:
     """Return the `state_dict` with a copy of tied weights under each name, so that it loads with `strict=True`."""
-    tensors, storages = {}, set()
+    tensors = {}
+    storages = set()
     for name, value in model.state_dict().items():
         storage = value.untyped_storage().data_ptr()
         tensors[name] = (value.clone() if storage in storages else value).contiguous()

@@ -104,7 +104,10 @@ class CheckpointManager:
     def __init__(self, config: CheckpointConfig, run: dict[str, Any], ctx: Context, strategy: Strategy) -> None:
         if ctx.uses_meta_tensors:
             raise ConfigurationError("a timing-only run (meta=True) has no state to save; leave out the checkpoints")
-        self._config, self._run_identity, self._ctx, self._strategy = config, run, ctx, strategy
+        self._config = config
+        self._run_identity = run
+        self._ctx = ctx
+        self._strategy = strategy
         self._resumed_from = read_checkpoint_metadata(config.resume) if config.resume else None
         if self._resumed_from:
             self._resumed_from.check_resumable(run, strategy, ctx.num_workers, ctx.world_size - ctx.num_workers)
@@ -240,7 +243,8 @@ class CheckpointManager:
         self, steps: int, state: Mapping[str, Any], data_files: Sequence[Path] = ()
     ) -> dict[int, dict[str, str]]:
         """Write this rank's state and log, wait for all ranks, and return the checksums of each rank's files."""
-        ctx, folder = self._ctx, self._config.folder
+        ctx = self._ctx
+        folder = self._config.folder
         checkpoint = temp_checkpoint_path(folder, steps)
         write_state(rank_folder(checkpoint, ctx.rank), {**state, "random": _get_rng_state(ctx)})
         segment_path = log_segment_path(folder / LOG_DIR, steps, ctx.rank)
@@ -258,7 +262,8 @@ class CheckpointManager:
 
     def _finalize_checkpoint(self, steps: int, checksums: Mapping[int, Mapping[str, str]]) -> None:
         """Write the metadata and rename the checkpoint. Runs on the lowest live rank after all have saved."""
-        folder, checkpoint = self._config.folder, temp_checkpoint_path(self._config.folder, steps)
+        folder = self._config.folder
+        checkpoint = temp_checkpoint_path(self._config.folder, steps)
         known = {name: checksum for files in checksums.values() for name, checksum in files.items()}
         info = {
             "format": FORMAT_VERSION,

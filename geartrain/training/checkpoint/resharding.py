@@ -13,7 +13,8 @@ class LazyWorkerStates(Sequence[dict[str, Any]]):
     """The saved states of `count` workers, each read from disk by `read(rank)` on access."""
 
     def __init__(self, count: int, read: Callable[[int], dict[str, Any]]) -> None:
-        self._ranks, self._read = range(count), read
+        self._ranks = range(count)
+        self._read = read
 
     def __len__(self) -> int:
         return len(self._ranks)

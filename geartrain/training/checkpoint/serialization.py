@@ -20,7 +20,8 @@ from geartrain.common.input_files import read_bytes
 from geartrain.common.output_files import set_default_permissions, wrap_write_errors, write_files_atomically
 from geartrain.common.typed_json import dump_tagged_json, load_tagged_json
 
-STATE_FILE, TENSOR_FILE = "state.json", "state.safetensors"
+STATE_FILE = "state.json"
+TENSOR_FILE = "state.safetensors"
 
 MAX_INDEX_BYTES = 2**30
 """Largest accepted size in bytes of a checkpoint's JSON state or DCP metadata file."""

@@ -27,7 +27,8 @@ class ValidatedBatchWeight:
     """
 
     def __init__(self, get_weight: Callable[[], float], ctx: Context) -> None:
-        self._get_weight, self._ctx = get_weight, ctx
+        self._get_weight = get_weight
+        self._ctx = ctx
         self._cached_weight: float | None = None
         self._group: dist.ProcessGroup | None = None
 
@@ -38,7 +39,8 @@ class ValidatedBatchWeight:
 
     def check_sums_to_one(self, step: int) -> None:
         """Raise `RunError` on all workers unless their fractions of the global batch sum to 1. Call once per step."""
-        local_weight, self._cached_weight = self(), None
+        local_weight = self()
+        self._cached_weight = None
         if self._ctx.uses_meta_tensors:
             return
         weights = [local_weight] if self._ctx.num_workers == 1 else self._all_gather_weights(local_weight)

@@ -179,7 +179,9 @@ class GradientBuckets:
         overlap: bool,
         in_order: bool = True,
     ) -> None:
-        self._on_ready, self._in_order, self._next_bucket = on_ready, in_order, 0
+        self._on_ready = on_ready
+        self._in_order = in_order
+        self._next_bucket = 0
         self._hooks: list[RemovableHandle] = []
         self.flat_buffers: list[Tensor] = []
         self.buckets: list[Bucket] = []
@@ -231,7 +233,8 @@ class GradientBuckets:
 
     def move_grad_to_bucket(self, parameter: nn.Parameter) -> None:
         """Make `parameter.grad` a view into its bucket, copying its current value (zeros if it is None)."""
-        view, gradient = self._slots[parameter].view, parameter.grad
+        view = self._slots[parameter].view
+        gradient = parameter.grad
         if gradient is view:
             return
         if gradient is None:

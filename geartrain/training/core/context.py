@@ -97,7 +97,11 @@ class Receiver:
         self, ctx: Context, like: torch.Tensor, group: dist.ProcessGroup, source: int | None, tag: int
     ) -> None:
         self._queue = ctx.queue()
-        self._ctx, self._like, self._group, self._source, self._tag = ctx, like, group, source, tag
+        self._ctx = ctx
+        self._like = like
+        self._group = group
+        self._source = source
+        self._tag = tag
         self._background_task = ctx.spawn(self._receive_loop, f"receiver-{tag}", daemon=True)
 
     def _receive_loop(self) -> None:
@@ -223,7 +227,8 @@ class Context(ABC):
             mesh = ctx.mesh(("replica", 4), ("shard", 8))    # on nodes of eight devices, each node is a row
             group = mesh.get_group("shard")
         """
-        names, sizes = tuple(name for name, _ in dimensions), tuple(size for _, size in dimensions)
+        names = tuple(name for name, _ in dimensions)
+        sizes = tuple(size for _, size in dimensions)
         if math.prod(sizes) != self.num_workers or min(sizes, default=0) < 1:
             shape_text = " x ".join(f"{name} {size}" for name, size in dimensions)
             raise ConfigurationError(

@@ -20,7 +20,9 @@ CoordinationMessage = list[Any]
 MEMBERSHIP_CHANGE = "change"
 """Entry type posted by the engine when nodes join or leave. All workers then save after the same step and exit."""
 
-PROGRESS_LOG_NAME, MEMBERSHIP_LOG_NAME, CHECKPOINT_LOG_NAME = "progress", "members", "checkpoint"
+PROGRESS_LOG_NAME = "progress"
+MEMBERSHIP_LOG_NAME = "members"
+CHECKPOINT_LOG_NAME = "checkpoint"
 CONTROL_LOG_NAMES = (PROGRESS_LOG_NAME, MEMBERSHIP_LOG_NAME, CHECKPOINT_LOG_NAME)
 """Names of the shared logs through which ranks coordinate. A worker's failure is announced in each of them."""
 

@@ -268,13 +268,14 @@ class GradientSyncHooks(StepHooks):
         *,
         overlap: bool,
     ) -> None:
-        self._get_batch_weight, self._skip_unused, self._static_graph = (
-            loop.batch_weight,
-            loop.skip_unused,
-            loop.static_graph,
-        )
-        self.exchange, self._workers, self._overlap = exchange, workers, overlap
-        self._sync_started, self._weight = False, 1.0
+        self._get_batch_weight = loop.batch_weight
+        self._skip_unused = loop.skip_unused
+        self._static_graph = loop.static_graph
+        self.exchange = exchange
+        self._workers = workers
+        self._overlap = overlap
+        self._sync_started = False
+        self._weight = 1.0
         self._parameters = [parameter for layout in layouts for parameter in layout.parameters]
         existing_grads = [parameter.grad for parameter in self._parameters]
         self._buckets = GradientBuckets(layouts, self._start_bucket, overlap=False)

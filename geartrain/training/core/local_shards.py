@@ -71,7 +71,8 @@ class LocalShards:
         """Return a skeleton module that holds the non-empty local shards and `buffers` under their names."""
         root = nn.Module()
         for name, tensor in {**{name: self.local[p] for name, p in self._named.items()}, **buffers}.items():
-            module, (*path, attribute) = root, name.split(".")
+            module = root
+            (*path, attribute) = name.split(".")
             for child in path:
                 if not hasattr(module, child):
                     module.add_module(child, nn.Module())

@@ -8,7 +8,9 @@ from geartrain.common.errors import RunError
 from geartrain.training.core.state_dict_mixin import Stateful
 from geartrain.training.task.definition import Task
 
-_INITIAL_SCALE, _GROWTH_INTERVAL = 2.0**16, 2000  # the defaults of torch.amp.GradScaler
+# the defaults of torch.amp.GradScaler
+_INITIAL_SCALE = 2.0**16
+_GROWTH_INTERVAL = 2000
 _MIN_SCALE = 2.0**-24  # the smallest positive float16
 
 
@@ -25,7 +27,9 @@ class LossScaler(Stateful):
     saved = ("scale", "_finite_steps")
 
     def __init__(self) -> None:
-        self.scale, self.overflowed, self._finite_steps = _INITIAL_SCALE, False, 0
+        self.scale = _INITIAL_SCALE
+        self.overflowed = False
+        self._finite_steps = 0
 
     @classmethod
     def for_task(cls, task: Task) -> LossScaler | None:

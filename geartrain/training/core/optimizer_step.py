@@ -50,7 +50,9 @@ class OptimizerStep:
         norm_exclude: Iterable[Tensor] = (),
         lr_scale: float = 1.0,
     ) -> None:
-        self._task, self._norm_group, self._norm_exclude = task, norm_group, {id(p) for p in norm_exclude}
+        self._task = task
+        self._norm_group = norm_group
+        self._norm_exclude = {id(p) for p in norm_exclude}
         self._named_parameters = dict(model.named_parameters())
         self.parameters = [p for p in self._named_parameters.values() if p.requires_grad]
         self.optimizer = task.build_optimizer(model) if self.parameters else torch.optim.SGD([{"params": []}])

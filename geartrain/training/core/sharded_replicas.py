@@ -51,9 +51,11 @@ class _ReplicaContext:
     """
 
     def __init__(self, parent: Context, peers: Sequence[Sequence[int]]) -> None:
-        self._parent, self._peers = parent, peers
+        self._parent = parent
+        self._peers = peers
         own = next(ranks for ranks in peers if parent.rank in ranks)
-        self.rank, self.nodes = own.index(parent.rank), tuple(parent.nodes[rank] for rank in own)
+        self.rank = own.index(parent.rank)
+        self.nodes = tuple(parent.nodes[rank] for rank in own)
         self.num_workers = self.world_size = len(own)
         self.workers = self.everyone = self.group(range(len(own)))
         self.control_plane = copy.copy(parent.control_plane)
@@ -80,7 +82,9 @@ class LocalShardStepHooks(StepHooks):
     """
 
     def __init__(self, inner: StepHooks, loop: TrainingLoop, shards: LocalShards) -> None:
-        self._inner, self._shards, self._parameters = inner, shards, trainable_parameters(loop.model)
+        self._inner = inner
+        self._shards = shards
+        self._parameters = trainable_parameters(loop.model)
         vars(self).update(owns_step=inner.owns_step, sums_gradients=inner.sums_gradients)
 
     def before_forward(self) -> None:

@@ -126,7 +126,8 @@ class OptionType:
 def _build_pydantic_validator(option: OptionType) -> pydantic.TypeAdapter[Any]:
     if option.type not in (int, float):
         return pydantic.TypeAdapter(option.type)
-    bounds, limit = option.range, option.type(option.max_magnitude)
+    bounds = option.range
+    limit = option.type(option.max_magnitude)
     lowest = -limit if bounds.min is None else max(bounds.min, -limit)
     highest = limit if bounds.max is None else min(bounds.max, limit)
     bounded: Any = Annotated[option.type, pydantic.Field(ge=lowest, le=highest, gt=bounds.above, lt=bounds.below)]

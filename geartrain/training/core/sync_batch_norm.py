@@ -99,7 +99,8 @@ class _DifferentiableAllReduce(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, group: dist.ProcessGroup) -> Tensor:
-        ctx.group, total = group, tensor.clone(memory_format=torch.contiguous_format)
+        ctx.group = group
+        total = tensor.clone(memory_format=torch.contiguous_format)
         dist.all_reduce(total, group=group)
         return total
 

@@ -43,11 +43,16 @@ class TaskBackward(Stateful):
     def __init__(
         self, task: Task, model: nn.Module, group: dist.ProcessGroup | None = None, scaler: LossScaler | None = None
     ) -> None:
-        self._task, self._model, self.group = task, model, group
-        self._parameters, self._nonfinite_flag_param = trainable_parameters(model), find_nonfinite_flag_param(model)
+        self._task = task
+        self._model = model
+        self.group = group
+        self._parameters = trainable_parameters(model)
+        self._nonfinite_flag_param = find_nonfinite_flag_param(model)
         self.scaler = scaler or LossScaler.for_task(task)
         self.on_rescale: Callable[[float], None] = lambda factor: None
-        self._items, self._samples, self._items_per_sample = 0.0, 0, 1.0
+        self._items = 0.0
+        self._samples = 0
+        self._items_per_sample = 1.0
         self._finite_flags: list[Tensor] = []
         self._hooks = [parameter.register_hook(self._unscale_gradient) for parameter in self._parameters if self.scaler]
 
@@ -55,14 +60,17 @@ class TaskBackward(Stateful):
         """Count a micro-batch's loss items, such as tokens, before backward. The `last` one all-reduces the count."""
         if loss.items is None:
             return
-        is_first, estimate = not self._samples, self._items_per_sample
+        is_first = not self._samples
+        estimate = self._items_per_sample
         self._items, self._samples = self._items + loss.items, self._samples + batch.num_samples
         if is_first:  # an estimate until all items are known
             self._items_per_sample = self._items / self._samples or 1.0
         if not last:
             return
         items, samples = self._all_reduce(self._items, self._samples)
-        self._items, self._samples, self._items_per_sample = 0.0, 0, items / samples or 1.0
+        self._items = 0.0
+        self._samples = 0
+        self._items_per_sample = items / samples or 1.0
         if not is_first:
             scale_tensors_in_place(
                 [p.grad for p in self._parameters if p.grad is not None], estimate / self._items_per_sample
@@ -90,7 +98,8 @@ class TaskBackward(Stateful):
 
     def check_overflow(self, loss: Tensor) -> bool:
         """Return whether a float16 gradient overflowed in the group, and adapt the scale. Call once per step."""
-        flags, self._finite_flags = self._finite_flags, []
+        flags = self._finite_flags
+        self._finite_flags = []
         if self.scaler is None or loss.is_meta:
             return False
         overflowed = bool(flags) and not torch.stack(flags).all()

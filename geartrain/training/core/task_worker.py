@@ -59,7 +59,10 @@ class TaskWorker(Worker):
         model: nn.Module | None = None,
         optimizer: OptimizerStep | None = None,
     ) -> None:
-        self._ctx, self._task, self._next_batch, self._num_microbatches = ctx, task, next_batch, num_microbatches
+        self._ctx = ctx
+        self._task = task
+        self._next_batch = next_batch
+        self._num_microbatches = num_microbatches
         self.model = task.build_model(ctx.seed).to(ctx.device) if model is None else model
         self._nonfinite_flag_param, self._parameters = (
             find_nonfinite_flag_param(self.model),
@@ -94,7 +97,8 @@ class TaskWorker(Worker):
         self._hook_handles = [parameter.register_post_accumulate_grad_hook(grad_hook) for parameter in hooked_params]
 
     def step(self, batches: Batches) -> StepResult:
-        batch, step_hooks = self._next_batch(batches).to(self._ctx.device), self.step_hooks
+        batch = self._next_batch(batches).to(self._ctx.device)
+        step_hooks = self.step_hooks
         self._batch = batch
         self._optimizer.zero_grad()
         step_hooks.before_forward()
@@ -141,7 +145,8 @@ class TaskWorker(Worker):
 
     def _forward_backward(self, batch: Batch) -> BatchLoss | None:
         """Compute the gradients and return the loss, or None if another worker's last loss was non-finite."""
-        loss, step_hooks = self._task.compute_loss(self.model, batch), self.step_hooks
+        loss = self._task.compute_loss(self.model, batch)
+        step_hooks = self.step_hooks
         if step_hooks.defers_updates:
             step_hooks.after_forward(self._nonfinite_flag_param)
             if not self._ctx.uses_meta_tensors and is_nonfinite(self._nonfinite_flag_param):

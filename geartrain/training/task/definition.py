@@ -267,7 +267,8 @@ class Task(CloudpickleMixin):
         """
         if self._parts.eval_data is None or (device := next(model.parameters()).device).type == "meta":
             return {}
-        sums, counts = defaultdict[str, float](float), defaultdict[str, float](float)
+        sums = defaultdict[str, float](float)
+        counts = defaultdict[str, float](float)
         for batch in self.eval_batches():
             for name, (mean, count) in self.evaluate_batch(model, batch.to(device)).items():
                 sums[name] += mean * count if count else 0.0

@@ -43,7 +43,8 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
         if type(task) is not Task and type(task).__module__.startswith("geartrain."):
             return ()
         with _wrap_task_argument_errors("train_data or collate_fn"):
-            first_batch, example = batches.take(), task.example_batch(min(batch, _TRIAL_BATCH_SIZE))
+            first_batch = batches.take()
+            example = task.example_batch(min(batch, _TRIAL_BATCH_SIZE))
         with _wrap_task_argument_errors("model"):
             model = _build_dry_run_model(task, seed)
         if model is None:

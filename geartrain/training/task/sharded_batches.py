@@ -47,17 +47,22 @@ class ShardedBatches(Batches):
                 + (f" and at most all samples ({source.size})" if source.size else "")
             )
         self.source = source
-        self._rank, self._num_workers, self._batch, self._seed = rank, num_workers, batch, seed
+        self._rank = rank
+        self._num_workers = num_workers
+        self._batch = batch
+        self._seed = seed
         self._reader = (_IterableDatasetReader if source.size is None else _MapStyleDatasetReader)(source, batch, seed)
         self._shard = shard_range(batch, num_workers, rank)
-        self._next_batch, self._next_sample = 0, 0
+        self._next_batch = 0
+        self._next_sample = 0
         self._use_loader_workers = False
         self._prefetched: Iterator[Any] | None = None
 
     def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
         """Set the local batch size of each worker; see `Batches.set_local_batch_sizes`."""
         start = sum(sizes[: self._rank])
-        self._shard, self._prefetched = range(start, start + sizes[self._rank]), None
+        self._shard = range(start, start + sizes[self._rank])
+        self._prefetched = None
 
     @contextmanager
     def prefetching(self) -> Iterator[None]:
@@ -68,7 +73,9 @@ class ShardedBatches(Batches):
         try:
             yield
         finally:
-            self._use_loader_workers, self._prefetched = False, None  # releasing the iterator stops the processes
+            # releasing the iterator stops the processes
+            self._use_loader_workers = False
+            self._prefetched = None
 
     def take(self, num_samples: int | None = None) -> Batch:
         """Return this worker's shard of the next global batch, or `num_samples` from its local stream.
@@ -76,7 +83,8 @@ class ShardedBatches(Batches):
         In both cases the batch's weight is its size divided by the global batch size.
         """
         if num_samples is None:
-            data, num_samples = self._load_next_shard(), len(self._shard)
+            data = self._load_next_shard()
+            num_samples = len(self._shard)
             self._next_batch += 1
         elif num_samples < 1:
             raise TaskError(f"a local batch needs at least one sample, got {num_samples}")
@@ -118,7 +126,8 @@ class ShardedBatches(Batches):
             f"{key} {state.get(key)!r}, here {expected[key]!r}" for key in expected if state.get(key) != expected[key]
         ]:
             raise TaskError(f"the saved data position is from another run: {'; '.join(mismatches)}")
-        self._next_batch, self._prefetched = state["next_batch"], None
+        self._next_batch = state["next_batch"]
+        self._prefetched = None
         self._next_sample = state["next_sample"] * state.get("num_workers", 1) // self._num_workers
 
     def _sampling_config(self) -> dict[str, Any]:
@@ -143,7 +152,9 @@ class _BatchReader(CloudpickleMixin, Dataset[Any]):
     """
 
     def __init__(self, source: DataSource, batch: int, seed: int) -> None:
-        self._source, self._batch, self._seed = source, batch, seed
+        self._source = source
+        self._batch = batch
+        self._seed = seed
 
     def __getitem__(self, key: tuple[int, range]) -> Any:
         index, shard = key
@@ -185,7 +196,8 @@ class _MapStyleDatasetReader(_BatchReader):
         return self._source.load(self._epoch_order(epoch)[start + shard.start : start + shard.stop])
 
     def read_local_samples(self, rank: int, num_workers: int, positions: range) -> Any:
-        shard, chunks = shard_range(self._size, num_workers, rank), []
+        shard = shard_range(self._size, num_workers, rank)
+        chunks = []
         while positions:
             epoch, offset = divmod(positions.start, len(shard))
             chunk = shard[offset : offset + len(positions)]
@@ -208,7 +220,8 @@ class _IterableDatasetReader(_BatchReader):
     def __init__(self, source: DataSource, batch: int, seed: int) -> None:
         super().__init__(source, batch, seed)
         self._stream: Iterator[list[Any]] | None = None
-        self._index, self._samples = -1, list[Any]()
+        self._index = -1
+        self._samples = list[Any]()
 
     def read_global_batch_shard(self, index: int, shard: range) -> Any:
         return self._source.collate(self._seek_global_batch(index)[shard.start : shard.stop])
@@ -219,7 +232,8 @@ class _IterableDatasetReader(_BatchReader):
 
     def _seek_global_batch(self, index: int) -> list[Any]:
         if self._stream is None or index < self._index:
-            self._stream, self._index = self._global_batches(), -1
+            self._stream = self._global_batches()
+            self._index = -1
         while self._index < index:
             self._index += 1
             with self.isolated_rng(0, f"stream {self._index}"):  # all workers must see the same shuffle

@@ -141,7 +141,8 @@ class _AttachContextManager(AbstractContextManager[Optimizer]):
     """
 
     def __init__(self, block: AbstractContextManager[Optimizer]) -> None:
-        self._block, self._entered = block, False
+        self._block = block
+        self._entered = False
 
     def __enter__(self) -> Optimizer:
         if self._entered:

@@ -15,7 +15,8 @@ from geartrain.training.user_loop.wrappers import check_model_not_distributed, c
 
 def check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on_shards: bool = False) -> None:
     """Raise `StrategyError` if the strategy, model and optimizer are incompatible. Does not communicate."""
-    model, optimizer = loop.model, loop.optimizer
+    model = loop.model
+    optimizer = loop.optimizer
     if ctx.role != "worker":
         raise StrategyError(f"rank {ctx.rank} is a {ctx.role}, not a worker: only workers can attach a training loop")
     if not strategy.requirements.attachable:

@@ -85,7 +85,8 @@ class _ParamGroupView(MutableMapping[str, Any]):
     """View of an optimizer parameter group that replaces "params" by local shards and shares all hyperparameters."""
 
     def __init__(self, group: dict[str, Any], parameters: list[Tensor]) -> None:
-        self._group, self._parameters = group, parameters
+        self._group = group
+        self._parameters = parameters
 
     def __getitem__(self, key: str) -> Any:
         return self._parameters if key == "params" else self._group[key]

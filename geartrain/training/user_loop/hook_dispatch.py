@@ -47,7 +47,8 @@ class HookDispatcher:
     step_hooks: StepHooks
 
     def __init__(self, loop: TrainingLoop, ctx: Context) -> None:
-        self._loop, self._ctx = loop, ctx
+        self._loop = loop
+        self._ctx = ctx
         optimizer = OptimizerWrapper(loop.optimizer, self._step_underlying_optimizer)
         self.strategy_loop = replace(loop, optimizer=optimizer, recompute_gradients=self._recompute_gradients)
         self._parameters = trainable_parameters(loop.model)
@@ -148,7 +149,9 @@ class HookDispatcher:
             self._sync_gradients()
 
     def _sync_gradients(self) -> None:
-        self._in_backward, self._backward_count, self._grads_synced = False, 0, True
+        self._in_backward = False
+        self._backward_count = 0
+        self._grads_synced = True
         self.step_hooks.after_backward()
         if isinstance(self._loop.batch_weight, ValidatedBatchWeight):
             self._loop.batch_weight.check_sums_to_one(self._step)
@@ -259,7 +262,8 @@ class HookDispatcher:
             self._is_recomputing = False
 
     def _step_underlying_optimizer(self, closure: Callable[[], Any] | None = None) -> Any:
-        previous, self._in_strategy_step = self._in_strategy_step, True
+        previous = self._in_strategy_step
+        self._in_strategy_step = True
         try:
             return self._loop.optimizer.step(*([] if closure is None else [closure]))
         finally:

@@ -33,7 +33,8 @@ class ManualGradSyncDetector:
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], ctx: Context) -> None:
-        self._parameters, self._ctx = parameters, ctx
+        self._parameters = parameters
+        self._ctx = ctx
         self._fingerprint_after_backward: Tensor | None = None
         self._collectives_after_backward = 0
         self._is_done = ctx.num_workers == 1 or ctx.uses_meta_tensors
@@ -41,10 +42,8 @@ class ManualGradSyncDetector:
     def on_backward_end(self) -> None:
         """Record a checksum of the gradients, to detect later whether the user's loop all-reduces them itself."""
         if not self._is_done:
-            self._fingerprint_after_backward, self._collectives_after_backward = (
-                self._gradient_checksum(),
-                num_collectives_started(),
-            )
+            self._fingerprint_after_backward = self._gradient_checksum()
+            self._collectives_after_backward = num_collectives_started()
 
     def detect_manual_sync(self) -> bool:
         """Return whether the loop has synchronized the gradients since backward ended.

@@ -23,7 +23,8 @@ class OptimizerWrapper(Optimizer):
 
     def __init__(self, wrapped: Optimizer, step: Callable[[Callable[[], Any] | None], Any]) -> None:
         # Skip Optimizer.__init__, which would create separate parameter groups.
-        self.wrapped, self._step_fn = wrapped, step
+        self.wrapped = wrapped
+        self._step_fn = step
 
     def __getattr__(self, name: str) -> Any:
         # Forward all other attributes, including the hook registries.

@@ -102,7 +102,9 @@ class ForwardParameterUseTracker:
         """Set each parameter's group index, which is passed to the callback just before forward needs that
         parameter.
         """
-        self._group_of, self._group_by_module, self.last_untriggered_group = group_of, {}, -1
+        self._group_of = group_of
+        self._group_by_module = {}
+        self.last_untriggered_group = -1
         for parameter, group in group_of.items():
             for module in self._trigger_modules[parameter]:
                 self._group_by_module[module] = max(group, self._group_by_module.get(module, -1))

@@ -93,7 +93,8 @@ def _find_parallel_wrapper_around_model(model: nn.Module) -> str | None:
     hooked_param_ids = {id(parameter) for parameter in model.parameters() if _has_live_grad_accumulator(parameter)}
     if not hooked_param_ids:
         return None
-    submodule_ids, wrappers = set(map(id, model.modules())), _parallel_wrapper_types()
+    submodule_ids = set(map(id, model.modules()))
+    wrappers = _parallel_wrapper_types()
     for obj in gc.get_objects():
         # Avoid `isinstance`, which can run arbitrary code on proxies and lazy modules.
         if not issubclass(type(obj), nn.Module | Optimizer) or id(obj) in submodule_ids:

@@ -26,7 +26,8 @@ class ModelParallelGroup(ABC):
     """
 
     def __init__(self, rank: int, size: int) -> None:
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self.shards = dict[Tensor, nn.Parameter]()
 
     @abstractmethod
@@ -105,7 +106,8 @@ class MeshModelParallelGroup(ModelParallelGroup):
 
     def __init__(self, mesh: DeviceMesh) -> None:
         super().__init__(mesh.get_local_rank(), mesh.size())
-        self._mesh, self._group = mesh, mesh.get_group()
+        self._mesh = mesh
+        self._group = mesh.get_group()
 
     def all_reduce(self, tensor: Tensor) -> Tensor:
         total = tensor.clone(memory_format=torch.contiguous_format)

@@ -48,7 +48,8 @@ class _AllToAllDispatcher:
     """
 
     def __init__(self, group: ModelParallelGroup, bins: Tensor, bins_per_rank: int) -> None:
-        self._group, self.order = group, bins.argsort(stable=True)
+        self._group = group
+        self.order = bins.argsort(stable=True)
         counts = bins.bincount(minlength=group.size * bins_per_rank).view(group.size, bins_per_rank)
         self._incoming = group.all_to_all(counts, [1] * group.size, [1] * group.size)
         self._send, self._receive = counts.sum(1).tolist(), self._incoming.sum(1).tolist()
@@ -87,13 +88,12 @@ class ExpertSplit(ModuleSplit):
         def route(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
             hidden, experts, weights = signature.bind(*args, **kwargs).arguments.values()
             dispatch = _AllToAllDispatcher(group, experts.flatten(), local_experts)
-            tokens, chosen = (
-                dispatch.dispatch_rows(hidden[dispatch.order // experts.shape[1]]),
-                dispatch.local_expert_indices(),
-            )
+            tokens = dispatch.dispatch_rows(hidden[dispatch.order // experts.shape[1]])
+            chosen = dispatch.local_expert_indices()
             received = len(tokens)
             if not received:  # A dummy token keeps this rank in the backward pass, whose collectives need it.
-                tokens, chosen = F.pad(tokens, (0, 0, 0, 1)), chosen.new_zeros(1)
+                tokens = F.pad(tokens, (0, 0, 0, 1))
+                chosen = chosen.new_zeros(1)
             shards = {name: local_parameter(module, name) for name in names}
             with override_attributes(module, {**shards, "num_experts": local_experts}):
                 outputs = forward(tokens, chosen.unsqueeze(1), weights.new_ones(len(tokens), 1))
@@ -153,7 +153,8 @@ def _flatten_embedding_bag_indices(bag: Any, input: Tensor, offsets: Tensor | No
     indices = input.flatten().long()
     positions = torch.arange(len(indices), device=input.device)
     if offsets is None:
-        bag_ids, num_bags = positions // input.shape[1], len(input)
+        bag_ids = positions // input.shape[1]
+        num_bags = len(input)
     else:
         bag_ids = torch.searchsorted(offsets.long(), positions, right=True) - 1
         num_bags = len(offsets) - bag.include_last_offset
@@ -173,7 +174,8 @@ def _sharded_embedding_bag(
     if bag.mode != "max" and per_sample_weights is None:
         return _sum_bags_on_owner_ranks(bag, group, input, offsets)
     vectors = _sharded_embedding_lookup(bag, group, input.flatten())
-    positions, padding = torch.arange(input.numel(), device=input.device).view_as(input), None
+    positions = torch.arange(input.numel(), device=input.device).view_as(input)
+    padding = None
     if bag.padding_idx is not None:
         vectors, padding = F.pad(vectors, (0, 0, 0, 1)), len(vectors)
         positions = positions.masked_fill(input == bag.padding_idx, padding)

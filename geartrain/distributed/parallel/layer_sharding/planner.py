@@ -105,8 +105,11 @@ def plan_splits(task: Task, model: nn.Module, layout: ParallelLayout, device: to
 
 class _SplitPlanner:
     def __init__(self, probe: VerificationModel, layout: ParallelLayout) -> None:
-        self._probe, self._layout, self._model = probe, layout, probe.model
-        self._notes, self._verified = dict[str, None](), set[ModuleSplit]()
+        self._probe = probe
+        self._layout = layout
+        self._model = probe.model
+        self._notes = dict[str, None]()
+        self._verified = set[ModuleSplit]()
         self._aliases = dict[Tensor, list[str]]()
         for name, parameter in self._model.named_parameters(remove_duplicate=False):
             self._aliases.setdefault(parameter, []).append(name)
@@ -115,7 +118,9 @@ class _SplitPlanner:
         ]
 
     def plan(self) -> SplitPlan:
-        pairs, experts, vocabulary = self._tp_pairs_by_block(), list(self._expert_splits()), self._vocabulary_splits()
+        pairs = self._tp_pairs_by_block()
+        experts = list(self._expert_splits())
+        vocabulary = self._vocabulary_splits()
         experts += self._sliced_linear_splits()
         self._probe.record_module_inputs(
             dict.fromkeys([*self._blocks, *pairs, *(split.module for split in experts + vocabulary)])
@@ -239,7 +244,8 @@ class _SplitPlanner:
         return first_tensor_argument((*args, *kwargs.values(), torch.empty(())), {})
 
     def _check_tensor_parallelism(self, splits: Sequence[ModuleSplit]) -> None:
-        details, plans = "".join(f"\n  {note}" for note in self._notes), self._layout.plans
+        details = "".join(f"\n  {note}" for note in self._notes)
+        plans = self._layout.plans
         if any(plan.tensor for plan in plans) and not splits:
             raise StrategyError(
                 f"tensor parallelism finds no linear layers to split in {type(self._model).__name__}; "
@@ -258,7 +264,8 @@ class _SplitPlanner:
         """
         if not any(plan.vocab_parallel for plan in self._layout.plans):
             return []
-        axes, called = self._layout.default.tensor, list(self._probe.calls)
+        axes = self._layout.default.tensor
+        called = list(self._probe.calls)
         modules = {name: self._model.get_submodule(name) for name in called}
         rows = {name: item.num_embeddings for name, item in modules.items() if isinstance(item, nn.Embedding)}
         widths = [(name, item.out_features) for name, item in modules.items() if type(item) is nn.Linear]
@@ -349,9 +356,11 @@ class _SplitPlanner:
         default = self._layout.default.context
         if any(exclude_axes(plan.context, default) for plan in self._layout.plans):
             raise StrategyError("an override can only use context axes of the default plan; add them there")
-        splits, attends = list[ModuleSplit](), dict[str, bool]()
+        splits = list[ModuleSplit]()
+        attends = dict[str, bool]()
         for block in self._blocks:
-            axes, kind = self._layout.plan_for(block).context, self._probe.kinds[block]
+            axes = self._layout.plan_for(block).context
+            kind = self._probe.kinds[block]
             if axes and kind not in attends:
                 attends[kind] = calls_attention(
                     self._model.get_submodule(block), *self._probe.recorded_arguments(block)
@@ -388,10 +397,8 @@ class _SplitPlanner:
                     yield self._verify_split_or_raise(self._activation_split(kind, block, moved))
 
     def _activation_split(self, kind: type[ActivationSplit], block: str, axes: MeshAxes) -> ActivationSplit:
-        (args, kwargs), batch_shapes = (
-            self._probe.recorded_arguments(block),
-            {(1,), self._input_hidden_states(block).shape[:1]},
-        )
+        (args, kwargs) = self._probe.recorded_arguments(block)
+        batch_shapes = {(1,), self._input_hidden_states(block).shape[:1]}
         arguments: list[tuple[int | str, object]] = [*enumerate(args), *kwargs.items()]
         leading = {key: {tensor.shape[:1] for tensor in tensors_in(value)} for key, value in arguments}
         unbatched = tuple(key for key, shapes in leading.items() if shapes and shapes.isdisjoint(batch_shapes))

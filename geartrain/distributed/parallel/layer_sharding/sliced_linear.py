@@ -30,10 +30,12 @@ class SlicedLinearSplit(ModuleSplit):
         module.forward = partial(self._forward, module, group)
 
     def _forward(self, module: nn.Module, group: ModelParallelGroup, input: Tensor) -> Tensor:
-        shard, device_type = local_parameter(module, "weight"), input.device.type
+        shard = local_parameter(module, "weight")
+        device_type = input.device.type
         if torch.is_autocast_enabled(device_type):
             dtype = torch.get_autocast_dtype(device_type)
-            input, shard = input.to(dtype), shard.to(dtype)
+            input = input.to(dtype)
+            shard = shard.to(dtype)
         matmul: Callable[..., Tensor] = _SlicedMatmul.apply
         num_slices = min(self.num_slices, shard.shape[1])
         output = matmul(input.reshape(-1, input.shape[-1]), shard, group, num_slices, output_dim(module) == 0)

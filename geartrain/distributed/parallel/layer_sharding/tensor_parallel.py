@@ -97,7 +97,9 @@ class _ShardedLinearPair:
     """The forward passes of paired column- and row-parallel linear layers, and their shared per-call state."""
 
     def __init__(self, pair: ColumnRowLinearPair, split: TensorParallelSplit, group: ModelParallelGroup) -> None:
-        self._pair, self._split, self._group = pair, split, group
+        self._pair = pair
+        self._split = split
+        self._group = group
         self._inputs = dict[Tensor, Tensor]()  # Columns with the same input share one collective.
         self._rank_rng = ExitStack()
 

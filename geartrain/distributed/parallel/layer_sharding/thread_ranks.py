@@ -22,7 +22,9 @@ def run_ranks_as_threads(size: int, device: torch.device, run: Callable[[ModelPa
     Raises:
         Exception: The error of a failing rank, or `RuntimeError` if the ranks issue different collectives.
     """
-    barrier, turn, messages = threading.Barrier(size), threading.Lock(), [None] * size
+    barrier = threading.Barrier(size)
+    turn = threading.Lock()
+    messages = [None] * size
     groups = [_ThreadedModelParallelGroup(rank, barrier, turn, messages, device) for rank in range(size)]
     with ThreadPoolExecutor(size) as pool:
         futures = [pool.submit(group.run, run) for group in groups]
@@ -39,7 +41,9 @@ class _ThreadedModelParallelGroup(ModelParallelGroup):
         self, rank: int, barrier: threading.Barrier, turn: threading.Lock, messages: list[Any], device: torch.device
     ) -> None:
         super().__init__(rank, barrier.parties)
-        self._barrier, self._turn, self._messages = barrier, turn, messages
+        self._barrier = barrier
+        self._turn = turn
+        self._messages = messages
         self._generators = [torch.default_generator]
         if device.type == "cuda":
             self._generators.append(torch.cuda.default_generators[device.index or 0])

@@ -38,7 +38,8 @@ def search_tp_shardings(
     try:
         return verify_tp_split(probe, replace(empty, pairs=tuple(options[0] for options in forms)), size), []
     except SplitMismatchError:
-        split, remarks = empty, []
+        split = empty
+        remarks = []
     for pair, options in zip(pairs, forms, strict=True):
         for form in options:
             try:

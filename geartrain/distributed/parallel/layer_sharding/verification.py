@@ -65,7 +65,8 @@ def verify_sharded_block(probe: VerificationModel, splits: Sequence[ModuleSplit]
 def _compare_sharded_block_with_original(
     probe: VerificationModel, block: nn.Module, splits: Sequence[ModuleSplit], size: int
 ) -> None:
-    name, convention = splits[0].module, splits[0].gradients
+    name = splits[0].module
+    convention = splits[0].gradients
     relative = [replace(split, module="") for split in splits]
 
     def run(module: nn.Module) -> _BlockOutputsAndGradients:

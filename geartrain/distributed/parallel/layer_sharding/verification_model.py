@@ -18,7 +18,8 @@ from torch import Tensor, nn
 from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.perf.capture.memory_tracker import tensors_in
 
-_NUM_SHARED_WEIGHT_OFFSETS, _SHARED_WEIGHT_OFFSET_STRIDE = 61, 16
+_NUM_SHARED_WEIGHT_OFFSETS = 61
+_SHARED_WEIGHT_OFFSET_STRIDE = 16
 """Count and spacing, in elements, of the offsets at which equally shaped random weights view one storage.
 
 Sharing the storage saves memory, and the offsets give the weights different values.
@@ -36,7 +37,8 @@ def copy_with_random_weights(model: nn.Module, device: torch.device) -> nn.Modul
     Parameters of equal shape overlap in memory, so the copy is only as large as one block of each kind. Random
     weights also expose errors that zero-initialized biases and gates would hide.
     """
-    storages, replacements = dict[object, Tensor](), dict[int, Any]()
+    storages = dict[object, Tensor]()
+    replacements = dict[int, Any]()
     for index, parameter in enumerate(model.parameters()):
         if parameter.is_floating_point():
             key = shape, dtype = parameter.shape, torch.promote_types(parameter.dtype, torch.float32)
@@ -105,10 +107,15 @@ class VerificationModel:
     """
 
     def __init__(self, model: nn.Module, loss: Callable[[nn.Module], Tensor], device: torch.device) -> None:
-        self.model, self.loss, self.device = copy_with_random_weights(model, device).train(), loss, device
-        self.calls, self.kinds, self.producers = Counter[str](), dict[str, str](), dict[str, str]()
+        self.model = copy_with_random_weights(model, device).train()
+        self.loss = loss
+        self.device = device
+        self.calls = Counter[str]()
+        self.kinds = dict[str, str]()
+        self.producers = dict[str, str]()
         self.reference_loss = math.nan
-        self._arguments, self._first_by_structure = dict[str, Any](), dict[str, str]()
+        self._arguments = dict[str, Any]()
+        self._first_by_structure = dict[str, str]()
         self._last_output: tuple[str, Callable[[], Tensor | None]] = "", lambda: None
         self._initial_buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
         drawing = self._find_module_types_using_rng()
@@ -127,7 +134,8 @@ class VerificationModel:
 
         def check_draws() -> None:
             nonlocal state
-            previous, state = state, self.rng_state()
+            previous = state
+            state = self.rng_state()
             if not torch.equal(previous, state):
                 drawing.add(stack[-1])
 

@@ -43,7 +43,8 @@ class VocabEmbeddingSplit(ModuleSplit):
 
 def local_embedding_shard(embedding: Any, group: ModelParallelGroup) -> dict[str, Any]:
     """Return the `weight` and `padding_idx` of this rank's rows of a sharded embedding."""
-    weight, padding = local_parameter(embedding, "weight"), embedding.padding_idx
+    weight = local_parameter(embedding, "weight")
+    padding = embedding.padding_idx
     shard_rows = -(-embedding.num_embeddings // group.size)
     holds_padding = padding is not None and padding // shard_rows == group.rank
     return {"weight": weight, "padding_idx": padding % shard_rows if holds_padding else None}
@@ -108,7 +109,9 @@ def _full_logits(tensor: Tensor) -> Tensor:
 
 def _run_op_on_logits_shard(name: str, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Return the result of an operation on the sharded logits `args[0]`, or None if it needs the full logits."""
-    shard, group, rest = args[0].as_subclass(Tensor), args[0].group, args[1:]
+    shard = args[0].as_subclass(Tensor)
+    group = args[0].group
+    rest = args[1:]
     if func is F.cross_entropy:
         return _cross_entropy(group, shard, *rest, **kwargs)
     if name in ("shape", "size", "view", "reshape", "flatten"):
@@ -139,7 +142,8 @@ def _cross_entropy(
     if shard.dim() != 2 or target.dim() != 1 or smoothing or any(value is not None for value in options.values()):
         return None
     shard = shard.to(torch.promote_types(shard.dtype, torch.float32))
-    width, counted = shard.shape[1], target != ignore_index
+    width = shard.shape[1]
+    counted = target != ignore_index
     here = counted & ((target // width).clamp(0, group.size - 1) == group.rank)
     picked = shard.gather(1, ((target - group.rank * width) * here).unsqueeze(1)).squeeze(1).where(here, 0)
     normalizers, targets = group.gather_with_scatter_backward(

@@ -30,7 +30,8 @@ def apply_activation_checkpointing(
     containers = nn.ModuleList, nn.ModuleDict, nn.Sequential
     layers = [name for name in blocks if isinstance(model.get_submodule(name.rpartition(".")[0]), containers)]
     for name in blocks:
-        plan, block = layout.plan_for(name), model.get_submodule(name)
+        plan = layout.plan_for(name)
+        block = model.get_submodule(name)
         if plan.activation_checkpoint != "none" and (name in (layers or blocks) or plan != layout.default):
             state = [key.removeprefix(f"{name}.") for key in changed_buffers if key.startswith(f"{name}.")]
             block.forward = _checkpointed_forward(block, state, selective=plan.activation_checkpoint == "selective")
@@ -94,7 +95,8 @@ class _RecomputationContext(AbstractContextManager[None]):
     """
 
     def __init__(self, block: nn.Module, state: Sequence[str], inner: AbstractContextManager[Any]) -> None:
-        self._block, self._inner = block, inner
+        self._block = block
+        self._inner = inner
         # A block that reads and updates a buffer, like a codebook, must see the same values in both passes.
         self._before = {name: block.get_buffer(name).detach().clone() for name in state}
 

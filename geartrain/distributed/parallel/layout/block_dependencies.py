@@ -131,7 +131,8 @@ def trace_forward(model: nn.Module, blocks: Sequence[str], loss: Callable[[], Te
         tracker.trace.loss_dependencies = tracker.dependencies_of_tensors(loss())
     tracker.trace.changed_buffers = changed
     for name, parameter in model.named_parameters():  # assigning to `parameter.data` runs no operator
-        original, current = originals.get(name), parameter.detach()
+        original = originals.get(name)
+        current = parameter.detach()
         if original is None or tensor_storages_in(current) == tensor_storages_in(original):
             continue
         if not current.equal(original.to(current)):
@@ -160,7 +161,8 @@ class _DependencyTracker(DispatchMode):
         self._inputs = tensor_storages_in([tensor for tensor in inputs if tensor.requires_grad])
         # Cloning tells the outputs apart from inputs that are passed through.
         output = map_tensors(run(*args, **kwargs), torch.clone)
-        self._call, self._inputs = None, []
+        self._call = None
+        self._inputs = []
         call.preserves_shape = bool(inputs) and all(t.shape == inputs[0].shape for t in tensors_in(output))
         call.output = map_tensors(output, meta_like)
         for index, storage in enumerate(tensor_storages_in(output) if call.dependencies else ()):
@@ -169,8 +171,10 @@ class _DependencyTracker(DispatchMode):
         return output
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, call = kwargs or {}, self._call
-        inputs, mutated = tensor_storages_in((args, kwargs)), tensor_storages_in(mutated_arguments(func, args, kwargs))
+        kwargs = kwargs or {}
+        call = self._call
+        inputs = tensor_storages_in((args, kwargs))
+        mutated = tensor_storages_in(mutated_arguments(func, args, kwargs))
         for name in filter(None, map(self._parameters.get, inputs)):
             if call is None or not name.startswith(f"{call.name}."):
                 self.trace.params_used_outside_block.add(name)

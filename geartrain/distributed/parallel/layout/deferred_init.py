@@ -61,7 +61,8 @@ class DeferredInitModel:
         self._mismatches = recorder.mismatches
 
     def _replace_parameters_with_loaders(self, model: nn.Module, recorder: _InitOpRecorder) -> None:
-        self.model, slots = model, ParameterReplacer(model)
+        self.model = model
+        slots = ParameterReplacer(model)
         self.loaders: dict[str, WeightLoader] = {}
         with recorder.paused():
             checksums = [_tensor_checksum(buffer) for buffer in model.buffers() if is_plain_tensor(buffer)]
@@ -93,7 +94,8 @@ class DeferredInitModel:
 
     def free_recorded_init(self) -> None:
         """Free the recorded initialization and cached weights once no more parameters need to be loaded."""
-        self.loaders, self._eager_weights = {}, None
+        self.loaders = {}
+        self._eager_weights = None
 
 
 def reject_gradient_hooks(name: str, parameter: nn.Parameter) -> None:
@@ -163,7 +165,10 @@ class _RecordedInitOp:
     """
 
     def __init__(self, func: Any, arguments: Any, mismatches: list[str], *, in_place: bool = False) -> None:
-        self._func, self._arguments, self._mismatches, self._in_place = func, arguments, mismatches, in_place
+        self._func = func
+        self._arguments = arguments
+        self._mismatches = mismatches
+        self._in_place = in_place
         self._default_dtype = torch.get_default_dtype()
         self._rng = None
         if torch.Tag.nondeterministic_seeded in func.tags:
@@ -251,7 +256,8 @@ class _InitOpRecorder(EvictingStorageManager):
             return result
         storage = result.untyped_storage()
         if mutated or (storage not in inputs and storage.nbytes() >= MIN_PAGED_BYTES and storage.resizable()):
-            self.sources[storage], op.nbytes = op, storage.nbytes()
+            self.sources[storage] = op
+            op.nbytes = storage.nbytes()
             self.page_in([storage])
         return result
 

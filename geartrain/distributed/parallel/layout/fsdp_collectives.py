@@ -39,7 +39,9 @@ class GradientReductionQueue:
     """
 
     def __init__(self, mesh: MeshProcessGroups, dtype: torch.dtype | None) -> None:
-        self.is_last_backward, self.dtype, self._ctx = True, dtype, mesh.ctx
+        self.is_last_backward = True
+        self.dtype = dtype
+        self._ctx = mesh.ctx
         self._in_flight = deque[Callable[[], object]]()
         self._background: dict[str, BackgroundCollectives] = {}
 
@@ -54,7 +56,8 @@ class GradientReductionQueue:
         elif communicates:
             for task in () if self._background else ("reduce-scatter", "replicas"):
                 self._background[task] = BackgroundCollectives(self._ctx, self._ctx.workers, dist.all_reduce, task)
-            works, arrived = [work], self._ctx.queue()
+            works = [work]
+            arrived = self._ctx.queue()
             self._run_in_background("reduce-scatter", partial(self._wait_then_enqueue_callback, works, finish, arrived))
             self._in_flight.append(arrived.get)
         else:
@@ -94,7 +97,9 @@ class _TwoLevelCollective:
     def __init__(
         self, mesh: MeshProcessGroups, plan: BlockPlan, kind: CollectiveKind, inner: MeshAxes, outer_purpose: str
     ) -> None:
-        self._axes, self._offload, self._sizes = plan.optim_shard, plan.cpu_offload, dict(mesh.layout.mesh)
+        self._axes = plan.optim_shard
+        self._offload = plan.cpu_offload
+        self._sizes = dict(mesh.layout.mesh)
         inner = inner or self._axes
         outer = exclude_axes(self._axes, inner)
         self._by_level = (*inner, *outer)
@@ -180,7 +185,8 @@ class FSDPUnitReduceScatter(_TwoLevelCollective):
             return
         self._sum = None
         if self._outer is not None:
-            sent, total = total.to(received.dtype), received.new_empty(output.shape)
+            sent = total.to(received.dtype)
+            total = received.new_empty(output.shape)
             self._outer.start(total, sent).wait()
         if self._replicas is not None:
             total = total.to(received.dtype)

@@ -100,13 +100,16 @@ def assign_fsdp_units(
         experts: Axes that shard experts, embedding tables and sliced weights, by parameter name.
         unsynced: Axes over which gradients are not summed.
     """
-    calls, cast = _blocks_usable_as_fsdp_units(model, trace, layout), compute_dtypes(model, layout)
+    calls = _blocks_usable_as_fsdp_units(model, trace, layout)
+    cast = compute_dtypes(model, layout)
     blocks = {call.name for call in trace.calls}
-    units, kinds = dict[object, FSDPUnit](), dict[tuple[str | None, str], object]()
+    units = dict[object, FSDPUnit]()
+    kinds = dict[tuple[str | None, str], object]()
     for name, parameter in model.named_parameters():
         submodule = layout.submodule_with_sharding_override(name, enclosing_module(name, blocks))
         module: str | None = name.rpartition(".")[0] if name in experts else submodule or enclosing_module(name, calls)
-        plan, expert_axes = layout.plan_for(name), experts.get(name, ())
+        plan = layout.plan_for(name)
+        expert_axes = experts.get(name, ())
         split = expert_axes or plan.tensor
         summed = exclude_axes(layout.replica_axes(plan), (*expert_axes, *unsynced))
         # `fully_shard` takes no scalars, and needs one mesh and one gradient dtype per unit.
@@ -117,7 +120,8 @@ def assign_fsdp_units(
             or kinds.setdefault((module, "mesh"), (split, summed)) != (split, summed)
             or (parameter.requires_grad and kinds.setdefault((module, "dtype"), parameter.dtype) != parameter.dtype)
         ):
-            module, plan = None, BlockPlan()
+            module = None
+            plan = BlockPlan()
         plan = _restrict_sharding_to_axes(plan, summed, pipelined=layout.pp > 1)
         unit = FSDPUnit(module, plan, split, exclude_axes(summed, plan.optim_shard), calls.get(module or ""))
         units.setdefault((module, split, summed), unit).parameter_names.append(name)
@@ -171,7 +175,8 @@ class ShardedModel:
         loaders: Mapping[str, WeightLoader],
     ) -> None:
         self._root: Any = root
-        self._slots, self._mesh = slots, mesh
+        self._slots = slots
+        self._mesh = mesh
         self._param_dtype = TORCH_DTYPES[mesh.layout.precision.param_dtype]
         self._queue = GradientReductionQueue(mesh, TORCH_DTYPES[mesh.layout.precision.reduce_dtype])
         self._replicated = ReplicatedGradReducer(self._queue)
@@ -243,7 +248,8 @@ class ShardedModel:
 
     def _fully_shard(self, unit: FSDPUnit, mesh: Any) -> Any:
         module = self._root.model.get_submodule(unit.module) if unit.module else self._root
-        own, plan = {self._slots[name] for name in unit.parameter_names}, unit.plan
+        own = {self._slots[name] for name in unit.parameter_names}
+        plan = unit.plan
         master_dtype = next((parameter.dtype for parameter in own if parameter.requires_grad), None)
         offload = plan.cpu_offload and self._mesh.ctx.device.type != "cpu"
         module.register_forward_hook(_clone_view_outputs)
@@ -327,7 +333,8 @@ class ShardedModel:
             self._transfers.wait_for_gradients()
         for gather in self._gathers:
             gather.end_step()
-        used, self._used = self._used, set()
+        used = self._used
+        self._used = set()
         return used
 
     def close(self) -> None:
@@ -352,7 +359,9 @@ class _BlockOrderEnforcer:
     """
 
     def __init__(self, blocks: Sequence[tuple[Any, BlockCall]], mesh: MeshProcessGroups) -> None:
-        self._blocks, self._device, self._layout = blocks, mesh.ctx.device, mesh.layout
+        self._blocks = blocks
+        self._device = mesh.ctx.device
+        self._layout = mesh.layout
         self._remaining: deque[tuple[Any, BlockCall]] | None = None
         self._zeros: list[Tensor] = []
         for module, call in blocks:
@@ -368,7 +377,8 @@ class _BlockOrderEnforcer:
             self._run_collectives_of_skipped_blocks(None)
             return sum(self._zeros, value)
         finally:
-            self._remaining, self._zeros = None, []
+            self._remaining = None
+            self._zeros = []
 
     def _block_forward_pre_hook(self, call: BlockCall, module: nn.Module, args: Any) -> None:
         if self._remaining is None:

@@ -24,9 +24,11 @@ from geartrain.training.task.definition import Task
 
 def gather_full_tensor(tensor: Any, device: torch.device) -> Tensor:
     """Return the unsharded value of a parameter. All ranks of its mesh must call this."""
-    value, placements = local_tensor(tensor).to(device), list(getattr(tensor, "placements", []))
+    value = local_tensor(tensor).to(device)
+    placements = list(getattr(tensor, "placements", []))
     for mesh_dim, placement in enumerate(placements):
-        group, dim = tensor.device_mesh.get_group(mesh_dim), placement.dim
+        group = tensor.device_mesh.get_group(mesh_dim)
+        dim = placement.dim
         # FSDP, the first mesh dimension, shards what tensor parallelism left. Only its shards can be uneven.
         is_nested = mesh_dim + 1 < len(placements) and placements[-1].dim == dim
         length = tensor.shape[dim] // (tensor.device_mesh.size(1) if is_nested else 1)
@@ -61,7 +63,9 @@ class FullModelGatherer:
     """
 
     def __init__(self, ctx: Context, task: Task, gather_tensors: Callable[[], Iterator[tuple[str, Tensor]]]) -> None:
-        self._ctx, self._task, self._gather_tensors = ctx, task, gather_tensors
+        self._ctx = ctx
+        self._task = task
+        self._gather_tensors = gather_tensors
         self._meta_model: nn.Module | None = None
         self._loaders: dict[str, WeightLoader] = {}
         self._files = ExitStack()

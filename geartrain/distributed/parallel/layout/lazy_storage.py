@@ -61,7 +61,8 @@ class EvictingStorageManager(DispatchMode):
         super().__init__()
         self.sources = WeakKeyDictionary[UntypedStorage, Callable[[], UntypedStorage]]()
         self._resident = WeakKeyDictionary[UntypedStorage, int]()
-        self._budget, self._busy = budget, False
+        self._budget = budget
+        self._busy = False
 
     @contextmanager
     def active(self) -> Iterator[None]:

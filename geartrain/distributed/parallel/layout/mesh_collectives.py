@@ -44,7 +44,9 @@ class MeshAxisCollective:
     """
 
     def __init__(self, mesh: MeshProcessGroups, kind: CollectiveKind, axes: MeshAxes, purpose: str = "") -> None:
-        self._mesh, self._kind, self._axes = mesh, kind, axes
+        self._mesh = mesh
+        self._kind = kind
+        self._axes = axes
         self.group = mesh.group(axes, purpose)
         phases = two_level_phases(kind, axes) if mesh.layout.overlap.two_level_chunks and len(axes) > 1 else []
         self._phases = [(phase, mesh.group(level, f"{purpose} {kind} {phase}")) for phase, level in phases]

@@ -21,7 +21,8 @@ class MeshProcessGroups:
     """
 
     def __init__(self, ctx: Context, layout: ParallelLayout) -> None:
-        self.ctx, self.layout = ctx, layout
+        self.ctx = ctx
+        self.layout = layout
         self.stage = layout.index(ctx.rank, ("pp",))
         self._groups: dict[tuple[MeshAxes, str], dist.ProcessGroup] = {}
         self._meshes: dict[tuple[MeshAxes, ...], DeviceMesh] = {}

@@ -87,7 +87,9 @@ class ModelAnalysis:
     def __init__(
         self, task: Task, deferred: DeferredInitModel, layout: ParallelLayout, num_chunks: int, device: torch.device
     ) -> None:
-        self._task, self._device, self._param_dtype = task, device, TORCH_DTYPES[layout.precision.param_dtype]
+        self._task = task
+        self._device = device
+        self._param_dtype = TORCH_DTYPES[layout.precision.param_dtype]
         _check_task_supports_layout(task, layout)
         self.deferred = deferred
         self.model = model = self.deferred.model
@@ -95,10 +97,8 @@ class ModelAnalysis:
         layout.check_overrides(self.blocks, dict(model.named_parameters()))
         if layout.world_size > layout.pp:
             reject_sparse_gradients(model, "this layout", include_tied=True)
-        self._dtypes, self._batch = (
-            compute_dtypes(model, layout),
-            task.example_batch(_VERIFICATION_BATCH_SIZE).to(device),
-        )
+        self._dtypes = compute_dtypes(model, layout)
+        self._batch = task.example_batch(_VERIFICATION_BATCH_SIZE).to(device)
         cast_inputs = _CastInputsHook(self._param_dtype)
         if self._param_dtype:
             model.register_forward_pre_hook(cast_inputs, with_kwargs=True)

@@ -37,7 +37,8 @@ class OffloadCopyScheduler:
     """
 
     def __init__(self, ctx: Context) -> None:
-        self._to_device, self._to_host = CpuOffloadStream(ctx, "to device"), CpuOffloadStream(ctx, "to host")
+        self._to_device = CpuOffloadStream(ctx, "to device")
+        self._to_host = CpuOffloadStream(ctx, "to host")
         self.wait_for_gradients: Callable[[], Any] = lambda: None
 
     def prefetch_parameters(self, module: nn.Module, *, is_sharded: bool) -> None:
@@ -126,7 +127,8 @@ class DelayedOptimizerStep(HostOptimizerStep):
 
     def __init__(self, *args: Any, nvme_path: str | None, ctx: Context) -> None:
         super().__init__(*args, nvme_path=nvme_path)
-        trained, state = self.parameters, self.optimizer.state
+        trained = self.parameters
+        state = self.optimizer.state
         shards = {name: shard for name, shard in self._named_parameters.items() if shard.requires_grad}
         self._copies = {shard: nn.Parameter(shard.detach().clone()) for shard in shards.values()}
         state.update({copy: state[shard] for shard, copy in self._copies.items() if shard in state})

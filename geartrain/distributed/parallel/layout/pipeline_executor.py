@@ -33,7 +33,8 @@ _SCHEDULES: Mapping[str, Callable[..., Any]] = {
 class _PipelineChunkModule(nn.Module):
     def __init__(self, root: nn.Module, run: Callable[[int, Sequence[Tensor]], tuple[Tensor, ...]]) -> None:
         super().__init__()
-        self.root, self._run = root, run
+        self.root = root
+        self._run = run
 
     def forward(self, *received: Tensor, index: Tensor) -> Any:
         return self.root(lambda *tensors: self._run(int(index), tensors), *received)
@@ -60,8 +61,13 @@ class PipelineExecutor:
         device: torch.device,
         loss: Callable[[nn.Module, Batch], Tensor],
     ) -> None:
-        self._root, self._partition, self._shapes, self._layout = root, partition, shapes, layout
-        self._group, self._device, self._loss = group, device, loss
+        self._root = root
+        self._partition = partition
+        self._shapes = shapes
+        self._layout = layout
+        self._group = group
+        self._device = device
+        self._loss = loss
         self._runner = PipelineChunkRunner(partition, device)
         self._microbatches: Sequence[Batch] = ()
         self._buffer_sizes: list[list[int]] = []
@@ -70,7 +76,8 @@ class PipelineExecutor:
 
     def run(self, microbatches: Sequence[Batch]) -> None:
         """Run the pipeline schedule's forward and backward passes on `microbatches`, accumulating gradients."""
-        self._microbatches, self._seed = microbatches, draw_seed()
+        self._microbatches = microbatches
+        self._seed = draw_seed()
         distinct = {batch.shapes: batch for batch in microbatches}.values()
         sizes = [
             [
@@ -104,7 +111,8 @@ class PipelineExecutor:
         return tuple(meta.new_empty(size, requires_grad=meta.requires_grad) for meta, size in metas)
 
     def _build_schedule(self) -> Any:
-        layout, num_chunks = self._layout, self._partition.num_chunks
+        layout = self._layout
+        num_chunks = self._partition.num_chunks
         stages = [
             pipelining.PipelineStage(
                 _PipelineChunkModule(self._root, partial(self._run_chunk_forward, chunk)),

@@ -64,7 +64,8 @@ class StagePartition:
     """
 
     def __init__(self, model: nn.Module, blocks: Sequence[str], trace: ForwardTrace, split_points: Sequence[str]):
-        self.blocks, self.calls = blocks, trace.calls
+        self.blocks = blocks
+        self.calls = trace.calls
         names = [call.name for call in self.calls]
         self.starts = [0, *(names.index(point) if point in names else -1 for point in split_points), len(names)]
         if self.starts != sorted(set(self.starts)):
@@ -148,7 +149,8 @@ class PipelineChunkRunner:
     """
 
     def __init__(self, partition: StagePartition, device: torch.device) -> None:
-        self._partition, self._device = partition, device
+        self._partition = partition
+        self._device = device
         self._pass: _ChunkForwardState | None = None
         self.recomputed = set[str]()
 
@@ -169,7 +171,8 @@ class PipelineChunkRunner:
             templates: Return values of the earlier block calls, as meta tensors.
             seed: Seed of the micro-batch, the same for all chunks.
         """
-        starts, inputs = self._partition.starts, self._partition.inputs
+        starts = self._partition.starts
+        inputs = self._partition.inputs
         activations = dict(zip(inputs[chunk], received, strict=True))
         self._pass = state = _ChunkForwardState(
             starts[chunk], starts[chunk + 1], templates, activations, inputs[chunk + 1]
@@ -197,7 +200,8 @@ class PipelineChunkRunner:
         return output
 
     def _run_or_skip_block(self, state: _ChunkForwardState, name: str, run: Callable[[], Any]) -> Any:
-        position, state.block_call_index = state.block_call_index, state.block_call_index + 1
+        position = state.block_call_index
+        state.block_call_index = state.block_call_index + 1
         call = self._partition.check_block_call_order(position, name)
         if position == state.stop:
             raise _StopChunkForward
@@ -262,7 +266,8 @@ class BlockShapeInference:
         for module in self._model.modules():
             if hasattr(module, "running_mean"):
                 module.eval()  # synchronized batch norm would communicate
-        self._partition, self._loss = partition, loss
+        self._partition = partition
+        self._loss = loss
         self._cache: LRUCache[list[Any]] = LRUCache(256)
 
     def chunk_input_meta_tensors(self, chunk: int, batch: Batch) -> list[Tensor]:
@@ -282,7 +287,8 @@ class BlockShapeInference:
         return templates
 
     def _call_block(self, templates: list[Any], name: str, run: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        call, inputs = self._partition.check_block_call_order(len(templates), name), list(tensors_in((args, kwargs)))
+        call = self._partition.check_block_call_order(len(templates), name)
+        inputs = list(tensors_in((args, kwargs)))
         if len(templates) == self._partition.starts[-2]:
             raise _StopChunkForward
         if call.dependencies and call.preserves_shape:
@@ -346,7 +352,8 @@ def _gradient_fingerprints(model: nn.Module) -> Iterator[dict[str, Tensor]]:
         if parameter.grad is not None:
             rows = torch.atleast_2d(parameter.grad.to_dense()).flatten(1).double()
             sketch = rows @ torch.arange(rows.shape[1], dtype=rows.dtype, device=rows.device).cos()
-            sketches[name], parameter.grad = sketches.get(name, 0) + sketch, None
+            sketches[name] = sketches.get(name, 0) + sketch
+            parameter.grad = None
 
     with ExitStack() as stack, preserved_buffers(model):
         for name, parameter in model.named_parameters():
@@ -364,7 +371,8 @@ def _run_all_chunks_locally(
     If `two_part_model` is given, input and weight gradients are computed separately, as in a zero-bubble schedule.
     """
     templates = [call.output for call in partition.calls]
-    inputs, outputs = [list[Tensor]()], list[list[Tensor]]()
+    inputs = [list[Tensor]()]
+    outputs = list[list[Tensor]]()
     for chunk in range(partition.num_chunks):
         outputs.append(runner.run(chunk, loss, inputs[-1], templates, seed=0))
         inputs.append([tensor.detach().requires_grad_(tensor.requires_grad) for tensor in outputs[-1]])

@@ -37,8 +37,10 @@ class ShardOptimizerStep(OptimizerStep):
         super().__init__(task, model, norm_group=norm_group, norm_exclude=norm_exclude)
         for name, parameter in sharded.items():  # the task's optimizer function may have added hooks
             reject_gradient_hooks(name, parameter)
-        self._held, self.shards = parameters, LocalShards(parameters)
-        local, state = self.shards.local, self.optimizer.state
+        self._held = parameters
+        self.shards = LocalShards(parameters)
+        local = self.shards.local
+        state = self.optimizer.state
         state.update({shard: _dtensors_to_local(state[p]) for p, shard in local.items() if p in state})
         self.replace_parameters({parameter: [shard] for parameter, shard in local.items()})
         self._named_parameters = {name: local[parameter] for name, parameter in parameters.items()}

@@ -86,13 +86,16 @@ class ParallelWorker(Worker):
     def __init__(
         self, ctx: Context, task: Task, layout: ParallelLayout, num_chunks: int, replicate: Strategy | None = None
     ) -> None:
-        self._ctx, self._task = ctx, task
+        self._ctx = ctx
+        self._task = task
         deferred = build_meta_model(task, ctx.seed, ctx.device)
         self._analysis = analysis = ModelAnalysis(task, deferred, layout, num_chunks, ctx.device)
         if ctx.rank == 0:
             analysis.verify_stages()
         check_same_digest(str(analysis.deferred.checksum), ctx)
-        self.model, self._layout, self._mesh = analysis.model, analysis.layout, MeshProcessGroups(ctx, analysis.layout)
+        self.model = analysis.model
+        self._layout = analysis.layout
+        self._mesh = MeshProcessGroups(ctx, analysis.layout)
         self._trainable = [name for name, parameter in self.model.named_parameters() if parameter.requires_grad]
         self._parallelize(_REPLICA_AXES if replicate else ())
         self._tied = self._tied_parameter_groups()
@@ -109,14 +112,20 @@ class ParallelWorker(Worker):
         self._flag = torch.zeros(1)
 
     def _parallelize(self, unsynced: MeshAxes) -> None:
-        analysis, model, layout, mesh, device = self._analysis, self.model, self._layout, self._mesh, self._ctx.device
-        slots, root = ParameterReplacer(model), ModelWithLoss(model)
+        analysis = self._analysis
+        model = self.model
+        layout = self._layout
+        mesh = self._mesh
+        device = self._ctx.device
+        slots = ParameterReplacer(model)
+        root = ModelWithLoss(model)
         plan = analysis.split_plan
         self.notes = plan.notes
         self._units = assign_fsdp_units(model, analysis.trace, layout, plan.expert_params, unsynced)
         self._pipeline = None
         if partition := analysis.partition:
-            shapes, group = BlockShapeInference(model, partition, device, analysis.compute_loss), mesh.group(("pp",))
+            shapes = BlockShapeInference(model, partition, device, analysis.compute_loss)
+            group = mesh.group(("pp",))
             self._pipeline = PipelineExecutor(root, partition, shapes, layout, group, device, self._weighted_loss)
         apply_splits(model, plan.splits, lambda axes: MeshModelParallelGroup(mesh.device_mesh(axes)))
         apply_activation_checkpointing(model, analysis.blocks, layout, analysis.trace.changed_buffers)
@@ -141,7 +150,8 @@ class ParallelWorker(Worker):
     def _build_optimizer(self) -> ShardOptimizerStep:
         stages = self._mesh.group(("pp",)) if self._pipeline else None
         copies = [parameter for group, parameters in self._tied if group.rank() for parameter in parameters]
-        arguments, layout = (self._task, self.model, self._sharded.parameters, stages, copies), self._layout
+        arguments = (self._task, self.model, self._sharded.parameters, stages, copies)
+        layout = self._layout
         if layout.delayed_update:
             return DelayedOptimizerStep(*arguments, nvme_path=layout.nvme_path, ctx=self._ctx)
         if layout.default.cpu_offload:
@@ -149,7 +159,8 @@ class ParallelWorker(Worker):
         return ShardOptimizerStep(*arguments)
 
     def _attach_cross_replica_strategy(self, strategy: Strategy) -> StepHooks:
-        ctx, shards = replica_context(self._ctx, self._layout.groups(_REPLICA_AXES)), self._optimizer.shards
+        ctx = replica_context(self._ctx, self._layout.groups(_REPLICA_AXES))
+        shards = self._optimizer.shards
         buffers = {name: buffer for name, buffer in self.model.named_buffers() if self._stage_holds_tensor(name)}
         model = shards.as_module(buffers, ctx.device)
         loop = TrainingLoop(
@@ -191,7 +202,8 @@ class ParallelWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         batch = batches.take().to(self._ctx.device)
-        self.model, self._losses = self._analysis.model, []
+        self.model = self._analysis.model
+        self._losses = []
         self._hooks.before_forward()
         self._forward_backward(batch.split(self._layout.num_microbatches))
         used = self._sharded.finish_gradient_reduction()
@@ -226,7 +238,8 @@ class ParallelWorker(Worker):
     def _all_reduce_loss_statistics(
         self, batch: Batch, loss: BatchLoss | None, used: set[Tensor]
     ) -> _StepLossStatistics:
-        plan, group = self._layout.default, self._totals_group
+        plan = self._layout.default
+        group = self._totals_group
         sums = [0.0] * 4
         if loss is not None and not self._layout.index(self._ctx.rank, (*plan.tensor, *plan.context)):
             sums = [loss.mean.item() * loss.weight, loss.weight, loss.items or 0.0, batch.weight]
@@ -246,7 +259,8 @@ class ParallelWorker(Worker):
         return _StepLossStatistics(weighted_loss / (weight or 1.0), weight, items, batch_weight, unused)
 
     def _run_optimizer_step_with_hooks(self, totals: _StepLossStatistics) -> None:
-        optimizer, hooks = self._optimizer, self._hooks
+        optimizer = self._optimizer
+        hooks = self._hooks
         for parameter in totals.unused_parameters:
             parameter.grad = None  # as in one process, the optimizer skips it
         optimizer.normalize_gradients(self._gradient_divisor(totals))

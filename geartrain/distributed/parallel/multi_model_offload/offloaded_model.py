@@ -93,14 +93,18 @@ class OffloadedModel:
 
     @uncharged()
     def __init__(self, ctx: Context, task: Task, num_groups: int, prefix: Path, *, verify: bool) -> None:
-        self._task, self._device, self._prefix = task, ctx.device, prefix
+        self._task = task
+        self._device = ctx.device
+        self._prefix = prefix
         deferred = build_meta_model(task, ctx.seed, ctx.device)
         analysis = ModelAnalysis(task, deferred, _layer_group_layout(num_groups), num_groups, ctx.device)
         if verify:
             analysis.verify_stages()
         deferred.free_recorded_init()
         assert analysis.partition is not None, "there are at least two groups"
-        self._model, self._partition, tensors = analysis.model, analysis.partition, dict(analysis.named_state_tensors())
+        self._model = analysis.model
+        self._partition = analysis.partition
+        tensors = dict(analysis.named_state_tensors())
         self.state = _allocate_shared_memory_like(ctx, tensors)
         self.gradients = _allocate_shared_memory_like(
             ctx, {name: value for name, value in tensors.items() if value.requires_grad}
@@ -111,7 +115,8 @@ class OffloadedModel:
 
     def layer_group_tensors(self, group: int) -> dict[str, Tensor]:
         """Return the host tensors that a device needs to run `group`: its parameters, and all buffers."""
-        users, parameters = self._partition.chunks_of, self._placeholders
+        users = self._partition.chunks_of
+        parameters = self._placeholders
         return {name: value for name, value in self.state.items() if name not in parameters or group in users[name]}
 
     @uncharged()
@@ -129,7 +134,8 @@ class OffloadedModel:
 
         Returns the gradients that are still on the device, by name. Pass them to `store_gradients`.
         """
-        step, counters = self.read_shared_value("step"), _numeric_attributes(self._model)
+        step = self.read_shared_value("step")
+        counters = _numeric_attributes(self._model)
         names = list(self.layer_group_tensors(group))
         loaded = {name: copy.requires_grad_(name in self.gradients) for name, copy in zip(names, copies, strict=True)}
         tensors = {f"model.{name}": value for name, value in (self._placeholders | loaded).items()}
@@ -182,7 +188,8 @@ class OffloadedModel:
             batch = step.batch.map(lambda tensor: tensor.to(self._device, copy=True))  # forward may modify it
             set_global_rng_state(step.rng_states[0])
         loss = self._task.compute_loss(self._model, batch)
-        step.loss, step.items = loss.mean.item(), loss.items
+        step.loss = loss.mean.item()
+        step.items = loss.items
         step.rng_states.append(get_global_rng_state())
         return loss.mean
 
@@ -209,7 +216,8 @@ class _RngRestoringChunkRunner(PipelineChunkRunner):
 
     def _call_block(self, name: str, run: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         assert self._pass is not None, "blocks are intercepted only in forward"
-        output, step = self._run_or_skip_block(self._pass, name, partial(run, *args, **kwargs)), self._step
+        output = self._run_or_skip_block(self._pass, name, partial(run, *args, **kwargs))
+        step = self._step
         if self._pass.block_call_index > len(step.output_shapes):
             step.output_shapes.append([tensor.shape for tensor in tensors_in(output)])
             step.rng_states.append(get_global_rng_state())

@@ -40,10 +40,13 @@ class LongestRemainingTimeScheduler:
     """
 
     def __init__(self, steps: Sequence[int], num_groups: int, num_devices: int) -> None:
-        self._steps, self._num_groups, self._num_devices = steps, num_groups, num_devices
+        self._steps = steps
+        self._num_groups = num_groups
+        self._num_devices = num_devices
         self._positions = dict.fromkeys(range(len(steps)), 0)
         self._seconds = [[math.inf] * (2 * num_groups + 1) for _ in steps]
-        self._running, self.reserved = dict[int, WorkItem](), dict[int, WorkItem]()
+        self._running = dict[int, WorkItem]()
+        self.reserved = dict[int, WorkItem]()
         self._groups_on_host = [0] * len(steps)
 
     @property
@@ -72,7 +75,8 @@ class LongestRemainingTimeScheduler:
         for device in sorted(
             set(range(self._num_devices)) - self._running.keys(), key=lambda d: d not in self.reserved
         ):
-            waiting, work_item = self._waiting_work_items(), self.reserved.pop(device, None)
+            waiting = self._waiting_work_items()
+            work_item = self.reserved.pop(device, None)
             if work_item not in waiting:
                 work_item = self._choose_work_for_device(
                     device, self._unreserved_work_items(waiting)
@@ -91,7 +95,8 @@ class LongestRemainingTimeScheduler:
     def complete_work_item(self, model: int, seconds: float, *, is_last: bool) -> None:
         """Record that the current work item of `model` has ended. `is_last` means that it has finished or diverged."""
         self._running = {device: work_item for device, work_item in self._running.items() if work_item.model != model}
-        times, position = self._seconds[model], self._positions[model]
+        times = self._seconds[model]
+        position = self._positions[model]
         if position:  # the first work item builds the model; the minimum ignores warm-up and checkpoints
             times[position % len(times)] = min(seconds, times[position % len(times)])
         self._positions[model] += 1

@@ -86,8 +86,10 @@ class _WorkItemRunner:
     """Runs the layer groups scheduled on one rank. Host-device copies and optimizer steps run in the background."""
 
     def __init__(self, ctx: Context, config: MultiModelOffloadTrainer) -> None:
-        alone, own = single_rank_context(ctx), range(ctx.rank, len(config.trainers), ctx.num_workers)
-        self._ctx, self.records = ctx, list[dict[str, Any]]()
+        alone = single_rank_context(ctx)
+        own = range(ctx.rank, len(config.trainers), ctx.num_workers)
+        self._ctx = ctx
+        self.records = list[dict[str, Any]]()
         self._models = [
             OffloadedModel(ctx, trainer.task, config.num_groups, config.folder / str(index), verify=index in own)
             for index, trainer in enumerate(config.trainers)
@@ -101,7 +103,9 @@ class _WorkItemRunner:
 
     def run_on_device(self, work_item: WorkItem, following: WorkItem | None) -> None:
         """Load a batch or run a layer group's forward or backward, and prefetch the weights of `following`."""
-        start, result, start_copy = self._ctx.clock.now(), {}, self._streams["to device"].start_copy_to_device
+        start = self._ctx.clock.now()
+        result = {}
+        start_copy = self._streams["to device"].start_copy_to_device
         weights_may_change = following and following.model == work_item.model and work_item.phase == "load"
         self._copies = {  # the two buffers
             item: self._copies.get(item)
@@ -145,7 +149,8 @@ class _WorkItemRunner:
             update_model("main")
 
     def _report_finished_work(self, thread: str, work_item: WorkItem, start: float, result: dict[str, Any]) -> None:
-        end, rank = self._ctx.clock.now(), self._ctx.rank
+        end = self._ctx.clock.now()
+        rank = self._ctx.rank
         self.records.append({**work_item._asdict(), "worker": rank, "start_time": start, "end_time": end, **result})
         self._logs[thread].post(["turn ended", work_item.model, end - start, bool(result)])
 
@@ -163,7 +168,8 @@ class _PausableTrainer:
     worker: _OffloadedModelWorker
 
     def __init__(self, ctx: Context, index: int, trainer: Trainer, model: OffloadedModel) -> None:
-        self._resumed, self._paused = ctx.queue(), ctx.queue()
+        self._resumed = ctx.queue()
+        self._paused = ctx.queue()
         num_threads = torch.get_num_threads()
 
         def train_model() -> None:
@@ -198,7 +204,9 @@ class _OffloadedModelWorker(Worker):
 
     @uncharged()
     def __init__(self, task: Task, seed: int, offloaded: OffloadedModel, wait_for_update: Callable[[], None]) -> None:
-        self.model, self._offloaded, self._wait_for_update = task.build_model(seed), offloaded, wait_for_update
+        self.model = task.build_model(seed)
+        self._offloaded = offloaded
+        self._wait_for_update = wait_for_update
         for name, tensor in (*self.model.named_parameters(), *self.model.named_buffers()):
             if name in offloaded.state:
                 tensor.data = offloaded.state[name].copy_(tensor.detach())
@@ -213,7 +221,8 @@ class _OffloadedModelWorker(Worker):
         self.is_update_deterministic: bool | None = None
 
     def step(self, batches: Batches) -> StepResult:
-        offloaded, optimizer = self._offloaded, self._optimizer
+        offloaded = self._offloaded
+        optimizer = self._optimizer
         with uncharged():
             batch = batches.take().map(torch.clone)  # a view would be saved with its whole dataset
         offloaded.write_shared_value("step", StepInProgress(batch, optimizer.loss_scale, [get_global_rng_state()]))
@@ -224,7 +233,9 @@ class _OffloadedModelWorker(Worker):
 
     def apply_gradients(self) -> None:
         """Clip the gradients in host memory, and step the optimizer and its schedule."""
-        offloaded, optimizer, step = self._offloaded, self._optimizer, self._offloaded.read_shared_value("step")
+        offloaded = self._offloaded
+        optimizer = self._optimizer
+        step = self._offloaded.read_shared_value("step")
         for name, parameter in self.model.named_parameters():
             parameter.grad = offloaded.gradients[name] if name in step.has_gradient else None
         optimizer.normalize_gradients(1)

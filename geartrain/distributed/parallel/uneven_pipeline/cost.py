@@ -55,10 +55,14 @@ class WorkloadStageCostModel:
     def __init__(
         self, workload: Workload, placement: Placement, batch: int, num_microbatches: int, compute_model: ComputeModel
     ) -> None:
-        self.workload, self.placement, self._compute_model = workload, placement, compute_model
-        self.batch, self.num_microbatches = batch, num_microbatches
+        self.workload = workload
+        self.placement = placement
+        self._compute_model = compute_model
+        self.batch = batch
+        self.num_microbatches = num_microbatches
         self.microbatch_size = -(-batch // num_microbatches)
-        self.num_blocks, self.num_devices = len(workload.blocks), placement.num_workers
+        self.num_blocks = len(workload.blocks)
+        self.num_devices = placement.num_workers
         self._parameters_by_blocks: dict[tuple[int, ...], ParameterCount] = {}
         users = chunks_by_parameter(workload, [range(block, block + 1) for block in range(self.num_blocks)])
         for parameter in workload.parameters:
@@ -114,7 +118,8 @@ class WorkloadStageCostModel:
 
     def forward_backward_times(self, blocks: range, ranks: Ranks) -> tuple[float, float]:
         """Return the slowest replica's forward and backward time for a micro-batch, without gradient accumulation."""
-        samples, times = self.max_samples_per_replica(ranks), []
+        samples = self.max_samples_per_replica(ranks)
+        times = []
         for rank in self.representative_ranks(ranks):
             forward, backward = (
                 (cumulative[blocks.stop] - cumulative[blocks.start]) / self.placement.speed(rank)
@@ -133,7 +138,8 @@ class WorkloadStageCostModel:
 
     def optimizer_step_time(self, parameters: ParameterCount, ranks: Ranks) -> float:
         """Return the time of an optimizer step, including the copy of the gradients into an all-reduce buffer."""
-        numel, tensors = parameters.numel, parameters.tensors
+        numel = parameters.numel
+        tensors = parameters.tensors
         step = max(
             cost_terms.update_time(self.placement, rank, numel, tensors, self.workload, self._compute_model)
             for rank in self.representative_ranks(ranks)
@@ -156,9 +162,11 @@ class WorkloadStageCostModel:
     ) -> tuple[list[TransferSpec], list[TransferSpec]]:
         """Return one micro-batch's activation and gradient messages between blocks `cut - 1` and `cut`."""
         needs_gradients = not frozen and self.count_parameters(range(cut)).tensors > 0
-        activations, gradients = list[TransferSpec](), list[TransferSpec]()
+        activations = list[TransferSpec]()
+        gradients = list[TransferSpec]()
         for transfer in plan_activation_transfers(samples, len(senders), len(receivers)):
-            sender, receiver = senders[transfer.sender], receivers[transfer.receiver]
+            sender = senders[transfer.sender]
+            receiver = receivers[transfer.receiver]
             nbytes = transfer.samples * self.boundary_activation_bytes(cut)
             if sender != receiver:
                 activations.append((sender, receiver, nbytes))
@@ -195,7 +203,8 @@ class WorkloadStageCostModel:
             buffers = [(parameters.numel + NUM_LOSS_SUMS, size)]
         else:  # the statistics need at least float32
             buffers = [(parameters.numel, size), (NUM_LOSS_SUMS, 4)]
-        total, sent = 0.0, [Traffic()] * self.placement.num_ranks
+        total = 0.0
+        sent = [Traffic()] * self.placement.num_ranks
         for numel, itemsize in buffers:
             if numel and len(ranks) > 1:
                 seconds, traffic = native_collective_cost(

@@ -53,7 +53,8 @@ def _order_by_recursive_min_cut(bandwidths: BandwidthMatrix, devices: tuple[int,
     ):
         return tuple(device for group in groups for device in _order_by_recursive_min_cut(bandwidths, group))
     first, second = _min_cut(bandwidths, devices)
-    left, right = _order_by_recursive_min_cut(bandwidths, first), _order_by_recursive_min_cut(bandwidths, second)
+    left = _order_by_recursive_min_cut(bandwidths, first)
+    right = _order_by_recursive_min_cut(bandwidths, second)
     joined = [(a, b) for a in (left, left[::-1]) for b in (right, right[::-1])]
     a, b = max(joined, key=lambda pair: bandwidths[pair[0][-1]][pair[1][0]])  # Ties prefer no reversal.
     return a + b
@@ -63,9 +64,11 @@ def _components_without_slowest_links(
     bandwidths: BandwidthMatrix, devices: tuple[int, ...], slowest: float
 ) -> list[tuple[int, ...]]:
     """Return the connected components that remain after removing the slowest links."""
-    groups, remaining = list[tuple[int, ...]](), list(devices)
+    groups = list[tuple[int, ...]]()
+    remaining = list(devices)
     while remaining:
-        component, frontier = set[int](), {remaining[0]}
+        component = set[int]()
+        frontier = {remaining[0]}
         while frontier:
             component |= frontier
             frontier = {

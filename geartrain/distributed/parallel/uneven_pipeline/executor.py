@@ -78,7 +78,8 @@ class PipelineRankResources:
     """
 
     def __init__(self, ctx: Context, stage: StageModel) -> None:
-        self.ctx, self.stage = ctx, stage
+        self.ctx = ctx
+        self.stage = stage
         self.chunks = stage.layout.local_chunks(ctx.rank)
         self.channel = TensorChannel(ctx)
         trained = [min(chunks) for chunks, parameters in stage.parameters_by_chunks().items() if parameters]
@@ -120,7 +121,10 @@ class PipelineStepExecutor:
     def __init__(
         self, pipeline: PipelineRankResources, batch: Batch, num_microbatches: int, seed: int, step_index: int = 0
     ):
-        self._pipeline, self._stage, self._seed, self._step_index = pipeline, pipeline.stage, seed, step_index
+        self._pipeline = pipeline
+        self._stage = pipeline.stage
+        self._seed = seed
+        self._step_index = step_index
         self.batch_size = batch.num_samples
         self.microbatches = split_sample_ranges(batch.num_samples, min(num_microbatches, batch.num_samples))
         self._shards = [
@@ -152,7 +156,8 @@ class PipelineStepExecutor:
         """Wait for a pipeline chunk's output gradients, backpropagate them, and return this rank's loss."""
         total = LossSums()
         for shard in self._passes[chunk, microbatch]:
-            output, shard.output = shard.output, []
+            output = shard.output
+            shard.output = []
             if isinstance(output, BatchLoss):
                 sums = _backward_from_loss(output, loss_scale)
             else:
@@ -250,7 +255,8 @@ class PipelineStepExecutor:
 
     def _backward_from_next_chunk(self, shard: _MicrobatchShardState, outputs: Sequence[Tensor]) -> LossSums:
         sums, *gradient_parts = zip(*_wait_for_tensors(shard.pending), strict=True)
-        roots, gradients = [], []
+        roots = []
+        gradients = []
         differentiable = self._inputs_requiring_grad(outputs, shard.chunk + 1, shard.batch)
         for output, parts in zip(differentiable, gradient_parts, strict=True):
             if output.requires_grad:

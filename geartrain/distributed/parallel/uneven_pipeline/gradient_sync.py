@@ -59,7 +59,9 @@ class ReplicatedParameters:
     """Parameters of which each of `ranks` holds a copy. All workers must create this in the same order."""
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter], ranks: Sequence[int]) -> None:
-        self.parameters, self.ranks, self._device = parameters, ranks, ctx.device
+        self.parameters = parameters
+        self.ranks = ranks
+        self._device = ctx.device
         self._group = ctx.group(ranks) if len(ranks) > 1 else None
 
     @torch.no_grad()

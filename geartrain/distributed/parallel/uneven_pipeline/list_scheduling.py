@@ -136,8 +136,11 @@ class _ScheduleSimulation:
     """
 
     def __init__(self, times: MicrobatchTimes, num_microbatches: int, table: PipelineScheduleTable | None) -> None:
-        self._times, self._num_microbatches, self._table = times, num_microbatches, table
-        self._num_chunks, self._stages = len(times.forward), len(times.all_reduce_times)
+        self._times = times
+        self._num_microbatches = num_microbatches
+        self._table = table
+        self._num_chunks = len(times.forward)
+        self._stages = len(times.all_reduce_times)
         self._length = 4 * self._num_chunks - 2
         self._ready: dict[StageOrLinkId, list[tuple[int, int]]] = defaultdict(
             list
@@ -187,7 +190,8 @@ class _ScheduleSimulation:
             return min(ready, key=lambda entry: (-entry[1], entry[0]), default=None)
         if len(resource) == 2:
             return ready[0] if ready else None
-        row, cursor = self._table.ops_by_stage[resource[0]], self._cursors[resource[0]]
+        row = self._table.ops_by_stage[resource[0]]
+        cursor = self._cursors[resource[0]]
         if cursor == len(row):
             return None
         next_op = (row[cursor].microbatch, self._op_index_in_microbatch(row[cursor]))

@@ -166,7 +166,9 @@ def partition_stages(
 
 class _PartitionSearch:
     def __init__(self, costs: StageCostModel, order: Sequence[int], replicate: bool) -> None:
-        self._costs, self._order, self._replicate = costs, tuple(order), replicate
+        self._costs = costs
+        self._order = tuple(order)
+        self._replicate = replicate
         self._last = functools.cache(self._last_stage_candidates)
         self._channel = functools.cache(costs.stage_transfer_times)
         self._stage = functools.cache(self._stage_cost)
@@ -186,7 +188,8 @@ class _PartitionSearch:
         return range(1, devices + 1) if self._replicate else range(1, min(1, devices) + 1)
 
     def _last_stage_candidates(self, blocks: int, stages: int, replicas: int, devices: int) -> list[_PartialPlan]:
-        ranks, remaining = self._order[devices - replicas : devices], devices - replicas
+        ranks = self._order[devices - replicas : devices]
+        remaining = devices - replicas
         if stages == 1:
             if remaining:
                 return []

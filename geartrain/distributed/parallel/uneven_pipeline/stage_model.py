@@ -37,7 +37,10 @@ class StageModel(ABC):
     def __init__(
         self, task: Task, model: nn.Module, chunks_of: Mapping[str, Sequence[int]], layout: PipelineChunkPlacement
     ):
-        self.task, self.model, self.chunks_of, self.layout = task, model, chunks_of, layout
+        self.task = task
+        self.model = model
+        self.chunks_of = chunks_of
+        self.layout = layout
         for name, parameter in model.named_parameters():
             if layout.frozen_chunks.intersection(chunks_of[name]):
                 parameter.requires_grad_(False)
@@ -85,7 +88,8 @@ class SimulatedStageModel(StageModel):
         return [torch.empty(shape, dtype=getattr(torch, block.dtype), device="meta", requires_grad=True)]
 
     def forward(self, chunk: int, batch: Batch, inputs: Sequence[Tensor], seed: int) -> list[Tensor] | BatchLoss:
-        workload, samples = self._workload, batch.num_samples
+        workload = self._workload
+        samples = batch.num_samples
         layers = [workload.layers[index] for block in self._blocks[chunk] for index in layers_by_block(workload)[block]]
         for layer in layers:
             add_simulated_op_time(forward_op_cost(workload, layer, samples))
@@ -103,7 +107,8 @@ class _SimulatedChunkFunction(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, backward_costs: Sequence[OpCost], shape_like: Tensor, *inputs: Tensor) -> Tensor:
-        ctx.costs, ctx.inputs = backward_costs, inputs
+        ctx.costs = backward_costs
+        ctx.inputs = inputs
         return torch.empty(shape_like.shape, dtype=shape_like.dtype, device="meta")
 
     @staticmethod

@@ -177,7 +177,8 @@ class ActivationTransfer:
 
 def plan_activation_transfers(samples: int, senders: int, receivers: int) -> tuple[ActivationTransfer, ...]:
     """Return the transfers that redistribute a micro-batch from `senders` to `receivers` replicas."""
-    sender_offsets, receiver_offsets = even_split_offsets(samples, senders), even_split_offsets(samples, receivers)
+    sender_offsets = even_split_offsets(samples, senders)
+    receiver_offsets = even_split_offsets(samples, receivers)
     return tuple(
         ActivationTransfer(
             bisect_right(sender_offsets, begin) - 1, bisect_right(receiver_offsets, begin) - 1, begin, end

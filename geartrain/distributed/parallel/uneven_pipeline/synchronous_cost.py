@@ -26,7 +26,8 @@ class SynchronousPipelineCost:
     """
 
     def __init__(self, costs: WorkloadStageCostModel, plan: StagePlan) -> None:
-        self._costs, self._plan = costs, plan
+        self._costs = costs
+        self._plan = plan
         self._parameters = defaultdict[Ranks, ParameterCount](ParameterCount)
         for chunks, count in costs.parameters_by_chunks(plan.chunks).items():
             self._parameters[plan.chunk_layout().ranks_running_chunks(chunks)] += count
@@ -55,7 +56,8 @@ class SynchronousPipelineCost:
 
     def step_cost(self, table: PipelineScheduleTable) -> Cost:
         """Return the time, traffic and memory of a step in which the stages follow the schedule `table`."""
-        times, num_stages = self.times, len(self._plan.stages)
+        times = self.times
+        num_stages = len(self._plan.stages)
         compute = max(
             table.num_microbatches * sum(times.forward[stage::num_stages] + times.backward[stage::num_stages]) + update
             for stage, update in enumerate(self._update_times)
@@ -77,14 +79,16 @@ class SynchronousPipelineCost:
 
     def _step_time(self, table: PipelineScheduleTable, times: MicrobatchTimes) -> float:
         """Return the seconds per step. A stage's update overlaps the next step until its first input is computed."""
-        timeline, spans = simulate_schedule_timeline(table, times), []
+        timeline = simulate_schedule_timeline(table, times)
+        spans = []
         for stage, end in enumerate(timeline.stage_end_times):
             start = timeline.intervals[stage - 1][0].end if stage else 0.0
             spans.append(end + self._update_times[stage] - start)
         return max(spans)
 
     def _stage_memory(self, stage: int, ops: Sequence[ScheduleOp]) -> dict[str, int]:
-        ranks, chunks = self._plan.stages[stage].ranks, self._plan.chunks
+        ranks = self._plan.stages[stage].ranks
+        chunks = self._plan.chunks
         live = peak = 0.0
         for op in ops:
             saved = self._costs.activation_memory(chunks[op.chunk], ranks)

@@ -72,7 +72,8 @@ class TaskStageModel(StageModel):
         self._exit_stack.enter_context(self._runner.intercepting_blocks(model))
 
     def _load_local_parameters(self) -> None:
-        parameters, deferred = ParameterReplacer(self.model), self._analysis.deferred
+        parameters = ParameterReplacer(self.model)
+        deferred = self._analysis.deferred
         for name, load in deferred.loaders.items():
             if self._ctx.rank in self.layout.ranks_running_chunks(self.chunks_of[name]):
                 parameters[name] = load().detach().to(self._ctx.device, copy=True)

@@ -158,7 +158,8 @@ class SynchronousStageWorker(StageWorker):
 
     def _share_loss_with_idle_ranks(self, sums: LossSums) -> LossSums:
         """Send the loss to idle ranks outside the pipeline, so that they stay in step and stop if it is not finite."""
-        channel, source = self._pipeline.channel, self._stage.layout.ranks[0][0]
+        channel = self._pipeline.channel
+        source = self._stage.layout.ranks[0][0]
         if self._ctx.rank in self._idle_ranks:
             wait = channel.post_receive([LOSS_SUMS_SPEC], source, tag=0)
             return LossSums.from_tensor(wait()[0])

@@ -77,7 +77,8 @@ class _RankSpawnerConnection:
     """The connection from a multi-node job's first process to another process that the launcher started."""
 
     def __init__(self, coordinator: Coordinator, connection: SignedConnection) -> None:
-        self._connection, self._send_lock = connection, threading.Lock()
+        self._connection = connection
+        self._send_lock = threading.Lock()
         self._clocks: queue.SimpleQueue[float | None] = queue.SimpleQueue()
         self.processes: dict[int, RemoteProcess] = {}
         self.lost = False
@@ -143,7 +144,10 @@ class RemoteProcess:
 
     def __init__(self, connection: _RankSpawnerConnection, rank: int, folder: str, clock_offset: float) -> None:
         self.process_id = next(self._process_ids)
-        self._connection, self._rank, self._folder, self._clock_offset = connection, rank, Path(folder), clock_offset
+        self._connection = connection
+        self._rank = rank
+        self._folder = Path(folder)
+        self._clock_offset = clock_offset
         self.sentinel, self._write = os.pipe()
         self._ended = threading.Event()
         self.exitcode: int | None = None
@@ -187,7 +191,9 @@ class MultiNodeRankLaunchBackend:
     def __init__(
         self, topology: LaunchTopology, slots: Sequence[_RankSpawnerConnection], assignment: RankAssignment
     ) -> None:
-        self._topology, self._slots, self._assignment = topology, slots, assignment
+        self._topology = topology
+        self._slots = slots
+        self._assignment = assignment
         self.address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
         self._clock_offsets = {
             slot: slots[slot].measure_clock_offset() for slot in sorted(set(assignment.launcher_slot_by_rank))
@@ -204,7 +210,8 @@ class MultiNodeRankLaunchBackend:
 
     def start_rank(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> RemoteProcess:
         slot = self._assignment.launcher_slot_by_rank[rank]
-        connection, clock_offset = self._slots[slot], self._clock_offsets[slot]
+        connection = self._slots[slot]
+        clock_offset = self._clock_offsets[slot]
         if connection.lost:
             raise RunError(
                 f"process {slot} of the launch, on {self._topology.host_infos[slot].name}, has ended", rank=rank

@@ -54,7 +54,9 @@ class RankSpawner:
         self, connection: SignedConnection, machine: str, environ: Mapping[str, str], signing_key: bytes
     ) -> None:
         self._signing_key = signing_key
-        self._connection, self._machine, self._environ = connection, machine, environ
+        self._connection = connection
+        self._machine = machine
+        self._environ = environ
         self._send_lock = threading.Lock()
         self._ranks: dict[int, _SpawnedRankProcess] = {}
 
@@ -94,7 +96,10 @@ class _SpawnedRankProcess:
     """A rank's process, with threads that forward its output and local run folder to the job's first process."""
 
     def __init__(self, slot: RankSpawner, request: StartRankRequest, machine: str) -> None:
-        self._slot, self._machine, self._process_id, self._rank = slot, machine, request.process, request.rank
+        self._slot = slot
+        self._machine = machine
+        self._process_id = request.process
+        self._rank = request.rank
         self._folder = new_run_folder()
         self._file_versions: dict[str, tuple[int, int]] = {}
         self._size = len(request.job.roles)

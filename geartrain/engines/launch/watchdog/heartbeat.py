@@ -114,9 +114,11 @@ class HeartbeatWriter:
     """
 
     def __init__(self, folder: str, rank: int, recorder: RankLogRecorder) -> None:
-        self._file, self._recorder = HeartbeatFile(folder, rank), recorder
+        self._file = HeartbeatFile(folder, rank)
+        self._recorder = recorder
         self._main = threading.main_thread().ident or 0
-        self._probe, self._finished = LivenessProbe(), False
+        self._probe = LivenessProbe()
+        self._finished = False
         self._progress: tuple[int, ...] = ()
         self._cpu_times: dict[str, float] = {}
         self._lock = threading.Lock()
@@ -137,7 +139,8 @@ class HeartbeatWriter:
             self._file.write(replace(self._current_heartbeat(), pid=os.getpid(), timestamp=time.monotonic()))
 
     def _current_heartbeat(self) -> Heartbeat:
-        before, self._progress = self._progress, self._recorder.progress_counters
+        before = self._progress
+        self._progress = self._recorder.progress_counters
         if self._finished:
             thread = _thread_blocking_shutdown()
             return Heartbeat(state="finished") if thread is None else self._shutdown_heartbeat(thread)

@@ -28,7 +28,9 @@ from geartrain.common.usercode.stack_frames import frame_variables, is_function_
 from geartrain.engines.launch.watchdog import procfs
 
 _BUSY_CPU_FRACTION = 0.05  # Chosen so that a loop polling 1000 times a second stays below it.
-_STACK_SAMPLES_PER_CHECK, _SAMPLE_INTERVAL = 5, 0.001  # Samples per check and seconds between them; chosen.
+# Samples per check and seconds between them; chosen.
+_STACK_SAMPLES_PER_CHECK = 5
+_SAMPLE_INTERVAL = 0.001
 _SUSPENDED_GAP_SECONDS = 5.0  # A longer gap between checks, in seconds, means this process was suspended; chosen.
 _MIN_NEW_STACK_HASHES = 2  # A single new state could be a rare state of a stuck loop; chosen.
 _MAX_STACK_HASHES = 10_000
@@ -59,13 +61,18 @@ class LivenessProbe:
         self._ident = self.thread.ident or 0
         # In a forked process, Python 3.11 gives the main thread the number that it has in the parent.
         self._thread = os.getpid() if self.thread is threading.main_thread() else self.thread.native_id or 0
-        self._cpu_time, self._last_check, self._runqueue_time, self._run_time = 0.0, time.monotonic(), 0.0, -1.0
+        self._cpu_time = 0.0
+        self._last_check = time.monotonic()
+        self._runqueue_time = 0.0
+        self._run_time = -1.0
         self._external_activity: object = None
         self.reset()
 
     def reset(self) -> None:
         """Restart hang detection, because the watched thread made progress or is waiting for other ranks."""
-        self.last_active, self.spinning, self.in_same_syscall = time.monotonic(), False, False
+        self.last_active = time.monotonic()
+        self.spinning = False
+        self.in_same_syscall = False
         self._states: set[int] = set()
         self._sleep: int | None = None
         self._switches = -1
@@ -73,22 +80,26 @@ class LivenessProbe:
     def check(self) -> None:
         """Sample the watched thread and update when it was last active and whether it is spinning."""
         if not procfs.AVAILABLE or self._was_descheduled() or self._made_progress():
-            self.last_active, self.spinning = time.monotonic(), False
+            self.last_active = time.monotonic()
+            self.spinning = False
             self._switches = procfs.voluntary_context_switches(self._thread)
         self.in_same_syscall = self._switches == procfs.voluntary_context_switches(self._thread)
 
     def _was_descheduled(self) -> bool:
         """Return whether the thread was starved of CPU or suspended since the last check."""
-        before, self._run_time = self._run_time, procfs.running_and_queued_seconds(self._thread)[0]
+        before = self._run_time
+        self._run_time = procfs.running_and_queued_seconds(self._thread)[0]
         stopped = time.monotonic() - max(self._last_check, self.last_active) > _SUSPENDED_GAP_SECONDS
         return stopped or (self._run_time == before and procfs.is_runnable(self._thread))
 
     def _made_progress(self) -> bool:
-        busy, sleep = self._is_using_cpu(), procfs.current_sleep_id(self._thread)
+        busy = self._is_using_cpu()
+        sleep = procfs.current_sleep_id(self._thread)
         states, in_interpreter = self._sample_stack_hashes()
         self.spinning |= busy
         external_activity = procfs.io_bytes(self._thread), procfs.descendant_activity()
-        before, self._external_activity = self._external_activity, external_activity
+        before = self._external_activity
+        self._external_activity = external_activity
         new = sum(state not in self._states for state in states)
         if len(self._states) > _MAX_STACK_HASHES:
             self._states.clear()
@@ -110,13 +121,14 @@ class LivenessProbe:
 
         Time spent waiting in the run queue is excluded.
         """
-        cpu_time, now, runqueue_time = (
-            time.process_time() - time.thread_time(),
-            time.monotonic(),
-            procfs.running_and_queued_seconds(self._thread)[1],
-        )
+        cpu_time = time.process_time() - time.thread_time()
+        now = time.monotonic()
+        runqueue_time = procfs.running_and_queued_seconds(self._thread)[1]
         available_time = max(0.0, now - self._last_check - (runqueue_time - self._runqueue_time))
-        before, self._cpu_time, self._last_check, self._runqueue_time = self._cpu_time, cpu_time, now, runqueue_time
+        before = self._cpu_time
+        self._cpu_time = cpu_time
+        self._last_check = now
+        self._runqueue_time = runqueue_time
         return cpu_time - before > _BUSY_CPU_FRACTION * available_time
 
     def _sample_stack_hashes(self) -> tuple[list[int], bool]:
@@ -126,7 +138,9 @@ class LivenessProbe:
         because they release the GIL on entry.
         """
         _warm_bytecode_cache(self._ident)
-        states, between, reads = [], False, True
+        states = []
+        between = False
+        reads = True
         for _ in range(_STACK_SAMPLES_PER_CHECK):
             state, point = _sample_thread(self._ident)
             states.append(state)
@@ -198,7 +212,8 @@ def _execution_point(frame: FrameType | None) -> ExecutionPoint:
 @lru_cache(maxsize=1024)
 def _value_read_bytecode_offsets(code: CodeType) -> frozenset[int]:
     """Return the bytecode offsets at which `code` may poll a tensor: tests, comparisons, indexing, `item()` etc."""
-    offsets, called = set(), ""
+    offsets = set()
+    called = ""
     for instruction in dis.get_instructions(code):
         name = instruction.opname
         if name.startswith(_CONDITION_OPCODES) or (name == "CALL" and called in _TENSOR_READ_METHODS):

@@ -56,5 +56,6 @@ def _socket_endpoint(descriptor: int, libc_function: str) -> str | None:
     size = ctypes.c_uint32(len(data))
     if getattr(libc, libc_function)(descriptor, data, ctypes.byref(size)):
         return None
-    family, port = struct.unpack_from("=H", data)[0], struct.unpack_from("!H", data, 2)[0]
+    family = struct.unpack_from("=H", data)[0]
+    port = struct.unpack_from("!H", data, 2)[0]
     return f"{data.raw[_ADDRESS_SLICE_BY_FAMILY[family]].hex()}:{port}" if family in _ADDRESS_SLICE_BY_FAMILY else None

@@ -72,7 +72,11 @@ class Watchdog:
     ) -> None:
         self.verdict: HangDiagnosis | None = None
         self.removed: dict[int, str] = {}
-        self._folder, self._roles, self._timeout, self._can_lose, self._signal = folder, roles, timeout, can_lose, send
+        self._folder = folder
+        self._roles = roles
+        self._timeout = timeout
+        self._can_lose = can_lose
+        self._signal = send
         self._beats: list[Heartbeat | None] = [None] * len(roles)
         self._last_progress = [time.monotonic()] * len(roles)
         self._warned = False
@@ -91,7 +95,9 @@ class Watchdog:
     def reset(self) -> None:
         """Clear the state of the previous attempt before a restart."""
         with self._lock:
-            self.verdict, self.removed, self._warned = None, {}, False
+            self.verdict = None
+            self.removed = {}
+            self._warned = False
             self._beats = [None] * len(self._roles)
 
     def _monitor_loop(self) -> None:
@@ -116,7 +122,8 @@ class Watchdog:
         beats = [
             new or old for new, old in zip(read_heartbeats(self._folder, len(self._roles)), self._beats, strict=True)
         ]
-        before, after = _inter_rank_bytes(self._beats), _inter_rank_bytes(beats)
+        before = _inter_rank_bytes(self._beats)
+        after = _inter_rank_bytes(beats)
         for rank, (old, new) in enumerate(zip(self._beats, beats, strict=True)):
             progressed = old is None or new is None or (old.state, old.progress) != (new.state, new.progress)
             tcp_bytes = new.tcp_bytes if new else {}
@@ -133,7 +140,8 @@ class Watchdog:
         condition: RankCondition = "waits" if beat.state == "waiting" else "works"
         stale = beat.state != "lost" and now - beat.timestamp > _STALE_HEARTBEAT_AGE
         if stale and (beat.stopped if beat.machine else is_stopped(beat.pid)):
-            condition, stalled = "stopped", min(stalled, now - beat.timestamp)
+            condition = "stopped"
+            stalled = min(stalled, now - beat.timestamp)
         elif beat.state in ("finished", "lost"):
             condition = beat.state  # An exit counts as progress: waiting ranks may not have reported yet.
         elif beat.state == "running":

@@ -121,6 +121,9 @@ def _progressive_filling(
         remaining_pairs = ~np.repeat(frozen, counts)
         spent = weights[~remaining_pairs] * np.repeat(flow_level[frozen], counts[frozen])
         capacities = capacities - np.bincount(links[~remaining_pairs], spent, minlength=num_links)
-        links, weights = links[remaining_pairs], weights[remaining_pairs]
-        counts, bounds, unassigned = counts[~frozen], bounds[~frozen], unassigned[~frozen]
+        links = links[remaining_pairs]
+        weights = weights[remaining_pairs]
+        counts = counts[~frozen]
+        bounds = bounds[~frozen]
+        unassigned = unassigned[~frozen]
     return rates

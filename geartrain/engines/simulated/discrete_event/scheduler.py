@@ -127,7 +127,9 @@ class SimThread:
     )
 
     def __init__(self, rank: int, name: str, daemon: bool) -> None:
-        self.rank, self.name, self.daemon = rank, name, daemon
+        self.rank = rank
+        self.name = name
+        self.daemon = daemon
         self.now = self.host_time = 0.0
         self.lock = threading.Lock()
         self.lock.acquire()
@@ -135,7 +137,9 @@ class SimThread:
         self.calls = 0
         self.polls = 0  # unsuccessful polls since it last computed or waited
         self.polls_at_last_read = -POLLS_BEFORE_CLOCK_SKIP
-        self.read_time, self.reads = -1.0, 0  # time of the last `thread_time` call, and calls at that time
+        # time of the last `thread_time` call, and calls at that time
+        self.read_time = -1.0
+        self.reads = 0
         self.waits_for: SimEvent | None = None
         self.ended = SimEvent(f"the end of background task {name!r} of rank {rank}")
         self.error: BaseException | None = None
@@ -271,7 +275,8 @@ class Scheduler:
 
     def _wait_until_finished(self) -> None:
         """Wait for the run to end, and fail it if the running thread blocks outside the simulation."""
-        last_progress, idle_seconds = (-1, 0.0), 0
+        last_progress = (-1, 0.0)
+        idle_seconds = 0
         while not self._finished.acquire(timeout=1.0):
             now = (self.switches, self.cpu_time())
             idle_seconds = (
@@ -439,7 +444,8 @@ class Scheduler:
         """
         thread = self.current_thread()
         if thread.now != thread.read_time:
-            thread.read_time, thread.reads = thread.now, 0
+            thread.read_time = thread.now
+            thread.reads = 0
         thread.reads += 1
         thread.polls_at_last_read = thread.polls
         if thread.reads > MAX_ZERO_COST_CLOCK_READS:
@@ -481,7 +487,8 @@ class Scheduler:
 
     def _next_event_time_ignoring_polls(self) -> tuple[float, list[SimThread]]:
         """Return the time of the next event other than a poll, and the threads that are busy-polling."""
-        next_time, pollers = self.network.next_event(), []
+        next_time = self.network.next_event()
+        pollers = []
         for when, _, _, item, token in self._queue:
             if not isinstance(item, SimThread):
                 next_time = min(next_time, when)
@@ -510,7 +517,8 @@ class Scheduler:
         """Wait in real time for external input when no event is pending. Return False on timeout."""
         if not self._external_waiters and all(thread.single_threaded for thread in self.threads):
             return False
-        cpu_time, idle_seconds = self.external_cpu_time(), 0.0
+        cpu_time = self.external_cpu_time()
+        idle_seconds = 0.0
         while idle_seconds < EXTERNAL_THREAD_TIMEOUT and not self.stopping:
             if self.poll_external is not None and self.poll_external(EXTERNAL_POLL_INTERVAL):
                 return True
@@ -533,7 +541,8 @@ class Scheduler:
 
     def _next_thread(self) -> SimThread | None:
         """Process timers and transfers until a thread is runnable. Return it, or None if there is none."""
-        queue, network = self._queue, self.network
+        queue = self._queue
+        network = self.network
         while True:
             if self._external_waiters:
                 self._wake_external_waiters()

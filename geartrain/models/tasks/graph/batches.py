@@ -41,9 +41,13 @@ class GraphBatches(Batches):
     """One worker's loader for a graph task. It loads the graph only once a batch is taken."""
 
     def __init__(self, source: GraphSource, rank: int, num_workers: int, batch: int, seed: int) -> None:
-        self._source, self._batch, self._seed = source, batch, seed
-        self._rank, self._num_workers = rank, num_workers
-        self._epoch, self._batch_in_epoch = 0, 0
+        self._source = source
+        self._batch = batch
+        self._seed = seed
+        self._rank = rank
+        self._num_workers = num_workers
+        self._epoch = 0
+        self._batch_in_epoch = 0
         self._shuffled_nodes: Tensor | None = None
 
     def take(self, num_samples: int | None = None) -> Batch:
@@ -73,5 +77,6 @@ class GraphBatches(Batches):
         return {"epoch": self._epoch, "batch_in_epoch": self._batch_in_epoch}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._epoch, self._batch_in_epoch = state["epoch"], state["batch_in_epoch"]
+        self._epoch = state["epoch"]
+        self._batch_in_epoch = state["batch_in_epoch"]
         self._shuffled_nodes = None

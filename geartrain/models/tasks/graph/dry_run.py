@@ -13,7 +13,8 @@ from geartrain.models.tasks.graph.data import NodeGraph, select_rows
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import fork_rng
 
-_NUM_TEST_NODES, _NUM_TEST_EDGES = 96, 256
+_NUM_TEST_NODES = 96
+_NUM_TEST_EDGES = 256
 
 
 def build_dry_run_graph(graph: NodeGraph) -> NodeGraph:

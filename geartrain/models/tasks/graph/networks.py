@@ -29,7 +29,8 @@ class GNNWithInputProjection(nn.Module):
 
     def __init__(self, projection: nn.Linear, gnn: nn.Module) -> None:
         super().__init__()
-        self.projection, self.gnn = projection, gnn
+        self.projection = projection
+        self.gnn = gnn
 
     def forward(self, features: Tensor, edge_index: Tensor, **edge_inputs: Tensor) -> Tensor:
         logits: Tensor = self.gnn(self.projection(features), edge_index, **edge_inputs)

@@ -34,7 +34,8 @@ class LabeledMatrixSource:
 
     def __init__(self, data: Any, argument: str, num_features: int | None = None) -> None:
         self._data = LazyPickledData(data) if isinstance(data, tuple | list) else data
-        self._argument, self._num_features = argument, num_features
+        self._argument = argument
+        self._num_features = num_features
         self._cached: LabeledMatrix | None = None
 
     def load(self, *, cache: bool = True) -> LabeledMatrix:
@@ -82,7 +83,8 @@ def _validate_features_and_labels(data: Any, argument: str) -> LabeledMatrix:
     if not isinstance(data, tuple | list) or len(data) != 2:
         raise TaskError(f"{argument} is a {type(data).__name__}; give a pair (X, y) or the path of a LIBSVM file")
     try:
-        features, labels = csr_array(data[0], dtype=np.float64), np.asarray(data[1])
+        features = csr_array(data[0], dtype=np.float64)
+        labels = np.asarray(data[1])
         features.check_format()  # the compiled loops do not check their indices
     except (TypeError, ValueError) as error:
         raise TaskError(f"X of {argument} is not a valid matrix ({error}); give a SciPy sparse matrix") from None

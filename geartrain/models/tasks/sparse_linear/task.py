@@ -30,7 +30,8 @@ SPARSE_LINEAR_TASKS = TaskKind(
     strategies=("hybridsgd", "symsgd"),
 )
 
-_MIN_DEFAULT_BATCH, _MAX_DEFAULT_BATCH = 1024, 65536
+_MIN_DEFAULT_BATCH = 1024
+_MAX_DEFAULT_BATCH = 65536
 
 
 class SparseLinearProblem:
@@ -45,7 +46,9 @@ class SparseLinearProblem:
 
     def __init__(self, train_data: Any, loss: str, fit_intercept: bool, shuffle: bool) -> None:
         self.source = LabeledMatrixSource(train_data, "train_data")
-        self.loss, self.fit_intercept, self.shuffle = loss, fit_intercept, shuffle
+        self.loss = loss
+        self.fit_intercept = fit_intercept
+        self.shuffle = shuffle
         data = self.source.load()
         self.classes = _unique_class_labels(data.labels, loss)
         self.num_outputs = 1 if self.classes is None or len(self.classes) == 2 else len(self.classes)
@@ -106,8 +109,11 @@ class FixedOrderRowBatches(Batches):
     """
 
     def __init__(self, problem: SparseLinearProblem, rank: int, num_workers: int, batch: int, seed: int) -> None:
-        self._problem, self._rank, self._num_workers = problem, rank, num_workers
-        self._batch, self._seed = batch, seed
+        self._problem = problem
+        self._rank = rank
+        self._num_workers = num_workers
+        self._batch = batch
+        self._seed = seed
         self.batches_per_epoch = math.ceil(problem.num_samples / batch)
         self.num_taken = 0
 
@@ -128,7 +134,8 @@ class FixedOrderRowBatches(Batches):
     def take(self, num_samples: int | None = None) -> Batch:
         if num_samples is not None:
             raise TaskError("a sparse linear task has fixed batches; call take() without a size")
-        data, global_rows = self._problem.source.load(), self.global_batch_rows(self.advance_batch_index())
+        data = self._problem.source.load()
+        global_rows = self.global_batch_rows(self.advance_batch_index())
         rows = global_rows[shard_range(len(global_rows), self._num_workers, self._rank)]
         targets = torch.from_numpy(self._problem.encode_labels(data.labels[rows]).T)
         return Batch.pair(scipy_to_sparse_tensor(data.features[rows]), targets, len(rows) / len(global_rows))

@@ -16,7 +16,8 @@ from geartrain.models.tasks.digits import load_digit_splits
 from geartrain.models.tasks.spiking.network import LIFNeuron
 from geartrain.models.tasks.spiking.task import SpikingTask
 
-_DIGIT_TIME_STEPS, _MAX_SPIKE_PROBABILITY = 16, 0.5
+_DIGIT_TIME_STEPS = 16
+_MAX_SPIKE_PROBABILITY = 0.5
 
 
 def _rate_code_images(images: Tensor, labels: Tensor, seed: int) -> TensorDataset:
@@ -28,7 +29,8 @@ def _rate_code_images(images: Tensor, labels: Tensor, seed: int) -> TensorDatase
 def _read_spike_file(path: str) -> TensorDataset:
     try:
         with np.load(Path(path).expanduser()) as arrays:
-            spikes, labels = arrays["spikes"], arrays["labels"].astype(np.int64, casting="same_kind")
+            spikes = arrays["spikes"]
+            labels = arrays["labels"].astype(np.int64, casting="same_kind")
         if not 0 < len(spikes) == len(labels):
             raise ValueError(f"it has {len(spikes)} spike trains and {len(labels)} labels")
         return TensorDataset(torch.from_numpy(spikes), torch.from_numpy(labels))

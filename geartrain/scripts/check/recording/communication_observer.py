@@ -57,8 +57,11 @@ class CommunicationObserver:
         parameters: ParameterObserver,
         writer: RecordWriter,
     ) -> None:
-        self._rank, self._tracker, self._writer = rank, tracker, writer
-        self._forward, self._parameters = forward, parameters
+        self._rank = rank
+        self._tracker = tracker
+        self._writer = writer
+        self._forward = forward
+        self._parameters = parameters
         self._reported: set[SourceLocation | None] = set()
 
     def install(self) -> None:
@@ -84,7 +87,8 @@ class CommunicationObserver:
         outputs: Sequence[Tensor],
     ) -> None:
         """Record an operation among `ranks` that reads `inputs` and will write `outputs`."""
-        tracker, location = self._tracker, current_script_location()
+        tracker = self._tracker
+        location = current_script_location()
         tracker.comm_count += 1
         tracker.step.joined |= is_called_from_file(sys._getframe(), "algorithms", "join.py") and not self._forward.depth
         bits = tracker.combined_dependency_mask(inputs) | tracker.functional_input_bits
@@ -128,7 +132,9 @@ class CommunicationObserver:
         self, kind: str, ranks: tuple[int, ...], inputs: Sequence[Tensor], bits: int, location: SourceLocation | None
     ) -> int:
         """Record the sending of gradients or activations. Return the bits to add to the outputs."""
-        tracker, step, first = self._tracker, self._tracker.step, inputs[0]
+        tracker = self._tracker
+        step = self._tracker.step
+        first = inputs[0]
         tracker.mark_used_by_gradients(bits & LOSSY)
         is_small = sum(tensor.numel() for tensor in inputs) <= 1 or (kind == "broadcast" and first.dim() < 2)
         if bits & ACTIVATION != ACTIVATION or is_small or not first.is_floating_point():
@@ -148,7 +154,8 @@ class CommunicationObserver:
 
 def _memory_layout_array(tensor: Tensor) -> NDArray[Any]:
     """Return an array that is laid out like `tensor` in its storage, for overlap tests. It must never be read."""
-    size, base_address = tensor.element_size(), 4096
+    size = tensor.element_size()
+    base_address = 4096
     interface = {
         "version": 3,
         "data": (base_address + int(tensor.storage_offset()) * size, True),

@@ -44,7 +44,9 @@ class LoaderObserver:
     """
 
     def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, shorten_epochs: bool) -> None:
-        self._tracker, self._writer, self._shorten_epochs = tracker, writer, shorten_epochs
+        self._tracker = tracker
+        self._writer = writer
+        self._shorten_epochs = shorten_epochs
         self._current: weakref.WeakKeyDictionary[Any, LoaderEpochRecord] = weakref.WeakKeyDictionary()
         self._unwritten: list[LoaderEpochRecord] = []
         self._worker_has_fetched = False
@@ -63,7 +65,8 @@ class LoaderObserver:
         self._unwritten.clear()
 
     def _start_epoch(self, iterator: Any, loader: Any) -> None:
-        sampler, step = getattr(loader.batch_sampler, "sampler", loader.sampler), self._tracker.step.index
+        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        step = self._tracker.step.index
         is_shuffled = isinstance(sampler, DistributedSampler) and sampler.shuffle and sampler.num_replicas > 1
         self._current[iterator] = LoaderEpochRecord(
             location=current_script_location(),
@@ -77,8 +80,10 @@ class LoaderObserver:
         self._unwritten.append(self._current[iterator])
 
     def _record_indices(self, iterator: Any, indices: Any) -> None:
-        epoch_record, batch = self._current[iterator], indices if isinstance(indices, list) else [indices]
-        recorded, epoch_record.batch_size = epoch_record.indices, epoch_record.batch_size or len(batch)
+        epoch_record = self._current[iterator]
+        batch = indices if isinstance(indices, list) else [indices]
+        recorded = epoch_record.indices
+        epoch_record.batch_size = epoch_record.batch_size or len(batch)
         for index in batch:
             if len(recorded) < _NUM_RECORDED and isinstance(index, int | np.integer):
                 recorded.append(int(index))
@@ -113,7 +118,8 @@ class LoaderObserver:
         batch = fetch()
         for name, state in _collect_rng_states(fetcher.dataset).items():
             if before.get(name, state) != state:
-                digest, location = hash_bytes(before[name] + state), current_script_location()
+                digest = hash_bytes(before[name] + state)
+                location = current_script_location()
                 self._writer.write(WorkerRandomState(worker.id, name, digest, self._tracker.step.index, location))
         return batch
 

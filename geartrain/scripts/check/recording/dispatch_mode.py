@@ -66,7 +66,10 @@ class TensorDependencyMode(DispatchMode):
         writer: RecordWriter,
     ) -> None:
         super().__init__()
-        self._tracker, self._forward, self._comm, self._writer = tracker, forward, comm, writer
+        self._tracker = tracker
+        self._forward = forward
+        self._comm = comm
+        self._writer = writer
         self.on_gradient_applied: Callable[[Tensor], None] = lambda _: None
         self.enabled = True
 
@@ -75,7 +78,8 @@ class TensorDependencyMode(DispatchMode):
         return True
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, tracker = kwargs or {}, self._tracker
+        kwargs = kwargs or {}
+        tracker = self._tracker
         if not self.enabled or any(issubclass(tensor_type, FakeTensor) for tensor_type in types):
             return func(*args, **kwargs)
         tensors = _flatten_tensors((*args, *kwargs.values()))
@@ -111,7 +115,8 @@ class TensorDependencyMode(DispatchMode):
         self, op: OperatorSignature, tensors: list[Tensor], states: list[StorageDependencyState], written: list[Tensor]
     ) -> tuple[int, int]:
         """Check the operator's accesses, and return the dependencies and latest communication of its inputs."""
-        tracker, backward = self._tracker, _is_backward_running()
+        tracker = self._tracker
+        backward = _is_backward_running()
         if op.name.endswith("_like") or op.name.startswith("new_"):
             # These read only a shape. But `ones_like(loss)` starts a backward pass, which depends on the loss.
             return (states[0].bits if op.name == "ones_like" else 0), 0
@@ -123,7 +128,8 @@ class TensorDependencyMode(DispatchMode):
             if state.in_flight:
                 self._comm.check_buffer_race(tensor, state, is_write=id(tensor) in written_ids)
             if op.name not in _OVERWRITING_OPS or id(tensor) not in written_ids:
-                bits, last_comm = bits | state.bits, max(last_comm, state.last_comm)
+                bits = bits | state.bits
+                last_comm = max(last_comm, state.last_comm)
         if backward:
             tracker.mark_used_by_gradients(bits)
             tracker.step.backward_location = tracker.step.backward_location or current_script_location()
@@ -150,7 +156,9 @@ class TensorDependencyMode(DispatchMode):
         self, op: OperatorSignature, arguments: Mapping[str, Any], outputs: list[Tensor], bits: int
     ) -> int:
         """Record the operator's precision, randomness and scalar result. Return the dependencies that it adds."""
-        step, output, added = self._tracker.step, outputs[0], 0
+        step = self._tracker.step
+        output = outputs[0]
+        added = 0
         step.epsilon = max(step.epsilon, _HALF_EPSILONS.get(output.dtype, 0.0))
         step.loss_scaled |= op.name == _UNSCALE_OP
         if op.is_random and _draws_random_numbers(op, arguments):
@@ -176,7 +184,8 @@ class TensorDependencyMode(DispatchMode):
         return added
 
     def _record_random_op(self, op: OperatorSignature, output: Tensor) -> int:
-        step, digest = self._tracker.step, hash_tensors([output])
+        step = self._tracker.step
+        digest = hash_tensors([output])
         if op.name == "randperm":
             record_shuffle(self._writer, step.index, output.numel(), digest)
         return self._tracker.new_dependency_bit(lambda: step.random_draws.add(digest))

@@ -37,9 +37,12 @@ class FileObserver:
     """Backs up files before the script changes them, and records the accesses that could race between ranks."""
 
     def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, journal: FileUndoLog) -> None:
-        self._tracker, self._writer, self._journal = tracker, writer, journal
+        self._tracker = tracker
+        self._writer = writer
+        self._journal = journal
         self._busy_threads: set[int] = set()
-        self._lock_count, self._joined_group = 0, False
+        self._lock_count = 0
+        self._joined_group = False
 
     def install(self) -> None:
         """Observe this process and its forks for the rest of their lives."""
@@ -80,7 +83,8 @@ class FileObserver:
             self._busy_threads.discard(threading.get_ident())
 
     def _observe_open(self, file: Any, flags: int) -> None:
-        writes, by_script = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT), _is_user_code_access()
+        writes = flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT)
+        by_script = _is_user_code_access()
         if not (writes or by_script) or not (path := _resolve_path(file)) or os.path.isdir(path):
             return
         if writes:

@@ -20,7 +20,8 @@ class FileUndoLog:
     """An undo log shared by all ranks. Line N of `journal.jsonl` names the path whose backup is the file N."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._index = folder, folder / "journal.jsonl"
+        self._folder = folder
+        self._index = folder / "journal.jsonl"
         caches = [os.path.expanduser("~/.cache"), *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
         caches = [cache for cache in map(os.path.realpath, caches) if not Path.cwd().is_relative_to(cache)]
         self._excluded = tuple(path + os.sep for path in ("/proc", "/sys", os.path.realpath(folder), *caches))
@@ -44,7 +45,8 @@ class FileUndoLog:
             entries = self._read_entries()
             self._known = {known for known, _ in entries}
             if not lineage & self._known:
-                backup, existed = self._folder / str(len(entries)), os.path.lexists(path)
+                backup = self._folder / str(len(entries))
+                existed = os.path.lexists(path)
                 _remove_path(backup)  # left over if an earlier copy failed
                 if existed:
                     _copy_path(Path(path), backup)
@@ -54,7 +56,8 @@ class FileUndoLog:
         """Undo all changes, latest first. Return a message for each that could not be undone."""
         errors = []
         for number, (name, existed) in reversed(list(enumerate(self._read_entries()))):
-            path, backup = Path(name), self._folder / str(number)
+            path = Path(name)
+            backup = self._folder / str(number)
             try:
                 if not existed:
                     _remove_path(path)

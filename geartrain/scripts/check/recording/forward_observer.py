@@ -67,7 +67,9 @@ class ForwardObserver:
         self.on_forward: Callable[[], None] = lambda: None
         self._parents: dict[int, weakref.ref[nn.Module]] = {}
         self._needs_input = self._tokens_dispatched = self._outer_grad_enabled = False
-        self._input_bits_step, self._input_bits, self._last_all_to_all = 0, 0, 0
+        self._input_bits_step = 0
+        self._input_bits = 0
+        self._last_all_to_all = 0
 
     def install(self) -> None:
         """Observe all module calls. Global forward hooks would not do, since they get no keyword arguments."""
@@ -106,8 +108,10 @@ class ForwardObserver:
         self.on_forward()
         tracker = self._tracker
         if self._input_bits_step != tracker.step.index:
-            self._input_bits_step, self._input_bits = tracker.step.index, 0
-        bits, expired = DATA, 0
+            self._input_bits_step = tracker.step.index
+            self._input_bits = 0
+        bits = DATA
+        expired = 0
         if not tracker.combined_dependency_mask(tensors) & MODEL and not any(
             tensor.requires_grad for tensor in tensors
         ):
@@ -141,14 +145,16 @@ class ForwardObserver:
                 self.record_input(tensors, module.training and torch.is_grad_enabled())
 
     def _leave_module(self, module: nn.Module, output: Any) -> None:
-        is_outermost, grad_enabled = not self.depth, torch.is_grad_enabled()
+        is_outermost = not self.depth
+        grad_enabled = torch.is_grad_enabled()
         if not is_outermost and id(module) in self.trained_layers:
             return
         if self._outer_grad_enabled and not grad_enabled:  # a reentrant checkpoint promises gradients for later
             grad_enabled = is_called_from_file(sys._getframe(), "torch", "utils", "checkpoint.py")
         if not (is_outermost or grad_enabled):
             return
-        step, training = self._tracker.step, _training_mode(module) if is_outermost and grad_enabled else None
+        step = self._tracker.step
+        training = _training_mode(module) if is_outermost and grad_enabled else None
 
         def on_trained() -> None:
             if grad_enabled:

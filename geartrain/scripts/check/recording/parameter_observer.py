@@ -50,7 +50,9 @@ class ParameterObserver:
     """Tracks the parameters of the trained modules and of all stepped optimizers."""
 
     def __init__(self, tracker: TensorDependencyTracker, forward: ForwardObserver, writer: RecordWriter) -> None:
-        self._tracker, self._forward, self._writer = tracker, forward, writer
+        self._tracker = tracker
+        self._forward = forward
+        self._writer = writer
         self._by_id: dict[int, _TrackedParameter] = {}
         self._by_slot: dict[tuple[int, str], _TrackedParameter] = {}
         self._names: set[str] = set()
@@ -108,7 +110,9 @@ class ParameterObserver:
                 affects_loss=tensor.requires_grad and _is_used_builtin_layer(tracked.layer, self._forward),
                 has_gradient=tensor.requires_grad and tensor.grad is not None,
             )
-            tracked.writes, tracked.last_comm, tracked.exchanged = state.writes, state.last_comm, False
+            tracked.writes = state.writes
+            tracked.last_comm = state.last_comm
+            tracked.exchanged = False
 
     def snapshot_optimizer_step(
         self, step: ScriptStep, param_groups: Iterable[Mapping[str, Any]], optimizer: str, loss_scale: float
@@ -124,11 +128,13 @@ class ParameterObserver:
         self.snapshot_weights(step)
         for tensors, settings in groups:
             for tracked in filter(None, (self._by_id.get(id(tensor)) for tensor in tensors)):
-                snapshot, gradient = step.parameters.get(tracked.name), tracked.tensor.grad
+                snapshot = step.parameters.get(tracked.name)
+                gradient = tracked.tensor.grad
                 if snapshot is None or snapshot.settings is not None:
                     continue
                 summary = tracked.sketcher.summarize(gradient)
-                snapshot.settings, snapshot.gradient = settings, summary and summary.scaled(1 / loss_scale)
+                snapshot.settings = settings
+                snapshot.gradient = summary and summary.scaled(1 / loss_scale)
                 if gradient is not None:
                     state = self._tracker.storage_state_of(gradient)
                     snapshot.stale_gradient = state.gradient_use == "stale"
@@ -171,8 +177,10 @@ class ParameterObserver:
         if name in self._names:
             name = next(f"{name}#{number}" for number in count(2) if f"{name}#{number}" not in self._names)
         self._names.add(name)
-        sketcher, state = TensorSketcher(initial), self._tracker.storage_state_of(tensor)
-        state.bits, state.is_parameter = MODEL, True
+        sketcher = TensorSketcher(initial)
+        state = self._tracker.storage_state_of(tensor)
+        state.bits = MODEL
+        state.is_parameter = True
         record = ParameterRecord(
             name=name,
             shape=initial.shape,

@@ -97,7 +97,10 @@ class TrainingRecorder:
     def __init__(
         self, options: RecordingOptions, writer: RecordWriter, client: SchedulerClient, stop: Callable[[], None]
     ) -> None:
-        self._options, self._writer, self._shared, self._stop = options, writer, client.shared, stop
+        self._options = options
+        self._writer = writer
+        self._shared = client.shared
+        self._stop = stop
         self._tracker = tracker = TensorDependencyTracker()
         self._forward = ForwardObserver(tracker)
         self._parameters = ParameterObserver(tracker, self._forward, writer)
@@ -111,12 +114,14 @@ class TrainingRecorder:
         self._generators_at_forward: int | None = None
         self._entered_optimizer: Optimizer | None = None
         self._manually_updated: list[Tensor] = []
-        self._comm_count_at_update, self._deadline = 0, float("inf")
+        self._comm_count_at_update = 0
+        self._deadline = float("inf")
 
     def install(self, journal: FileUndoLog) -> TensorDependencyMode:
         """Install all hooks, and return the dispatch mode under which the script must run."""
         mode = TensorDependencyMode(self._tracker, self._forward, self._comm, self._writer)
-        mode.on_gradient_applied, self._forward.on_forward = self._on_gradient_applied, self._on_forward_start
+        mode.on_gradient_applied = self._on_gradient_applied
+        self._forward.on_forward = self._on_forward_start
         os.register_at_fork(after_in_child=lambda: setattr(mode, "enabled", False))
         self._forward.install()
         self._parameters.install()
@@ -209,7 +214,8 @@ class TrainingRecorder:
     ) -> None:
         step = self._tracker.step
         if self._updated_step is None:
-            self._updated_step, step.location = step, current_script_location()
+            self._updated_step = step
+            step.location = current_script_location()
             self._parameters.discover_module_parameters()
             if self._generators_at_forward not in (None, generators := hash_global_generators()):
                 step.random_draws.add(generators)
@@ -257,7 +263,8 @@ class TrainingRecorder:
         self._tracker.step.batch_statistics |= self._weights_perturbed_in is self._tracker.step
         if not self._tracker.step.train_inputs:
             self._generators_at_forward = hash_global_generators()
-        completed, cpu_seconds = self._tracker.step.index, sum(os.times()[:2])
+        completed = self._tracker.step.index
+        cpu_seconds = sum(os.times()[:2])
         self._deadline = min(self._deadline, cpu_seconds + self._options.max_cpu_seconds)
         at_step_limit = completed >= self._options.max_steps
         # A script that never steps must end too.
@@ -276,7 +283,8 @@ class TrainingRecorder:
     def _write_completed_step(self) -> None:
         if self._updated_step is not None:
             self._writer.write(self._updated_step)
-            self._updated_step, self._step_updates = None, set()
+            self._updated_step = None
+            self._step_updates = set()
 
     def _capture_printed_text(self, text: str) -> int:
         if not isinstance(text, str):  # Click writes bytes to find out whether a stream is binary

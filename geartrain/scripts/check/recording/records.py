@@ -239,7 +239,8 @@ def current_script_location() -> SourceLocation | None:
     if not is_geartrain_file(location[0]):
         return location
     main_file = getattr(sys.modules["__main__"], "__file__", None) or ""
-    frame, package = sys._getframe(1), os.path.dirname(main_file) + os.sep
+    frame = sys._getframe(1)
+    package = os.path.dirname(main_file) + os.sep
     while frame.f_back is not None:
         code = frame.f_code
         if code.co_filename.startswith(package) and not is_geartrain_file(code.co_filename):

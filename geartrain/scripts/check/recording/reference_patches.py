@@ -51,7 +51,8 @@ def disable_dropout_and_batch_statistics() -> None:
 
     def normalize_with_fixed_statistics(layer: Any, input: Tensor) -> Tensor:
         like = input if layer.weight is None else layer.weight
-        mean, variance = like.new_zeros(layer.num_features), like.new_ones(layer.num_features)
+        mean = like.new_zeros(layer.num_features)
+        variance = like.new_ones(layer.num_features)
         return F.batch_norm(input, mean, variance, layer.weight, layer.bias, training=False, eps=layer.eps)
 
     vars(F)["scaled_dot_product_attention"] = attention_without_dropout

@@ -66,7 +66,8 @@ class TensorDependencyTracker:
         if state.step != self.step.index:
             state.step, state.bits = self.step.index, state.bits & MODEL
         if type(tensor) is not Tensor and isinstance(tensor, Parameter):
-            state.bits, state.is_parameter = MODEL, True
+            state.bits = MODEL
+            state.is_parameter = True
         return state
 
     def combined_dependency_mask(self, tensors: Iterable[Tensor]) -> int:
@@ -97,4 +98,5 @@ class TensorDependencyTracker:
     def reset_for_next_step(self) -> None:
         """Begin a new step, in which the current dependencies no longer count."""
         self.step = ScriptStep(index=self.step.index + 1)
-        self._on_trained, self._trained_bits = {}, 0
+        self._on_trained = {}
+        self._trained_bits = 0

@@ -44,7 +44,8 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
     for first, second in pairs:
         steps = list(zip(first.steps[: run.num_steps_on_all_ranks], second.steps, strict=False))
         steps = [(a, b) for a, b in steps if a.train_inputs and b.train_inputs]
-        repeated, shared = [b for a, b in steps if _ranks_duplicate_computation(a, b)], _find_shared_samples(steps)
+        repeated = [b for a, b in steps if _ranks_duplicate_computation(a, b)]
+        shared = _find_shared_samples(steps)
         finding = partial(_model_input_finding_factory, ranks=(first.rank, second.rank))
         always_shared = len({step.index for step in shared}) == len(steps) >= _MIN_OVERLAPPING_STEPS
         if 2 * len(repeated) > len(steps):
@@ -85,7 +86,8 @@ def _find_shared_samples(steps: list[tuple[ScriptStep, ScriptStep]]) -> list[Scr
         samples = [[sample for batch in batches for sample in batch] for batches in own]
         if any(len(set(new) - old) < len(new) for new, old in zip(samples, seen, strict=True)):
             break
-        has_unseen, shared_before = bool({*samples[0], *samples[1]} - seen[0] - seen[1]), len(shared)
+        has_unseen = bool({*samples[0], *samples[1]} - seen[0] - seen[1])
+        shared_before = len(shared)
         for new, old in zip(samples, seen, strict=True):
             old.update(new)
         shared += [pair[1]] * (len(seen[0] & seen[1]) - shared_before)
@@ -121,7 +123,8 @@ def _check_sampler_seeds(run: ScriptRecording) -> Iterator[Finding]:
 def _check_loader_workers(rank: RankRecording) -> Iterator[Finding]:
     finding = partial(Finding, rule="duplicate-data", ranks=(rank.rank,))
     for loader_pass in _training_loader_epochs(rank):
-        hashes, workers = loader_pass.batch_hashes, loader_pass.num_workers
+        hashes = loader_pass.batch_hashes
+        workers = loader_pass.num_workers
         if len(set(hashes)) > 1 and all(a == b for a, b in zip(hashes[::workers], hashes[1::workers], strict=False)):
             yield finding(
                 message="The workers of a DataLoader yield the same batches.",
@@ -193,7 +196,8 @@ def check_data_against_one_rank(run: ScriptRecording, reference: ScriptRecording
     yield from _check_tensor_parallel_inputs(run, reference)
     readers = [rank for rank in run.ranks if rank.steps and rank.steps[0].train_inputs]
     count_samples = _count_trained_samples if run.ran_to_completion else _count_samples_per_epoch
-    used, expected = count_samples(run), count_samples(reference)
+    used = count_samples(run)
+    expected = count_samples(reference)
     if not (readers and used and expected):
         yield UncheckedRules(("missing-data",), "the length of an epoch is unknown")
     elif used <= _MAX_COVERAGE * expected or (used < expected and _drops_samples_in_every_step(run, reference)):
@@ -229,7 +233,8 @@ def _check_tensor_parallel_inputs(run: ScriptRecording, reference: ScriptRecordi
     for rank in run.ranks:
         if not rank.steps or not rank.steps[0].train_inputs or not full.steps[0].train_inputs:
             continue
-        step, shape = rank.steps[0], rank.steps[0].train_inputs[0].shape
+        step = rank.steps[0]
+        shape = rank.steps[0].train_inputs[0].shape
         is_split = any(full.parameters.get(name, p).shape != p.shape for name, p in rank.parameters.items())
         # Inputs that are sharded by feature or position differ on purpose.
         if not is_split or not step.exchanges or shape[1:] != full.steps[0].train_inputs[0].shape[1:]:

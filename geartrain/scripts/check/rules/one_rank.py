@@ -60,7 +60,8 @@ class OneRankComparison:
     """Compares two runs step by step, for as long as their weights and global batches are the same."""
 
     def __init__(self, run: ScriptRecording, reference: ScriptRecording) -> None:
-        self._run, self._reference = run, reference
+        self._run = run
+        self._reference = reference
         self._matches = _match_parameters(ReplicaGroups(run, reference), reference)
         steps = [step for rank in (*run.ranks, *reference.ranks) for step in rank.steps]
         self._epsilon = max(step.epsilon for step in steps)
@@ -148,7 +149,8 @@ class OneRankComparison:
         ]
 
     def _benign_cause_of_difference(self, step: int) -> OneRankComparisonResult | None:
-        steps, expected = self._run.step_on_each_rank(step), self._reference.step_on_each_rank(step)[0]
+        steps = self._run.step_on_each_rank(step)
+        expected = self._reference.step_on_each_rank(step)[0]
         if any(s.compressed for s in steps):
             return OneRankComparisonResult(step, obstacle="the gradients are compressed")
         if any(_uses_local_sgd(replicas, step) for match in self._matches for replicas in match.shards):
@@ -249,10 +251,8 @@ class OneRankComparison:
     def _weight_changes(self, start: int, end: int) -> SummaryPairs:
         changes = []
         for match in self._matches:
-            before, after = (
-                _summarize_sharded_and_full(match, start, _weight_summary),
-                _summarize_sharded_and_full(match, end, _weight_summary),
-            )
+            before = _summarize_sharded_and_full(match, start, _weight_summary)
+            after = _summarize_sharded_and_full(match, end, _weight_summary)
             if before and after:
                 # The sketch of a constant tensor is one sum, which would outweigh the other parameters.
                 scale = match.full.numel**-0.5 if match.full.record.constant else 1.0
@@ -360,7 +360,8 @@ def _match_parameters(layout: ReplicaGroups, reference: ScriptRecording) -> list
 
 def _has_same_name(full: LocalParameter, shards: list[ReplicaSet], layout: ReplicaGroups) -> bool:
     """Return whether the distributed run's `shards` match the one-rank parameter `full` in name and total size."""
-    name, first = full.record.name, shards[0][0]
+    name = full.record.name
+    first = shards[0][0]
     in_one_stage = sum(other == name for _, other in layout.namesakes) == 1
     is_whole = sum(replicas[0].numel for replicas in shards) == full.numel
     is_only_copy = len(shards) == len(layout.replica_sets[first.stage, first.record.name])

@@ -127,9 +127,11 @@ def _check_metric_matches_one_rank(
 
 def _find_metrics_in_printed_text(text: EvalOutputRecord, step: ScriptStep, global_samples: int = 1) -> dict[int, str]:
     """Return the printed numbers, by position, that equal an evaluation result or its sum, mean or perplexity."""
-    candidates, sizes = [], [len(batch.samples) for batch in step.inputs if not batch.trained]
+    candidates = []
+    sizes = [len(batch.samples) for batch in step.inputs if not batch.trained]
     for values in step.eval_scalars.values():
-        total, weighted = sum(values), sum(value * size for value, size in zip(values, sizes, strict=False))
+        total = sum(values)
+        weighted = sum(value * size for value, size in zip(values, sizes, strict=False))
         means = total / len(values), total / max(sum(sizes), 1), weighted / max(sum(sizes), 1), total / global_samples
         candidates += [*values[-_MAX_CANDIDATES_PER_LINE:], total, *means]
         candidates += [*(100 * mean for mean in means), math.exp(min(means[0], 50))]  # percentages and perplexity

@@ -62,7 +62,8 @@ def _diverge_in_last_step(first: LocalParameter, second: LocalParameter, step: i
     """Return whether two replicas of a parameter differ in the end because their last gradients were not synced."""
     if any(len(p.owner.steps) != step + 1 or step + 1 not in p.snapshots for p in (first, second)):
         return False
-    a, b = first.snapshots[step].gradient, second.snapshots[step].gradient
+    a = first.snapshots[step].gradient
+    b = second.snapshots[step].gradient
     differ = bool(a and b and a.norm) and not have_equal_gradients(first, second, step)
     return differ and first.record.synced_by_ddp and not _have_equal_weights(first, second, step + 1)
 
@@ -70,7 +71,8 @@ def _diverge_in_last_step(first: LocalParameter, second: LocalParameter, step: i
 def _have_equal_weights(first: LocalParameter, second: LocalParameter, step: int) -> bool:
     if step not in first.snapshots or step not in second.snapshots:
         return False
-    a, b = first.snapshots[step].weights, second.snapshots[step].weights
+    a = first.snapshots[step].weights
+    b = second.snapshots[step].weights
     if first.record.checksum != second.record.checksum:
         return a.norm == b.norm
     moved = a.distance(next(iter(first.snapshots.values())).weights)
@@ -102,7 +104,8 @@ def _describe_divergence(
     is_unmanaged = first.record.replica_key is None and not first.record.sharded
     if is_unmanaged and any(record.synced_by_ddp for record in first.owner.parameters.values()) and not synced:
         fix = "DistributedDataParallel does not cover these parameters: add them to the model before wrapping it."
-    ranks, names = (first.owner.rank, second.owner.rank), (first.record.name, second.record.name)
+    ranks = (first.owner.rank, second.owner.rank)
+    names = (first.record.name, second.record.name)
     return Finding(
         rule="replicas-differ",
         message=message,
@@ -148,7 +151,8 @@ def check_optimizer_settings(run: ScriptRecording, layout: ReplicaGroups) -> Ite
         if not first.record.layer_type and (first, second) not in replicas:
             continue  # equal positions in two optimizers need not hold the same parameter
         for step in sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_steps_on_all_ranks))):
-            a, b = first.snapshots[step].settings or {}, second.snapshots[step].settings or {}
+            a = first.snapshots[step].settings or {}
+            b = second.snapshots[step].settings or {}
             if key := next((key for key in a if b.get(key, a[key]) != a[key]), None):
                 values = [f"{value:g}" if isinstance(value, float) else value for value in (a[key], b[key])]
                 yield Finding(
@@ -242,7 +246,8 @@ def _discards_microbatch_gradients(step: ScriptStep) -> bool:
 
 
 def _check_stale_grads_and_nans(rank: RankRecording, name: str) -> Iterator[Finding]:
-    snapshots, finding = rank.parameter_snapshots(name), partial(Finding, ranks=(rank.rank,), tensors=(name,))
+    snapshots = rank.parameter_snapshots(name)
+    finding = partial(Finding, ranks=(rank.rank,), tensors=(name,))
     if stale := [step for step, state in snapshots.items() if state.stale_gradient]:
         yield finding(
             rule="stale-gradient",

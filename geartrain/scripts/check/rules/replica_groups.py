@@ -93,7 +93,8 @@ class ReplicaGroups:
         return partition
 
     def _are_replicas(self, first: LocalParameter, second: LocalParameter) -> bool:
-        a, b = first.record, second.record
+        a = first.record
+        b = second.record
         if a.shape != b.shape:
             return False
         if a.replica_key is not None and a.replica_key == b.replica_key:

@@ -34,7 +34,8 @@ class FusedAdam(torch.optim.Optimizer):
         report_fallback("Apex FusedAdam")
         defaults = dict(lr=lr, bias_correction=bias_correction, betas=betas, eps=eps, weight_decay=weight_decay)
         super().__init__(params, defaults)
-        self.adam_w_mode, self.set_grad_none = adam_w_mode, set_grad_none
+        self.adam_w_mode = adam_w_mode
+        self.set_grad_none = set_grad_none
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         super().zero_grad(set_to_none and self.set_grad_none)

@@ -60,7 +60,8 @@ def _flex_attention_cost(name: str, arguments: dict[str, Any]) -> OpCost:
 
 def _dense_attention_cost(name: str, q: Tensor, k: Tensor, v: Tensor, keys_per_query: float) -> OpCost:
     """Return the cost for tensors of shape (batch, heads, length, head size): two matmuls, or five in backward."""
-    is_backward, num_keys = "backward" in name, max(1, round(keys_per_query))
+    is_backward = "backward" in name
+    num_keys = max(1, round(keys_per_query))
     width = 3 * q.shape[3] + 2 * v.shape[3] if is_backward else q.shape[3] + v.shape[3]
     shapes = (tuple(q.shape), *((*x.shape[:2], num_keys, x.shape[3]) for x in (k, v)))
     return OpCost(

@@ -29,7 +29,8 @@ class _CpuAdamExtension:
     def adam_update(self, optimizer_id: int, *arguments: Any) -> None:
         report_fallback("DeepSpeed CPUAdam")
         step, lr, beta1, beta2, eps, weight_decay, bias_correction, param, grad, mean, variance = arguments
-        tensors, adam_w_mode = [[grad], [param], [mean], [variance]], self._adam_w_modes[optimizer_id]
+        tensors = [[grad], [param], [mean], [variance]]
+        adam_w_mode = self._adam_w_modes[optimizer_id]
         multi_tensor_adam(tensors, lr, beta1, beta2, eps, step, adam_w_mode, bias_correction, weight_decay)
 
     def adam_copy_supported(self) -> bool:
@@ -41,7 +42,8 @@ class _CpuAdamExtension:
 
 def patch_deepspeed_builder(module: Any) -> None:
     """Make DeepSpeed's `OpBuilder.load` return a fallback, or raise `ScriptError` for other CUDA extensions."""
-    load, fallbacks = module.OpBuilder.load, {"fused_adam": _FusedAdamExtension(), "cpu_adam": _CpuAdamExtension()}
+    load = module.OpBuilder.load
+    fallbacks = {"fused_adam": _FusedAdamExtension(), "cpu_adam": _CpuAdamExtension()}
 
     def load_or_replace(builder: Any, *args: Any, **kwargs: Any) -> Any:
         if builder.name in fallbacks:

@@ -80,13 +80,15 @@ def _attend_with_kvcache(
         end = start
         if k is not None:
             end += k.shape[1]
-            k_cache[row, start:end], v_cache[row, start:end] = k[row], v[row]
+            k_cache[row, start:end] = k[row]
+            v_cache[row, start:end] = v[row]
         outputs.append(flash_attn_func(q[row, None], k_cache[row, None, :end], v_cache[row, None, :end], **kwargs))
     return torch.cat(outputs)
 
 
 def _unpad_input(hidden_states: Tensor, attention_mask: Tensor) -> tuple[Any, ...]:
-    lengths, indices = attention_mask.sum(1, dtype=torch.int32), attention_mask.flatten().nonzero()[:, 0]
+    lengths = attention_mask.sum(1, dtype=torch.int32)
+    indices = attention_mask.flatten().nonzero()[:, 0]
     boundaries = F.pad(lengths.cumsum(0, dtype=torch.int32), (1, 0))
     return hidden_states.flatten(0, 1)[indices], indices, boundaries, int(lengths.max()), lengths
 
@@ -101,8 +103,10 @@ def _apply_rotary_emb(
 ) -> Tensor:
     reject_unsupported_options("flash-attn's apply_rotary_emb", others)
     report_fallback("flash-attn rotary (timed unfused)")
-    width, pair_dim = 2 * cos.shape[-1], -1 if interleaved else -2
-    cos, sin = cos[: x.shape[1], None], sin[: x.shape[1], None]
+    width = 2 * cos.shape[-1]
+    pair_dim = -1 if interleaved else -2
+    cos = cos[: x.shape[1], None]
+    sin = sin[: x.shape[1], None]
     first, second = torch.unflatten(x[..., :width], -1, (-1, 2) if interleaved else (2, -1)).unbind(pair_dim)
     rotated = torch.stack([first * cos - second * sin, first * sin + second * cos], pair_dim).flatten(-2)
     out = torch.cat([rotated.to(x.dtype), x[..., width:]], -1)
@@ -134,7 +138,9 @@ def replace_hub_kernels(kernels: Any) -> None:
     """Keep Hugging Face's `kernels` package from downloading CUDA builds of FlashAttention and of fused layers."""
     if not hasattr(kernels, "has_kernel"):
         return  # a module of the script with the same name
-    get_kernel, has_kernel, kernelize = kernels.get_kernel, kernels.has_kernel, kernels.kernelize
+    get_kernel = kernels.get_kernel
+    has_kernel = kernels.has_kernel
+    kernelize = kernels.kernelize
 
     def kernelize_unless_cuda(model: Any, **options: Any) -> Any:
         if not str(options.get("device") or next(model.parameters()).device).startswith("cuda"):
@@ -148,7 +154,8 @@ def replace_hub_kernels(kernels: Any) -> None:
         functions = FLASH_ATTN_MODULES["flash_attn_interface" if repo_id.endswith("3") else "flash_attn"]
         return SimpleNamespace(**functions, flash_attn_interface=SimpleNamespace(**functions))
 
-    kernels.get_kernel, kernels.kernelize = get_or_replace, kernelize_unless_cuda
+    kernels.get_kernel = get_or_replace
+    kernels.kernelize = kernelize_unless_cuda
     kernels.has_kernel = lambda repo_id, *args, **kwargs: "flash-att" in repo_id or has_kernel(repo_id, *args, **kwargs)
 
 

@@ -41,7 +41,8 @@ def patch_flex_attention(module: Any) -> None:
         attend: Any = _FlexAttentionFunction.apply
         return attend((blocks, block_mask[-3:-1], repr(mods), scale), q, k, v, *captured)
 
-    module.flex_attention_hop, module._FLEX_ATTENTION_DISABLE_COMPILE_DEBUG = run, True
+    module.flex_attention_hop = run
+    module._FLEX_ATTENTION_DISABLE_COMPILE_DEBUG = True
 
 
 @functools.cache
@@ -94,7 +95,8 @@ def _allocate_gradients(grad: Tensor, grad_lse: Tensor, wanted: list[int], input
 
 def _reenable_autograd_and_vmap() -> Any:
     """Return a context in which a kernel can use autograd and vmap, which the dispatcher turns off below itself."""
-    keys, key_set = torch_c.DispatchKey, torch_c.DispatchKeySet
+    keys = torch_c.DispatchKey
+    key_set = torch_c.DispatchKeySet
     included = key_set(keys.BackendSelect) | key_set(keys.ADInplaceOrView)
     return torch_c._ForceDispatchKeyGuard(included, key_set(keys.AutocastCPU))
 

@@ -67,7 +67,8 @@ def trace_score_and_mask_mods(
 
 class _ScoreModTracer(TorchFunctionMode):
     def __init__(self, inputs: Sequence[Tensor]) -> None:
-        self.values, self.captured = list(inputs), list[Tensor]()
+        self.values = list(inputs)
+        self.captured = list[Tensor]()
         self.calls: list[tuple[Callable[..., Tensor], Any]] = []
 
     def to_traced_value(self, tensor: Tensor) -> _TracedValue:
@@ -79,7 +80,8 @@ class _ScoreModTracer(TorchFunctionMode):
         return _TracedValue(True, len(self.captured) - 1)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        function, arguments = _index_tensor if func.__name__ == "__getitem__" else func, (args, kwargs or {})
+        function = _index_tensor if func.__name__ == "__getitem__" else func
+        arguments = (args, kwargs or {})
         on_meta = tree_map_only(Tensor, lambda x: torch.empty(x.shape, dtype=x.dtype, device="meta"), arguments)
         result = _call_on_device("meta", function, *on_meta)
         if isinstance(result, Tensor):

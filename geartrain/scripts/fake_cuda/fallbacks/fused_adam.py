@@ -22,7 +22,9 @@ def multi_tensor_adam(
     weight_decay: float,
 ) -> None:
     """Update parameters in place. `tensor_lists` holds gradients, parameters, first moments and second moments."""
-    dtype, device = tensor_lists[2][0].dtype, tensor_lists[1][0].device  # the moments may be wider than the rest
+    # the moments may be wider than the rest
+    dtype = tensor_lists[2][0].dtype
+    device = tensor_lists[1][0].device
     converted = [[tensor.to(dtype).contiguous() for tensor in tensors] for tensors in tensor_lists]
     grads, params, means, variances = converted
     # The bias corrections tend to 1 as the step number grows.

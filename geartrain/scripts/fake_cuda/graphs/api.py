@@ -22,7 +22,8 @@ def install_cuda_graphs(timeline: GpuTimeline, relabeler: DeviceRelabeler) -> No
     cuda.graphs._cuda_isCurrentStreamCapturing = lambda: graph_state.capture is not None
     cuda.graphs._graph_pool_handle = lambda: (0, next(_pool_ids))
     for owner in (cuda, cuda.graphs):
-        owner.CUDAGraph, owner.graph = CUDAGraph, GraphCaptureContext
+        owner.CUDAGraph = CUDAGraph
+        owner.graph = GraphCaptureContext
 
 
 class CUDAGraph:
@@ -46,7 +47,8 @@ class CUDAGraph:
     def capture_end(self) -> None:
         if graph_state.capture is None:
             raise RuntimeError("Called CUDAGraph::capture_end without a preceding capture_begin.")
-        self._recording, graph_state.capture = graph_state.capture, None
+        self._recording = graph_state.capture
+        graph_state.capture = None
         self._recording.finish_capture()
 
     def replay(self) -> None:
@@ -74,7 +76,8 @@ class GraphCaptureContext:
     def __init__(
         self, cuda_graph: CUDAGraph, pool: Any = None, stream: Any = None, *error_mode: str, **debug_options: Any
     ) -> None:
-        self.cuda_graph, self._pool = cuda_graph, pool
+        self.cuda_graph = cuda_graph
+        self._pool = pool
         self._stream_context = torch.cuda.stream(stream or torch.cuda.Stream())
 
     def __enter__(self) -> None:

@@ -98,7 +98,9 @@ class GraphRecording:
     """The kernels, communication and stream dependencies of one CUDA graph, in launch order."""
 
     def __init__(self, timeline: GpuTimeline, relabeler: DeviceRelabeler) -> None:
-        self._timeline, self._relabeler, self._stream = timeline, relabeler, timeline.current
+        self._timeline = timeline
+        self._relabeler = relabeler
+        self._stream = timeline.current
         self._nodes: list[_GraphNode] = []
         self._allocations: WeakKeyDictionary[Any, GraphAllocation] = WeakKeyDictionary()
         self._last_use: dict[GraphAllocation, int] = {}
@@ -142,7 +144,8 @@ class GraphRecording:
 
     def replay_nodes(self) -> None:
         """Run the recorded work, ordered after the current stream's earlier work and before its later work."""
-        timeline, launch_stream = self._timeline, self._timeline.current
+        timeline = self._timeline
+        launch_stream = self._timeline.current
         timeline.wait(timeline.end_time(), self._stream, timeline.wait_causes.get(launch_stream))
         self._replayed_rng_states.clear()
         graph_state.replaying = True
@@ -152,7 +155,8 @@ class GraphRecording:
                     timeline.current = node.stream
                     self._replay_node(node, position)
         finally:
-            graph_state.replaying, timeline.current = False, launch_stream
+            graph_state.replaying = False
+            timeline.current = launch_stream
         timeline.wait(timeline.end_time(self._stream), launch_stream, timeline.wait_causes.get(self._stream))
 
     def _replay_node(self, node: _GraphNode, position: int) -> None:

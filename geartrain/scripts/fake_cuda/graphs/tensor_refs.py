@@ -42,7 +42,8 @@ class GraphAllocation:
     """One allocation that a graph uses. `in_pool` says whether it was made during the capture."""
 
     def __init__(self, storage: Any, in_pool: bool) -> None:
-        self.nbytes, self.in_pool = storage.nbytes(), in_pool
+        self.nbytes = storage.nbytes()
+        self.in_pool = in_pool
         self.original: Callable[[], Any] = weakref.ref(storage) if in_pool else lambda: storage
         self.temporary: Any = None
 

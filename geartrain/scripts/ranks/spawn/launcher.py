@@ -50,14 +50,17 @@ class WorkerLauncher:
     """
 
     def __init__(self, environment: Mapping[str, str], running_ranks: Sequence[int], notes: list[str]) -> None:
-        self._environment, self._running_ranks, self._notes = environment, running_ranks, notes
+        self._environment = environment
+        self._running_ranks = running_ranks
+        self._notes = notes
         self._rank, self._world_size, self._local_rank, self._local_size = (
             int(environment[name]) for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
         )
         self._store = RemoteStore("spawn/", timedelta.max)
         self._deferred: list[_SpawnedWorker] = []
         self._ranks = range(0)
-        self._num_launches, self._in_worker = 0, False
+        self._num_launches = 0
+        self._in_worker = False
 
     def run_script(self, main: Callable[[], None]) -> None:
         """Call `main`, and run the workers that it starts on the simulated ranks."""
@@ -70,7 +73,8 @@ class WorkerLauncher:
     def _install_patches(self) -> None:
         """Patch `torch.multiprocessing.start_processes`, which `spawn` calls, and `Process.start`."""
         spawn_module: Any = sys.modules["torch.multiprocessing.spawn"]
-        original_start_processes, original_start = spawn_module.start_processes, BaseProcess.start
+        original_start_processes = spawn_module.start_processes
+        original_start = BaseProcess.start
 
         def start_processes(
             fn: Any,
@@ -98,7 +102,8 @@ class WorkerLauncher:
 
     def _launch_queued_processes(self) -> None:
         """Launch the workers that `Process.start()` has queued, now that the world size is known."""
-        workers, self._deferred = self._deferred, []
+        workers = self._deferred
+        self._deferred = []
         if workers:
             self._launch_workers(workers)
 
@@ -193,7 +198,8 @@ class _FakePopen:
     """Stands in for the OS process behind a `Process`. A worker that fails ends the run, so the exit code is 0."""
 
     def __init__(self, run_workers: Callable[[], None]) -> None:
-        self._run_workers, self.pid = run_workers, os.getpid()
+        self._run_workers = run_workers
+        self.pid = os.getpid()
 
     def wait(self, timeout: float | None = None) -> int:
         self._run_workers()

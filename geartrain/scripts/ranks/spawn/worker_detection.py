@@ -17,7 +17,8 @@ _RENDEZVOUS_NAMES = frozenset(
 
 def may_join_process_group(*roots: Any) -> bool:
     """Return whether the user's code that is reachable by name from `roots` initializes `torch.distributed`."""
-    pending, seen = list(roots), dict[int, Any]()
+    pending = list(roots)
+    seen = dict[int, Any]()
     while pending:
         value = pending.pop()
         if id(value) in seen:

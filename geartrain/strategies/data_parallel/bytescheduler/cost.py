@@ -69,7 +69,9 @@ def bucket_all_reduce_finish_times(
     """
     unreleased = list(ready)
     waiting = list[tuple[int, float]]()  # a stack, because each new bucket is more urgent than all before it
-    ends, finish_times, now = list[float](), [0.0] * len(ready), 0.0
+    ends = list[float]()
+    finish_times = [0.0] * len(ready)
+    now = 0.0
     while unreleased or waiting:
         if len(ends) >= credit:
             now = max(now, ends[-credit])

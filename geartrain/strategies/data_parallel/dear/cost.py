@@ -76,7 +76,10 @@ def _estimate_forward_and_stall_time(forward: Sequence[float], groups: DeARBucke
         for layer in layers:
             if layer is not None:
                 needed[layer] = group
-    now, stalled, pending, gathered = 0.0, 0.0, 0, groups.all_gather_seconds[0]
+    now = 0.0
+    stalled = 0.0
+    pending = 0
+    gathered = groups.all_gather_seconds[0]
     for last, seconds in [*zip(needed, forward, strict=True), (len(groups.layers) - 1, 0.0)]:
         while pending <= last:
             stalled += max(0.0, gathered - now)

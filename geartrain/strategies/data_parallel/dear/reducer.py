@@ -52,10 +52,8 @@ def _make_ring_or_backend_selector(exchange: DeARExchange, ctx: Context) -> Call
     choice = benchmark_collectives(ctx, ("reduce_scatter", "all_gather"))
 
     def fastest(nbytes: int) -> CollectiveImplementation:
-        scatter_times, gather_times = (
-            choice.times_at_nearest_size("reduce_scatter", nbytes),
-            choice.times_at_nearest_size("all_gather", nbytes),
-        )
+        scatter_times = choice.times_at_nearest_size("reduce_scatter", nbytes)
+        gather_times = choice.times_at_nearest_size("all_gather", nbytes)
         return pick_faster_collective(
             {
                 "native": scatter_times[NATIVE_ALGORITHM_NAME] + gather_times[NATIVE_ALGORITHM_NAME],
@@ -120,7 +118,9 @@ class DeARReducer(DeferredUpdateReducer):
         tuner: BayesianTuner | None,
     ) -> None:
         super().__init__(ctx, model, optimizer)
-        self._bucket_size, self._modules_per_bucket, self.tuner = bucket_size, modules_per_bucket, tuner
+        self._bucket_size = bucket_size
+        self._modules_per_bucket = modules_per_bucket
+        self.tuner = tuner
         self._select_implementation = _make_ring_or_backend_selector(exchange, ctx)
         group = ctx.group(range(ctx.num_workers))
         assert group is not None, "every worker is in it"
@@ -172,7 +172,8 @@ class DeARReducer(DeferredUpdateReducer):
         super().discard_pending_updates()
 
     def _tune_bucket_size(self, tuner: BayesianTuner) -> None:
-        ctx, since = self._ctx, self._last_step_time
+        ctx = self._ctx
+        since = self._last_step_time
         self._last_step_time = ctx.clock.now()
         if since is None or not tuner.observe(self._last_step_time - since):
             return

@@ -179,10 +179,8 @@ class DeAR(Strategy):
         }
         group_costs = [cost_by_numel[numel] for numel in numels]
         update = [bucket_optimizer_step_time(group, workload, placement, compute_model) for group in groups]
-        scatter, gather = (
-            [group_cost.reduce_scatter_seconds for group_cost in group_costs],
-            [group_cost.all_gather_seconds for group_cost in group_costs],
-        )
+        scatter = [group_cost.reduce_scatter_seconds for group_cost in group_costs]
+        gather = [group_cost.all_gather_seconds for group_cost in group_costs]
         group_times = DeARBucketTimes(
             layers=layer_indices_by_bucket(workload, groups),
             reduce_scatter_seconds=scatter,
@@ -289,7 +287,9 @@ class _DeARHooks(DeferredUpdateHooks):
         return {"tuner": tuner.state_dict()} if tuner else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        reducer, tuning = self._reducer, state.get("tuner")  # absent after a single-worker run
+        # absent after a single-worker run
+        reducer = self._reducer
+        tuning = state.get("tuner")
         reducer.discard_pending_updates()
         if reducer.tuner and tuning:
             reducer.tuner.load_state_dict(tuning)

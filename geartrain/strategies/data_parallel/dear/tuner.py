@@ -57,8 +57,11 @@ class BayesianTuner:
                 "tuning needs scikit-learn, which is not installed: "
                 "pip install 'geartrain[tuning]', or set bucket_size without tune"
             )
-        self._low, self._high, self._xi = low, high, xi
-        self._trials, self._window = trials, window
+        self._low = low
+        self._high = high
+        self._xi = xi
+        self._trials = trials
+        self._window = window
         self._seconds: list[float] = []
         self._warm = False
         self._tried: list[tuple[float, float]] = []
@@ -72,7 +75,8 @@ class BayesianTuner:
         self._seconds.append(seconds)
         if len(self._seconds) < self._window:
             return False
-        mean, self._seconds = statistics.fmean(self._seconds[1:]), []
+        mean = statistics.fmean(self._seconds[1:])
+        self._seconds = []
         if not self._warm:
             self._warm = True
             return False
@@ -119,8 +123,11 @@ class BayesianTuner:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.value, self._warm, self.done = state["value"], state["warm"], state["done"]
-        self._tried, self._seconds = [tuple(trial) for trial in state["tried"]], list(state["seconds"])
+        self.value = state["value"]
+        self._warm = state["warm"]
+        self.done = state["done"]
+        self._tried = [tuple(trial) for trial in state["tried"]]
+        self._seconds = list(state["seconds"])
 
 
 def _expected_improvement(

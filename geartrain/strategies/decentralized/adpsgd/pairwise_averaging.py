@@ -24,8 +24,10 @@ from geartrain.perf.capture.meta_ops import copy_or_simulate_copy
 from geartrain.training.core.context import BackgroundTask
 from geartrain.training.strategy_api import Context
 
-_REQUEST_TAG, _REPLY_TAG = 1, 2
-_STOP_COMMAND, _PAUSE_COMMAND = "stop", "pause"
+_REQUEST_TAG = 1
+_REPLY_TAG = 2
+_STOP_COMMAND = "stop"
+_PAUSE_COMMAND = "pause"
 NO_PARTNERS = "alone"
 """Message from the model-averaging task to the training loop, saying that all its peers are gone."""
 
@@ -61,10 +63,15 @@ class PairwiseModelAverager(ABC):
     """
 
     def __init__(self, ctx: Context, shared: SharedModel, group: dist.ProcessGroup, *, notify: bool) -> None:
-        self._ctx, self._shared, self._group, self._should_notify = ctx, shared, group, notify
-        self._send_buffer, self._recv_buffer = torch.empty_like(shared.flat), torch.empty_like(shared.flat)
+        self._ctx = ctx
+        self._shared = shared
+        self._group = group
+        self._should_notify = notify
+        self._send_buffer = torch.empty_like(shared.flat)
+        self._recv_buffer = torch.empty_like(shared.flat)
         self._background_task: BackgroundTask | None = None
-        self.averaged, self.count = ctx.queue(), 0
+        self.averaged = ctx.queue()
+        self.count = 0
 
     @abstractmethod
     def set_max_model_exchanges(self, exchanges: float) -> None:
@@ -100,7 +107,8 @@ class PassiveAverager(PairwiseModelAverager):
         requesters: Sequence[int],
     ) -> None:
         super().__init__(ctx, shared, group, notify=liveness_group is not None)
-        self._liveness_group, self._requesters = liveness_group, requesters
+        self._liveness_group = liveness_group
+        self._requesters = requesters
 
     def set_max_model_exchanges(self, exchanges: float) -> None:
         if self._background_task is None and self._liveness_group is not None:
@@ -124,7 +132,8 @@ class PassiveAverager(PairwiseModelAverager):
             self._ctx.spawn(partial(self._serve_requester, requester), f"averaging-{requester}", daemon=True)
 
     def _serve_requester(self, requester: int) -> None:
-        send_buffer, recv_buffer = torch.empty_like(self._send_buffer), torch.empty_like(self._recv_buffer)
+        send_buffer = torch.empty_like(self._send_buffer)
+        recv_buffer = torch.empty_like(self._recv_buffer)
         with suppress(*CONNECTION_ERRORS):
             while True:
                 wait_all(post_recv(recv_buffer, requester, self._group, _REQUEST_TAG))
@@ -167,8 +176,11 @@ class ActiveAverager(PairwiseModelAverager):
         index: int,
     ) -> None:
         super().__init__(ctx, shared, group, notify=notify)
-        self._partners, self._index, self._idle = list(partners), index, True
-        self._commands, self._paused = ctx.queue(), ctx.queue()
+        self._partners = list(partners)
+        self._index = index
+        self._idle = True
+        self._commands = ctx.queue()
+        self._paused = ctx.queue()
 
     def set_max_model_exchanges(self, exchanges: float) -> None:
         self._ensure_background_task_started(self._averaging_loop)

@@ -198,7 +198,8 @@ def exchange_time(
 
 class _ADPSGDWorker(Worker):
     def __init__(self, strategy: ADPSGD, ctx: Context, task: Task) -> None:
-        self._strategy, self._ctx = strategy, ctx
+        self._strategy = strategy
+        self._ctx = ctx
         self._replica_group = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._backward = TaskBackward(task, self.model, self._replica_group.members)
@@ -208,12 +209,14 @@ class _ADPSGDWorker(Worker):
         self._shared = SharedModel(ctx, self._snapshot.clone())
         shards = {0: (self._shared.flat, self._buckets.flat_buffers[0])}
         self._update = ShardOptimizer(task, self.model, layout, shards, "model")
-        self._steps_since_average, self._step_limit = 0, strategy.steps_per_average
+        self._steps_since_average = 0
+        self._step_limit = strategy.steps_per_average
         self._averager = self._make_averager()
         self._members = ElasticGroup(ctx)
 
     def _make_averager(self) -> PairwiseModelAverager | None:
-        replica_group, ctx = self._replica_group, self._ctx
+        replica_group = self._replica_group
+        ctx = self._ctx
         group = ctx.group(replica_group.leader_ranks)  # reserved for the background task
         liveness_group = ctx.group(replica_group.leader_ranks) if self._step_limit else None
         if group is None or replica_group.count == 1:
@@ -274,7 +277,8 @@ class _ADPSGDWorker(Worker):
 
     def _pause_averaging_on_all_workers(self) -> tuple[int, ...]:
         """Wait until background model averaging has stopped on all ranks. Return the surviving replicas' indices."""
-        leaders, device = self._replica_group.leaders, self._ctx.device
+        leaders = self._replica_group.leaders
+        device = self._ctx.device
         if self._averager is None or leaders is None:
             return (0,)
         if self._strategy.steps_per_average is not None:

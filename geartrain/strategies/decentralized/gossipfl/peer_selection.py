@@ -31,7 +31,8 @@ from geartrain.training.core.context import Context
 ExchangeTimeMatrix = np.ndarray[Any, np.dtype[np.float64]]
 WorkerPairMask = np.ndarray[Any, np.dtype[np.bool_]]
 
-_PAIRING_RNG_STREAM_ID, _NUM_TIMING_REPEATS = 4, 3
+_PAIRING_RNG_STREAM_ID = 4
+_NUM_TIMING_REPEATS = 3
 _FAST_LINK_TOLERANCE_FACTOR = 1.1
 """Factor by which a link may be slower than the cutoff for fast links and still count as fast (our choice)."""
 
@@ -67,7 +68,9 @@ class PeerSelector:
     """
 
     def __init__(self, fast: WorkerPairMask, *, window: int, seed: int) -> None:
-        self._fast, self._window, self._seed = fast, window, seed
+        self._fast = fast
+        self._window = window
+        self._seed = seed
         self.last_paired = np.zeros(fast.shape, dtype=np.int64)
 
     @classmethod
@@ -109,7 +112,8 @@ class PeerSelector:
         If the world size has changed, the saved state is ignored and the newly measured links are used.
         """
         if len(state["met"]) == len(self.last_paired):
-            self._fast, self.last_paired = state["fast"].numpy().copy(), state["met"].numpy().copy()
+            self._fast = state["fast"].numpy().copy()
+            self.last_paired = state["met"].numpy().copy()
 
 
 @lru_cache(maxsize=64)  # simulated workers share a process, and all ask for the same pairs

@@ -105,11 +105,14 @@ class _GossipFLHooks(StepHooks):
     saved = ("_step", "_peers")
 
     def __init__(self, strategy: GossipFL, ctx: Context, loop: TrainingLoop) -> None:
-        self._ctx, self._model = ctx, loop.model
+        self._ctx = ctx
+        self._model = loop.model
         self._combines_first = strategy.order == "combine_then_adapt"
         self._copy = FlatTensors(trainable_parameters(loop.model))
-        self._codec, self._shared_rng = RandomK(density=strategy.density), same_seed_generator(ctx)
-        flats, density = self._copy.flats, strategy.density
+        self._codec = RandomK(density=strategy.density)
+        self._shared_rng = same_seed_generator(ctx)
+        flats = self._copy.flats
+        density = strategy.density
         self._peers = PeerSelector.from_measurement(ctx, flats, density, strategy.fast_fraction, window=strategy.window)
         self._step = 0
 

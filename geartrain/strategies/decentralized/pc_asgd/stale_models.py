@@ -28,10 +28,9 @@ from geartrain.training.core.context import Context
 MAX_DELAY = 16
 """Largest adaptive staleness of a neighbour's model, in steps (our choice). Beyond it, the worker waits."""
 
-_TOLERATED_WAIT_FRACTION_OF_STEP, _SHORTER_DELAY_RETRY_STEPS = (
-    0.1,
-    50,
-)  # fraction of a step; steps until a shorter delay is tried (both chosen)
+# fraction of a step; steps until a shorter delay is tried (both chosen)
+_TOLERATED_WAIT_FRACTION_OF_STEP = 0.1
+_SHORTER_DELAY_RETRY_STEPS = 50
 
 FlatTensorList = list[Tensor]
 
@@ -77,8 +76,12 @@ class _PeerChannel:
     def __init__(
         self, group: dist.ProcessGroup, peer: int, age: int, *, sends: bool, receives: bool, send_changes: bool
     ):
-        self._group, self._peer, self.age = group, peer, age
-        self._sends, self.receives, self._changes = sends, receives, send_changes
+        self._group = group
+        self._peer = peer
+        self.age = age
+        self._sends = sends
+        self.receives = receives
+        self._changes = send_changes
         self.steps: deque[_PeerWeightsAndUpdate] = deque()
 
     def start_model_exchange(self, model: FlatTensorList) -> None:
@@ -131,7 +134,8 @@ class StaleModelExchange:
         *,
         send_changes: bool,
     ) -> None:
-        self._ctx, self._adaptive = ctx, ages is None
+        self._ctx = ctx
+        self._adaptive = ages is None
         self.group = ctx.group(range(ctx.num_workers)) or ctx.workers
         self._links = [
             _PeerChannel(
@@ -230,7 +234,8 @@ class StaleModelExchange:
         if state["workers"] != self._ctx.num_workers:
             return
         device = self._ctx.device
-        self._count, self._local_history = state["count"], deque(_to_device(device, flats) for flats in state["own"])
+        self._count = state["count"]
+        self._local_history = deque(_to_device(device, flats) for flats in state["own"])
         for link, saved in zip(self._links, state["links"], strict=True):
             link.age = saved["age"]
             link.steps = deque(

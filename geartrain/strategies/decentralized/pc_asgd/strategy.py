@@ -99,8 +99,10 @@ class _PCASGDHooks(StepHooks):
     saved = ("_models",)
 
     def __init__(self, strategy: PCASGD, ctx: Context, loop: TrainingLoop) -> None:
-        self._theta, self._compensation = strategy.theta, strategy.compensation
-        self._ctx, self._loop = ctx, loop
+        self._theta = strategy.theta
+        self._compensation = strategy.compensation
+        self._ctx = ctx
+        self._loop = loop
         self._flat = FlatModel(loop.model, loop.optimizer)
         received = gossip_graphs.in_neighbors(strategy.graph, ctx.num_workers)
         self._models = StaleModelExchange(
@@ -190,7 +192,8 @@ class _PCASGDHooks(StepHooks):
         self._models.start_weight_delta_exchange(
             [x - mixed for x, mixed in zip(self._flat.values(), self._mixed, strict=True)]
         )
-        self._start_model, self._mixed = [], []
+        self._start_model = []
+        self._mixed = []
 
     def finish(self) -> None:
         """At the end of training, replace this worker's model with the mean of all workers' models."""
@@ -223,7 +226,8 @@ def extrapolate_stale_weights(model: Tensor, change: Tensor, moved: Tensor, age:
 
 def _average_models(local: list[Tensor], others: Sequence[list[Tensor]]) -> list[Tensor]:
     """Return the unweighted mean of the models, summed in the same order as in D-PSGD."""
-    weight, means = 1 / (len(others) + 1), []
+    weight = 1 / (len(others) + 1)
+    means = []
     for flat, *rest in zip(local, *others, strict=True):
         total = flat * weight
         for other in rest:

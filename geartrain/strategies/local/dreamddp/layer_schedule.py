@@ -54,22 +54,24 @@ def search_layer_to_step_assignment(ready: Sequence[float], comm_times: Sequence
         >>> search_layer_to_step_assignment([1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2], period=3)
         [[0, 1], [2], [3, 4, 5]]
     """
-    count, first_exposed = (
-        len(ready),
-        [_first_layer_not_overlapped(first, ready, comm_times) for first in range(len(ready))],
-    )
+    count = len(ready)
+    first_exposed = [_first_layer_not_overlapped(first, ready, comm_times) for first in range(len(ready))]
     rest = [exposed_all_reduce_time(range(first, count), ready, comm_times) for first in range(count)] + [0.0]
     after = [[count] * (count + 1)]  # [steps left - 1][first layer] -> the first one of the next step
     for _ in range(period - 1):
-        min_seconds, ends = [0.0] * (count + 1), [count] * (count + 1)
+        min_seconds = [0.0] * (count + 1)
+        ends = [count] * (count + 1)
         for first in range(count):
             layer, wait = first_exposed[first]
-            min_seconds[first], ends[first] = wait + rest[min(layer + 1, count)], min(layer + 1, count)
+            min_seconds[first] = wait + rest[min(layer + 1, count)]
+            ends[first] = min(layer + 1, count)
             if first < layer < count and rest[layer] < min_seconds[first]:
-                min_seconds[first], ends[first] = rest[layer], layer
+                min_seconds[first] = rest[layer]
+                ends[first] = layer
         rest = min_seconds
         after.append(ends)
-    schedule, first = [], 0
+    schedule = []
+    first = 0
     for ends in reversed(after):
         schedule.append(list(range(first, ends[first])))
         first = ends[first]
@@ -99,7 +101,9 @@ def add_all_reduces_in_idle_time(
     filled = []
     for step_layers in schedule:
         first = step_layers[0] if step_layers else len(ready)
-        limit, end, num_extra = ready[step_layers[0]] if step_layers else ready[-1], 0.0, 0
+        limit = ready[step_layers[0]] if step_layers else ready[-1]
+        end = 0.0
+        num_extra = 0
         for layer in range(first):
             end = max(end, ready[layer]) + comm_times[layer]
             if end > limit:

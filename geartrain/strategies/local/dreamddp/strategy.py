@@ -129,7 +129,8 @@ class DreamDDP(Strategy):
         Which layers are averaged in which step is chosen from predicted instead of measured times.
         """
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, buckets=False)
-        step, backward_end = compute.forward_backward + compute.update, compute.forward_backward
+        step = compute.forward_backward + compute.update
+        backward_end = compute.forward_backward
         if placement.num_workers == 1:
             memory = cost_terms.worker_memory(workload, compute.max_local_batch_size, gradients="fresh")
             return Cost(compute=step, sent=(Traffic(),), memory=memory)
@@ -140,17 +141,21 @@ class DreamDDP(Strategy):
             if self.schedules_layers_by_profiling
             else range(len(layers))
         )
-        ready, numels = [ready[k] for k in order], [sum(workload.parameters[p].numel for p in layers[k]) for k in order]
+        ready = [ready[k] for k in order]
+        numels = [sum(workload.parameters[p].numel for p in layers[k]) for k in order]
 
         def all_reduce_cost(numel: int) -> tuple[float, tuple[Traffic, ...]]:
             return cost_terms.backend_all_reduce_cost(placement, numel, workload)
 
         if self.schedules_layers_by_profiling:
-            comm_times, latency = [all_reduce_cost(numel)[0] for numel in numels], all_reduce_cost(1)[0]
+            comm_times = [all_reduce_cost(numel)[0] for numel in numels]
+            latency = all_reduce_cost(1)[0]
             schedule = assign_buckets_to_steps(ready, comm_times, latency, self.period, fill=self.schedule == "filled")
         else:
             schedule = _even_layer_averaging_schedule(len(layers), self.period)
-        exposed, seconds, sent = 0.0, 0.0, list[Sequence[Traffic]]()
+        exposed = 0.0
+        seconds = 0.0
+        sent = list[Sequence[Traffic]]()
         for step_messages in schedule:
             start_times = [
                 backward_end if self.schedule == "waited" else max(ready[k] for k in message)
@@ -230,8 +235,11 @@ class _DreamDDPHooks(StepHooks):
     saved = ("_rounds", "_turns", "_apart", "_share")
 
     def __init__(self, strategy: DreamDDP, ctx: Context, loop: TrainingLoop) -> None:
-        self._ctx, self._loop, self._period = ctx, loop, strategy.period
-        self._blocking, self._fills = strategy.schedule == "waited", strategy.schedule == "filled"
+        self._ctx = ctx
+        self._loop = loop
+        self._period = strategy.period
+        self._blocking = strategy.schedule == "waited"
+        self._fills = strategy.schedule == "filled"
         self._layers = parameters_by_layer(loop.model)
         self._layer_of = {parameter: number for number, layer in enumerate(self._layers) for parameter in layer}
         self._turns = (
@@ -312,7 +320,8 @@ class _DreamDDPHooks(StepHooks):
         for flat, works in self._in_flight:
             wait_all(works)
             flat.unpack_parameters()
-        self._due, self._in_flight = [], []
+        self._due = []
+        self._in_flight = []
 
     def _search_layer_averaging_schedule(self) -> list[LayerSchedule]:
         """Decide which layers to average in which step, from measured backward and all-reduce times."""
@@ -325,7 +334,8 @@ class _DreamDDPHooks(StepHooks):
         for number, layer in enumerate(self._layers):
             self._average_layers([number])
             timestamps.append(self._synchronize_and_read_clock(layer[0]))
-        begun, ended = min(self._ready.values(), default=0.0), max(self._ready.values(), default=0.0)
+        begun = min(self._ready.values(), default=0.0)
+        ended = max(self._ready.values(), default=0.0)
         ready = [self._ready.get(number, ended) - begun for number in range(len(self._layers))]
         totals = torch.tensor([*ready, *(b - a for a, b in pairwise(timestamps))], dtype=torch.float64, device=device)
         dist.all_reduce(totals, group=self._ctx.workers)

@@ -33,12 +33,13 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import pause_op_cost_cache
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
 
-_EIGENVALUE_ABSOLUTE_FLOOR, _EIGENVALUE_RELATIVE_FLOOR = (
-    1e-10,
-    5e-4,
-)  # for d and rho; the second is relative to the largest s
+# for d and rho; the second is relative to the largest s
+_EIGENVALUE_ABSOLUTE_FLOOR = 1e-10
+_EIGENVALUE_RELATIVE_FLOOR = 5e-4
 _FISHER_HISTORY_SAMPLES = 2000  # rows
-_WARMUP_CALLS, _FISHER_UPDATE_PERIOD = 10, 4  # update the estimate in every warm-up call, then periodically
+# update the estimate in every warm-up call, then periodically
+_WARMUP_CALLS = 10
+_FISHER_UPDATE_PERIOD = 4
 
 _preconditioned_layers: WeakSet[nn.Module] = WeakSet()
 """Layers that already have a natural-gradient preconditioner."""
@@ -82,7 +83,9 @@ class OnlineFisherEstimate:
     rest: Tensor
 
     def __init__(self, rank: int, alpha: float) -> None:
-        self._rank, self._alpha, self._calls = rank, alpha, 0
+        self._rank = rank
+        self._alpha = alpha
+        self._calls = 0
 
     def precondition(self, rows: Tensor) -> tuple[Tensor, InverseFisherPreconditioner]:
         """Multiply a layer's `(n, dim)` inputs or output gradients by the inverse Fisher factor.
@@ -97,7 +100,8 @@ class OnlineFisherEstimate:
             self.basis, self.scales / (beta + self.scales), torch.ones_like(self.rest)
         )
         natural = inverse(rows)
-        before, after = rows.norm(), natural.norm()
+        before = rows.norm()
+        after = natural.norm()
         scale = torch.where(after > 0, before / after, 1.0)
         if self._calls < _WARMUP_CALLS or self._calls % _FISHER_UPDATE_PERIOD == 0:
             self._update(rows)
@@ -114,15 +118,14 @@ class OnlineFisherEstimate:
         columns = torch.arange(dim, device=rows.device)
         stripes = (columns % max(rank, 1) == columns[:rank, None]).to(rows) * (1 + 0.1 * (columns < rank))
         self.basis = nn.functional.normalize(stripes)
-        self.scales, self.rest = (
-            rows.new_full((rank,), _EIGENVALUE_ABSOLUTE_FLOOR),
-            rows.new_full((), _EIGENVALUE_ABSOLUTE_FLOOR),
-        )
+        self.scales = rows.new_full((rank,), _EIGENVALUE_ABSOLUTE_FLOOR)
+        self.rest = rows.new_full((), _EIGENVALUE_ABSOLUTE_FLOOR)
         for _ in range(3 if len(rows) > rank else 1):
             self._update(rows)
 
     def _update(self, rows: Tensor) -> None:
-        (rank, dim), num_rows = self.basis.shape, len(rows)
+        (rank, dim) = self.basis.shape
+        num_rows = len(rows)
         if rank == 0:
             return
         eta = min(1 - math.exp(-num_rows / _FISHER_HISTORY_SAMPLES), 0.9)
@@ -132,12 +135,14 @@ class OnlineFisherEstimate:
         new_trace = eta / num_rows * rows.square().sum() + (1 - eta) * trace
         # Ignore non-finite input, such as an overflow caused by a gradient scaler.
         finite = new.isfinite().all() & new_trace.isfinite()
-        new, new_trace = torch.where(finite, new, projected), torch.where(finite, new_trace, trace)
+        new = torch.where(finite, new, projected)
+        new_trace = torch.where(finite, new_trace, trace)
         _, singular_values, basis = torch.linalg.svd(new, full_matrices=False)
         self.basis = basis.contiguous()  # same layout as after a resume, so that matmuls round the same
         rest = (new_trace - singular_values.sum()) / (dim - rank)
         floor = (_EIGENVALUE_RELATIVE_FLOOR * singular_values.max()).clamp(min=_EIGENVALUE_ABSOLUTE_FLOOR)
-        self.scales, self.rest = torch.maximum(singular_values - rest, floor), torch.maximum(rest, floor)
+        self.scales = torch.maximum(singular_values - rest, floor)
+        self.rest = torch.maximum(rest, floor)
 
     def state_dict(self) -> dict[str, Any]:
         tensors = {"basis": self.basis, "scales": self.scales, "rest": self.rest} if self._calls else {}
@@ -163,7 +168,9 @@ class _LinearPreconditioner:
     """Preconditions one linear layer's gradients, from inputs and output gradients seen in backward."""
 
     def __init__(self, module: nn.Linear, options: NaturalGradientOptions, group: Any) -> None:
-        self._module, self._options, self._group = module, options, group
+        self._module = module
+        self._options = options
+        self._group = group
         ranks = (options.rank_in, module.in_features), (options.rank_out, module.out_features)
         self.inputs, self.outputs = (
             OnlineFisherEstimate(min(max_rank, (dim + 1) // 2), options.alpha) for max_rank, dim in ranks
@@ -231,7 +238,8 @@ class _LinearPreconditioner:
         """
         with pause_op_cost_cache():
             self._compute_natural_gradients()
-            pending, self._weight_terms = self._weight_terms, None
+            pending = self._weight_terms
+            self._weight_terms = None
             if pending is None:
                 return gradient
             inverse_in, inverse_out, bias_grad = pending
@@ -245,7 +253,8 @@ class _LinearPreconditioner:
     def _precondition_bias_gradient(self, gradient: Tensor) -> Tensor:
         with pause_op_cost_cache():
             self._compute_natural_gradients()
-            pending, self._natural_bias_grad = self._natural_bias_grad, None
+            pending = self._natural_bias_grad
+            self._natural_bias_grad = None
             return gradient if pending is None else self._retain_until_next_forward(pending.to(gradient.dtype))
 
     def _retain_until_next_forward(self, gradient: Tensor) -> Tensor:

@@ -167,8 +167,12 @@ class ModelAveragingTimer:
     """
 
     def __init__(self, ctx: Context, members: ElasticGroup, period: int, seconds: float | None) -> None:
-        self._seconds, self._ctx, self._members = seconds, ctx, members
-        self._steps, self.steps_taken, self._restored_seconds = period, 0, 0.0
+        self._seconds = seconds
+        self._ctx = ctx
+        self._members = members
+        self._steps = period
+        self.steps_taken = 0
+        self._restored_seconds = 0.0
         self._start_time = ctx.clock.now()
 
     def step(self) -> bool:
@@ -201,5 +205,7 @@ class ModelAveragingTimer:
         return {"steps": self._steps, "taken": self.steps_taken, "seconds": self._seconds_since_last_average}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._steps, self.steps_taken, self._restored_seconds = state["steps"], state["taken"], state["seconds"]
+        self._steps = state["steps"]
+        self.steps_taken = state["taken"]
+        self._restored_seconds = state["seconds"]
         self._start_time = self._ctx.clock.now()

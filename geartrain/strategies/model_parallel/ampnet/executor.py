@@ -177,7 +177,8 @@ class DataflowExecutor:
             self._enqueue_ready_node(MessageKind.BACKWARD, microbatch, call)
 
     def _backward(self, microbatch: int, call: fx.Node, received: dict[fx.Node, Any]) -> None:
-        saved, graph = self.saved.pop((microbatch, call)), self.graphs[microbatch]
+        saved = self.saved.pop((microbatch, call))
+        graph = self.graphs[microbatch]
         replies = [received[consumer] for consumer in call.users]
         if call is graph.loss:
             weight = graph.num_items / self._num_items

@@ -16,7 +16,8 @@ from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.strategies.model_parallel.ampnet.call_graph import unsuitable_model_error
 from geartrain.training.strategy_api import Context
 
-_HEADER_TAG, _BODY_TAG = 0, 1
+_HEADER_TAG = 0
+_BODY_TAG = 1
 _SEQUENCE_TYPES = {"tuple": tuple, "list": list, "Size": torch.Size}
 
 
@@ -57,7 +58,8 @@ class _NestedTensorDeserializer:
     """Rebuilds a value from the JSON description and the tensor bytes that `serialize_nested_tensors` produced."""
 
     def __init__(self, tensor_bytes: Tensor, device: torch.device) -> None:
-        self._unread, self._device = tensor_bytes, device
+        self._unread = tensor_bytes
+        self._device = device
 
     def decode(self, description: Any) -> Any:
         if not isinstance(description, list):
@@ -68,7 +70,8 @@ class _NestedTensorDeserializer:
         dtype_name, requires_grad, *shape = items
         dtype = getattr(torch, dtype_name)
         size = math.prod(shape) * dtype.itemsize
-        data, self._unread = self._unread[:size], self._unread[size:]
+        data = self._unread[:size]
+        self._unread = self._unread[size:]
         return data.to(self._device, copy=True).view(dtype).view(shape).requires_grad_(requires_grad)
 
 

@@ -52,7 +52,8 @@ class SubmodulePlacement:
     """The static assignment of a model's submodules to ranks. All are on rank 0 before `assign_to_ranks`."""
 
     def __init__(self, task: Task, model: nn.Module) -> None:
-        self.task, self.model = task, model
+        self.task = task
+        self.model = model
         self.module_names = list(task.split_points() or top_level_modules(model))
         self.nodes = _group_tied_modules(model, self.module_names)
         self._node_by_module = {name: node for node in self.nodes for name in node.module_names}

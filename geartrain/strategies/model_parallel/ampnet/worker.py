@@ -40,7 +40,9 @@ class AMPNetWorker(Worker):
 
     @uncharged()
     def __init__(self, ctx: Context, task: Task, options: AMPNetOptions) -> None:
-        self._ctx, self._task, self._options = ctx, task, options
+        self._ctx = ctx
+        self._task = task
+        self._options = options
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._placement = SubmodulePlacement(task, self.model)
         self._placement.assign_to_ranks(ctx.num_workers, options.replicas, ctx.device)
@@ -54,7 +56,8 @@ class AMPNetWorker(Worker):
         return torch.zeros(1)  # all workers know the loss, so they stop together without a flag
 
     def step(self, batches: Batches) -> StepResult:
-        ctx, nodes = self._ctx, self._placement.nodes
+        ctx = self._ctx
+        nodes = self._placement.nodes
         batch = batches.take().to(ctx.device)
         for node in nodes:
             node.num_updates = 0
@@ -114,7 +117,8 @@ class AMPNetWorker(Worker):
             self._step_submodule_optimizer(node)
 
     def _step_submodule_optimizer(self, node: SubmoduleGroup) -> None:
-        gradients, node.gradients = node.gradients, {}
+        gradients = node.gradients
+        node.gradients = {}
         node.num_gradients = 0
         if not gradients:
             return

@@ -29,7 +29,8 @@ def evolve_stage_assignment(
     cost: StagePlacementCost, initial: Sequence[DeviceGrid], trials: int, seed: int
 ) -> DeviceGrid:
     """Return the best assignment of devices to pipeline stages that a genetic search finds in `trials` trials."""
-    rng, num_devices = np.random.default_rng(seed), len(cost.activation_seconds)
+    rng = np.random.default_rng(seed)
+    num_devices = len(cost.activation_seconds)
     if cost.num_stages in (1, num_devices):
         return np.arange(num_devices).reshape(cost.num_stages, -1)
     population = list(initial)
@@ -44,7 +45,8 @@ def evolve_stage_assignment(
         for offspring in (child, _improve_by_device_swaps(child, cost.activation_seconds, rng)):
             _mutate_until_unseen(offspring, seen, rng)
             if (score := cost.total_seconds(offspring)) < scores[worse]:
-                population[worse], scores[worse] = offspring, score
+                population[worse] = offspring
+                scores[worse] = score
     return population[int(np.argmin(scores))]
 
 
@@ -62,7 +64,8 @@ def _cross_over(donor: DeviceGrid, receiver: DeviceGrid, rng: np.random.Generato
     """Cross two device-to-stage assignments: return `receiver` with a few devices placed as in `donor`."""
     child = receiver.copy()
     for stage, position in rng.integers(donor.shape, size=(_CROSSOVER_DEVICES, 2)):
-        device, displaced = donor[stage, position], rng.integers(donor.shape[1])
+        device = donor[stage, position]
+        displaced = rng.integers(donor.shape[1])
         child[child == device] = child[stage, displaced]
         child[stage, displaced] = device
     return child

@@ -78,7 +78,8 @@ class StagePlacementCost:
         return np.array(rows)
 
     def _activation_transfer_seconds(self, stages: DeviceGrid) -> NDArray[np.float64]:
-        seconds, stages = np.zeros((len(stages), len(stages))), np.sort(stages)
+        seconds = np.zeros((len(stages), len(stages)))
+        stages = np.sort(stages)
         for first, second in combinations(range(len(stages)), 2):
             edges = self.activation_seconds[stages[first, :, None], stages[second]]
             if (key := edges.tobytes()) not in self._matching_seconds:
@@ -110,7 +111,8 @@ def shortest_hamiltonian_path(distances: NDArray[np.float64]) -> tuple[float, li
 
 def nearest_neighbor_path(distances: NDArray[np.float64], start: int) -> list[int]:
     """Return the path from `start` that always continues with the nearest vertex not yet visited."""
-    path, remaining = [start], distances.copy()
+    path = [start]
+    remaining = distances.copy()
     while len(path) < len(distances):
         remaining[:, path[-1]] = np.inf
         path.append(int(remaining[path[-1]].argmin()))
@@ -124,7 +126,8 @@ def _held_karp_path(distances: NDArray[np.float64]) -> list[int]:
     lengths[bits, np.arange(count)] = 0.0
     for masks in _bit_masks_by_popcount(count)[2:]:  # a last vertex outside a mask reads a larger mask, still infinite
         lengths[masks] = (lengths[masks[:, None] ^ bits] + distances.T).min(axis=2)
-    mask, path = 2**count - 1, list[int]()
+    mask = 2**count - 1
+    path = list[int]()
     while mask:
         path.append(int(np.argmin(lengths[mask] + (distances[:, path[-1]] if path else 0.0))))
         mask ^= 1 << path[-1]

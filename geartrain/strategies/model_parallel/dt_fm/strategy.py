@@ -87,7 +87,8 @@ class DTFM(PipelineLayoutSearch):
         while pp > 1 and len(counts) > 1 and counts[1] <= _MICROBATCHES_PER_STAGE * pp:
             del counts[0]
         schedules = [self.schedule] if self.schedule else ["1f1b", "gpipe", "zero_bubble"]
-        layouts, checkpoints = [], ["none", "full"]
+        layouts = []
+        checkpoints = ["none", "full"]
         for schedule in schedules if pp > 1 else ["1f1b"]:
             valid = [count for count in counts if schedule_accepts_microbatches(schedule, pp, count)]
             if not valid or (schedule == "zero_bubble" and valid[0] < pp):
@@ -113,7 +114,8 @@ class DTFM(PipelineLayoutSearch):
 
     def search_device_placements(self, strategy: Parallel, evaluator: LayoutEvaluator) -> list[tuple[int, ...]]:
         """Return rank orders that put pipeline traffic on fast links. TP and context-parallel groups stay intact."""
-        workers, group_size = evaluator.placement.num_workers, strategy.tp * strategy.cp
+        workers = evaluator.placement.num_workers
+        group_size = strategy.tp * strategy.cp
         if strategy.pp == 1 or evaluator.placement.homogeneous:
             return []
         model = partition_workload(

@@ -37,7 +37,9 @@ class LayerCostModel:
     """
 
     def __init__(self, base: Parallel, evaluator: LayoutEvaluator, *, extended: bool) -> None:
-        self.base, self.evaluator, self._extended = base, evaluator, extended
+        self.base = base
+        self.evaluator = evaluator
+        self._extended = extended
         placement = evaluator.placement
         self._stage_size = placement.num_workers // base.pp
         self._sub_axes = factorize_mesh_axis("stage", self._stage_size)
@@ -69,7 +71,8 @@ class LayerCostModel:
 
     def list_parallelism_choices(self, num_microbatches: int) -> list[LayerParallelism]:
         """Return the ways to parallelize a layer whose data-parallel degree suits the micro-batch size."""
-        batch, leaves = self.evaluator.batch, self._supported_parallelisms()
+        batch = self.evaluator.batch
+        leaves = self._supported_parallelisms()
         choices = [leaf for leaf in leaves if batch % (leaf.dp * num_microbatches) == 0]
         if len(set(self.evaluator.placement.speeds or ())) > 1 or (not choices and self.base.pp == 1):
             # Unequal local batches cannot be redistributed between layers.
@@ -87,7 +90,8 @@ class LayerCostModel:
         if choice not in self._models:
             layout = replace(self._layout, default=self._to_sharding_plan(choice))
             self._models[choice] = partition_workload(self.evaluator.workload, layout, self.base.framework)
-        model, samples = self._models[choice], -(-self.evaluator.batch // choice.dp)
+        model = self._models[choice]
+        samples = -(-self.evaluator.batch // choice.dp)
         indices = {block.template: self._blocks.index(block) for block in self._layers}
         return {
             template: marginal_block_cost(model, index, samples, num_microbatches, self._timer, self._network)

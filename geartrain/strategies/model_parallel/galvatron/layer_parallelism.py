@@ -33,7 +33,8 @@ class LayerParallelism:
 
     def tensor_parallel_axes(self, sub_axes: Mapping[str, int]) -> MeshAxes:
         """Return the mesh axes of a pipeline stage that are tensor-parallel, given all axis sizes, outermost first."""
-        names, sizes = tuple(sub_axes), list(sub_axes.values())
+        names = tuple(sub_axes)
+        sizes = list(sub_axes.values())
         outer_size = self.tp if self.strided_tp else self.dp
         count = next(count for count in range(len(sizes) + 1) if math.prod(sizes[:count]) == outer_size)
         return names[:count] if self.strided_tp else names[count:]

@@ -31,7 +31,9 @@ class PerLayerSearch:
     """
 
     def __init__(self, costs: LayerCostModel, num_microbatches: int, choices: Sequence[LayerParallelism]) -> None:
-        self._costs, self._evaluator, self._num_microbatches = costs, costs.evaluator, num_microbatches
+        self._costs = costs
+        self._evaluator = costs.evaluator
+        self._num_microbatches = num_microbatches
         self._choices = choices
         self._tables = [costs.layer_costs(choice, num_microbatches) for choice in self._choices]
         redistribution = costs.activation_resharding_seconds(self._choices, num_microbatches)
@@ -57,7 +59,8 @@ class PerLayerSearch:
 
     def evaluate_uniform_layouts(self) -> None:
         """Predict the step cost of the most promising layouts that parallelize all layers in the same way."""
-        estimates, stages = dict[LayerParallelism, float](), self._costs.layers_by_stage
+        estimates = dict[LayerParallelism, float]()
+        stages = self._costs.layers_by_stage
         for choice, table in zip(self._choices, self._tables, strict=True):
             costs = [[table[layer.template] for layer in layers] for layers in stages]
             nbytes = max(sum(cost.bytes_by_stage[stage] for cost in row) for stage, row in enumerate(costs))
@@ -85,7 +88,8 @@ class PerLayerSearch:
 
         A stage in which nothing fits gets the sharding that needs the least memory.
         """
-        low, high = np.zeros(len(self._optima), dtype=int), np.maximum(0, self._upper_indices)
+        low = np.zeros(len(self._optima), dtype=int)
+        high = np.maximum(0, self._upper_indices)
         leanest = self._build_strategy(zero_stage, self._best_parallelism_by_layer(low.tolist()))
         if leanest.pp > 1 and not self._evaluator.fits_in_memory(
             leanest

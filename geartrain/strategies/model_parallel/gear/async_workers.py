@@ -93,8 +93,10 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
         super().__init__(ctx, task, layout, schedule, max_lr_scale)
         if self._tied_optimizers:
             raise StrategyError(TIED_WEIGHTS_ERROR)
-        self._max_staleness, self._max_in_flight = max_staleness, max_in_flight
-        self._optimizer, self._peer = self._optimizers[ctx.rank], 1 - ctx.rank
+        self._max_staleness = max_staleness
+        self._max_in_flight = max_in_flight
+        self._optimizer = self._optimizers[ctx.rank]
+        self._peer = 1 - ctx.rank
         groups_by_sender = [ctx.group(range(2)) or ctx.workers for _ in range(2)]
         self._send_group = groups_by_sender[ctx.rank]
         header = torch.empty(len(_MessageHeader._fields), dtype=torch.int64, device=ctx.device)
@@ -179,7 +181,8 @@ class AsyncFirstStageWorker(AsyncPipelineStageWorker):
             self._backward_or_discard_microbatch(self._receive_header())
 
     def _backward_or_discard_microbatch(self, header: _MessageHeader) -> None:
-        step, microbatch = self._unfinished[header.key], header.microbatch
+        step = self._unfinished[header.key]
+        microbatch = header.microbatch
         if header.discarded:
             with self._optimizer.use_stashed_weights(header.key):
                 step.skip_microbatch(0, microbatch)
@@ -239,7 +242,8 @@ class AsyncLastStageWorker(AsyncPipelineStageWorker):
         self._statistics.replays += 1
 
     def _train_or_discard_if_stale(self, header: _MessageHeader) -> None:
-        step, microbatch = self._unfinished[header.key], header.microbatch
+        step = self._unfinished[header.key]
+        microbatch = header.microbatch
         staleness = self._newest_version - header.version
         if staleness > self._max_staleness:
             step.skip_microbatch(1, microbatch)

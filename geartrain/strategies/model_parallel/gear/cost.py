@@ -46,7 +46,9 @@ class MultiratePipelineCost:
     def __init__(
         self, costs: WorkloadStageCostModel, chunks: Sequence[range], schedule: MultiratePipelineSchedule
     ) -> None:
-        self._costs, self._chunks, self._schedule = costs, chunks, schedule
+        self._costs = costs
+        self._chunks = chunks
+        self._schedule = schedule
         self._layout = layout = schedule.chunk_layout()
         self._parameters = {(gear,): ParameterCount() for gear in range(len(chunks))} | {
             gears: count
@@ -93,11 +95,13 @@ class MultiratePipelineCost:
 
     def asynchronous_step_cost(self, max_in_flight: int) -> Cost:
         """Estimate the step cost of an asynchronous two-stage pipeline with up to `max_in_flight` micro-batches."""
-        count, (transfer,) = self._costs.num_microbatches, self._transfers
+        count = self._costs.num_microbatches
+        (transfer,) = self._transfers
         busy = [sum(self._op_times[op] for op in self._schedule.training_ops(rank, count)) for rank in range(2)]
         latency_bound = (sum(busy) + count * self._round_trip_time) / max_in_flight
         step_time = max(*busy, latency_bound, count * transfer.forward)
-        cost, headers = self.step_cost(), Traffic(nbytes=count * HEADER_BYTES, messages=count)
+        cost = self.step_cost()
+        headers = Traffic(nbytes=count * HEADER_BYTES, messages=count)
         sent = tuple(traffic + headers for traffic in cost.sent)
         return replace(cost, compute=max(busy), bubble=0.0, exposed_communication=step_time - max(busy), sent=sent)
 
@@ -110,7 +114,9 @@ class MultiratePipelineCost:
 
     def _compute_time(self, op: PipelineStageOp) -> float:
         """Return the seconds of an operation on the pipeline stage's slowest replica, without communication."""
-        costs, ranks, parameters = self._costs, self._schedule.ranks[op.gear], self._parameters[op.gear,]
+        costs = self._costs
+        ranks = self._schedule.ranks[op.gear]
+        parameters = self._parameters[op.gear,]
         update_points = self._schedule.optimizer_step_boundaries(op.gear, costs.num_microbatches)
         if op.kind == "update":
             rescales = len(update_points) > 1

@@ -30,7 +30,8 @@ class MultiratePipelineOptimizer:
     """
 
     def __init__(self, stage: StageModel, replicas: ReplicatedParameters, lr_scale: float) -> None:
-        self._replicas, self.parameters = replicas, replicas.parameters
+        self._replicas = replicas
+        self.parameters = replicas.parameters
         self._optimizer = OptimizerStep(stage.task, stage.model, lr_scale=lr_scale)
         self._optimizer.replace_parameters({parameter: [parameter] for parameter in self.parameters})
         self._stashed_weights: dict[Hashable, list[Tensor]] = {}
@@ -50,7 +51,8 @@ class MultiratePipelineOptimizer:
         sums = self._replicas.all_reduce_gradients(self._sums)
         if self.parameters:
             self._apply_gradients(sums.gradient_divisor(self.num_samples / self._batch_size), loss_scale)
-        self._sums, self.num_samples = LossSums(), 0
+        self._sums = LossSums()
+        self.num_samples = 0
         return sums
 
     def _apply_gradients(self, divisor: float, loss_scale: float) -> None:

@@ -23,7 +23,8 @@ from geartrain.strategies.model_parallel.gear.schedule import MultiratePipelineS
 _SPEED_RATIOS = (2, 4, 8)
 _MIN_SHARD_SIZE = 2  # batch norm cannot train on one sample
 _STEP_TIME_TOLERANCE = 1.05
-_MAX_MODEL_SPLITS, _MAX_WORKER_SPLITS = 40, 15
+_MAX_MODEL_SPLITS = 40
+_MAX_WORKER_SPLITS = 15
 _NUM_FINALISTS = 6  # per speed ratio
 
 
@@ -117,7 +118,8 @@ def _predict_step_times_of_top_plans(
 
 def _estimate_step_time(costs: WorkloadStageCostModel, plan: MultiratePipelinePlan) -> float:
     """Estimate a step's seconds from the busiest stage or link, plus the time to fill and drain the pipeline."""
-    count, schedule = costs.num_microbatches, plan.schedule
+    count = costs.num_microbatches
+    schedule = plan.schedule
     fill_and_drain = longest = final_update = 0.0
     for gear, (blocks, ranks) in enumerate(zip(plan.chunks, schedule.ranks, strict=True)):
         if gear and (senders := schedule.ranks[gear - 1]) != ranks:
@@ -132,13 +134,15 @@ def _estimate_step_time(costs: WorkloadStageCostModel, plan: MultiratePipelinePl
         update = _estimate_update_time(costs, blocks, ranks) if schedule.speeds[gear] else 0.0
         repeats = max((count - 1) * passes + (schedule.speeds[gear] - 1) * update, (count - 1) * transfer)
         fill_and_drain += passes
-        longest, final_update = max(longest, fill_and_drain + repeats), max(final_update, update)
+        longest = max(longest, fill_and_drain + repeats)
+        final_update = max(final_update, update)
     return longest + final_update
 
 
 def _estimate_update_time(costs: WorkloadStageCostModel, blocks: range, ranks: Ranks) -> float:
     """Estimate the seconds of an optimizer step and of a ring all-reduce over `ranks`."""
-    parameters, placement = costs.count_parameters(blocks), costs.placement
+    parameters = costs.count_parameters(blocks)
+    placement = costs.placement
     seconds = costs.optimizer_step_time(parameters, ranks)
     if len(ranks) > 1:
         nbytes = parameters.numel * costs.workload.element_size / len(ranks)

@@ -71,7 +71,8 @@ class MultiratePipelineSchedule:
 
     def cached_activation_training_ops(self, rank: int, num_microbatches: int) -> list[PipelineStageOp]:
         """Return the operations with which the last pipeline stage trains again on a batch's stored activations."""
-        gear, ops = len(self.ranks) - 1, []
+        gear = len(self.ranks) - 1
+        ops = []
         for index in range(num_microbatches if rank in self.ranks[gear] else 0):
             ops.append(PipelineStageOp("replay", gear, index))
             if index + 1 in self.optimizer_step_boundaries(gear, num_microbatches):

@@ -212,7 +212,8 @@ class Gear(UnevenPipelineStrategy):
         return self.max_in_flight or 2 * max(self._parse_per_stage_option("speeds"))
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        schedule, layout = self._build_schedule(ctx.num_workers), self.chunk_layout(ctx.num_workers)
+        schedule = self._build_schedule(ctx.num_workers)
+        layout = self.chunk_layout(ctx.num_workers)
         if self.mode == "meshed" or ctx.num_workers == 1:
             return MultiratePipelineWorker(ctx, task, layout, schedule, self.max_scale)
         if ctx.uses_meta_tensors:

@@ -113,7 +113,8 @@ class CudaStreamGraphRunner:
         for stream in self._streams:
             stream.wait_stream(current)
         for kernel in schedule:
-            stream, op = self._streams[kernel.stream], execution.graph.operators[kernel.index]
+            stream = self._streams[kernel.stream]
+            op = execution.graph.operators[kernel.index]
             for earlier in op.dependencies:
                 if kernel.stream in waiting_streams[earlier]:
                     stream.wait_event(events[earlier])

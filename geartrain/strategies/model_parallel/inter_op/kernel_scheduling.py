@@ -155,7 +155,8 @@ def select_algorithms_for_concurrency(
         if trial != chosen:
             schedule = schedule_kernels(dependencies, trial, streams, max_workspace)
             if schedule_makespan(schedule) < schedule_makespan(best):
-                chosen, best = trial, schedule
+                chosen = trial
+                best = schedule
     return best
 
 

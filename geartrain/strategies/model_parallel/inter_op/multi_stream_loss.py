@@ -42,7 +42,9 @@ class MultiStreamLoss:
     """Replaces `task.batch_loss` for one model. Each batch shape is recorded and scheduled when it first occurs."""
 
     def __init__(self, ctx: Context, task: Task, num_streams: int) -> None:
-        self._ctx, self._task, self._num_streams = ctx, task, num_streams
+        self._ctx = ctx
+        self._task = task
+        self._num_streams = num_streams
         self._steps = LRUCache[_RecordedTrainingStep](_MAX_CACHED_BATCH_SHAPES)
         self._streams: CudaStreamGraphRunner | ThreadedGraphRunner | None = None
         if not ctx.control_plane.has_virtual_clock:
@@ -111,7 +113,9 @@ class _PrecomputedGradients(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, loss_gradient: Tensor) -> tuple[Tensor | None, ...]:
-        gradients, ctx.gradients = ctx.gradients, None  # autograd copies gradients that are still referenced
+        # autograd copies gradients that are still referenced
+        gradients = ctx.gradients
+        ctx.gradients = None
         scale = loss_gradient.item() / ctx.weight
         if scale != 1:  # the ranks' losses average different numbers of items
             gradients = [None if gradient is None else gradient * scale for gradient in gradients]

@@ -115,7 +115,8 @@ class _OperatorGraphRecorder(DispatchMode):
 
     def _run(self, func: Any, args: Any, kwargs: Any) -> Any:
         result = func(*args, **kwargs)
-        inputs, outputs = list(tensors_in((args, kwargs))), list(tensors_in(result))
+        inputs = list(tensors_in((args, kwargs)))
+        outputs = list(tensors_in(result))
         if any(tensor.layout != torch.strided for tensor in inputs + outputs):
             raise dynamic_graph_error(f"it uses sparse tensors ({func})")
         written: list[object] = [tensor.untyped_storage() for tensor in _mutated_tensors(func, args, kwargs)]

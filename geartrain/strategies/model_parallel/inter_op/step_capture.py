@@ -80,11 +80,13 @@ def batch_shape_signature(batch: Batch) -> tuple[float, str]:
 
 def verify_replay_matches_eager(task: Task) -> None:
     """Raise `StrategyError` unless a recorded step, replayed with new data and seeds, matches eager PyTorch."""
-    model, reference = task.build_model(0), task.build_model(0)
+    model = task.build_model(0)
+    reference = task.build_model(0)
     if any(parameter._backward_hooks for parameter in model.parameters()):
         raise dynamic_graph_error("its parameters have gradient hooks, which would run twice")
     batches = task.batches(0, 1, _NUM_TRIAL_SAMPLES, 0)
-    first, second = batches.take(), batches.take()
+    first = batches.take()
+    second = batches.take()
     try:
         graph = record_training_step(task, model, first)
     except RuntimeError as error:

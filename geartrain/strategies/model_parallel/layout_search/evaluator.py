@@ -48,7 +48,8 @@ class LayoutEvaluator:
 
     def with_balanced_pipeline_stages(self, strategy: Parallel) -> Parallel:
         """Return a pipeline with balanced stages, without checking its parallel degrees against the batch size."""
-        layout, device = strategy.layout(self.placement.num_workers), self.placement.device(0)
+        layout = strategy.layout(self.placement.num_workers)
+        device = self.placement.device(0)
         points = balanced_split_points(
             self.workload, layout, strategy.pp, device, self.compute_model, strategy.framework
         )

@@ -35,7 +35,9 @@ class PartiallyReplicatedLayouts:
 
     def __init__(self, sharded: Parallel, workload: Workload, placement: Placement) -> None:
         model = partition_workload(workload, sharded.layout(placement.num_workers), sharded.framework)
-        self._sharded, self._workload, self._placement = sharded, model.workload, placement
+        self._sharded = sharded
+        self._workload = model.workload
+        self._placement = placement
         self._identical_blocks = dict[tuple[BlockLayerCosts, tuple[str, ...]], list[ModelBlock]]()
         for block in (local.unsharded for local in model.blocks if local.units and not local.root_parameters):
             self._identical_blocks.setdefault((block.template, tuple(self._linear_layers(block))), []).append(block)
@@ -68,7 +70,8 @@ class PartiallyReplicatedLayouts:
         owners = analyze_structure(self._workload).layer_by_parameter
         layers = dict[str, list[ParameterSpec]]()
         for parameter in block.parameters:
-            module, owner = parameter.name.rpartition(".")[0], owners.get(parameter.name)
+            module = parameter.name.rpartition(".")[0]
+            owner = owners.get(parameter.name)
             if (
                 owner
                 and owner.layer.name == module

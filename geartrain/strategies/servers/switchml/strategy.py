@@ -229,7 +229,8 @@ class SwitchML(Strategy):
         return cost_terms.worker_memory(workload, samples, gradients=gradients, backward_temporaries=copied)
 
     def _cost_notes(self, place: Placement) -> tuple[str, ...]:
-        payload, mtu = self.protocol_config.values_per_packet * 4, _mtu(place)
+        payload = self.protocol_config.values_per_packet * 4
+        mtu = _mtu(place)
         pools = 2 * self.slots * (payload + place.num_workers / 8)
         notes = [
             f"the switch stores {pools:.0f} bytes of slot pools and bitmaps; "
@@ -259,7 +260,8 @@ class SwitchML(Strategy):
         workers = range(place.num_workers)
         if place.num_workers == 1:
             return None
-        switch, config = place.num_workers, self.protocol_config
+        switch = place.num_workers
+        config = self.protocol_config
         up = cost_terms.transfer_time(place, [(worker, switch, config.packet_size) for worker in workers])
         down = cost_terms.transfer_time(place, [(switch, worker, config.packet_size) for worker in workers])
         up_latency = max(place.route(worker, switch).latency for worker in workers)
@@ -318,7 +320,8 @@ class SwitchExchange(BlockingCollectiveGradReducer):
     """
 
     def __init__(self, strategy: SwitchML, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
-        self._ctx, self._control = ctx, _control_group(ctx)
+        self._ctx = ctx
+        self._control = _control_group(ctx)
         self._sum = SwitchAllReduce(ctx, strategy.protocol_config, ctx.num_workers)
         super().__init__(ctx, self._sum, ctx.workers, "aggregation" if strategy.overlap else "")
 
@@ -332,7 +335,8 @@ class SwitchExchange(BlockingCollectiveGradReducer):
 
 class _SwitchService(Service):
     def __init__(self, strategy: SwitchML, ctx: Context) -> None:
-        self._ctx, self._config = ctx, strategy.protocol_config
+        self._ctx = ctx
+        self._config = strategy.protocol_config
         self._control = _control_group(ctx)
 
     def run(self) -> None:

@@ -125,11 +125,13 @@ class DelayedCrossPartitionReducer:
         self._bins = [_BoundaryNodeExchange(partition, group, index, delay) for index in range(delay)]
         self._num_replicas = partition.num_replicas.unsqueeze(1)
         self._in_flight: dict[str, _PendingAllToAll] = {}
-        self._step, self._layer = 0, 0
+        self._step = 0
+        self._layer = 0
 
     def sum(self, values: Tensor) -> Tensor:
         routes = self._bins[self._step % len(self._bins)]
-        totals, grad_scale = values.detach().clone(), torch.ones_like(self._num_replicas)
+        totals = values.detach().clone()
+        grad_scale = torch.ones_like(self._num_replicas)
         from_leaves = self._swap_pending_all_to_all("to_roots", routes.send_to_owners(totals))
         if from_leaves is not None:
             totals.index_add_(0, routes.roots, from_leaves)
@@ -153,7 +155,8 @@ class DelayedCrossPartitionReducer:
 
     def end_step(self) -> None:
         """Advance to the next subset of shared graph nodes to synchronize."""
-        self._step, self._layer = self._step + 1, 0
+        self._step = self._step + 1
+        self._layer = 0
 
     def wait_for_transfers(self) -> dict[str, Tensor]:
         """Wait for all in-flight exchanges of node features and return them, since later steps still need them."""

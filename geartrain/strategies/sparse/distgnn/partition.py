@@ -63,7 +63,8 @@ def assign_edges_libra(edges: NDArray[np.int64], num_nodes: int, num_parts: int)
         chunk = order[start : start + _EDGES_PER_CHUNK]
         for edge, source, target in zip(chunk.tolist(), *edges[:, chunk].tolist(), strict=True):
             low_degree, high_degree = (source, target) if degrees[source] < degrees[target] else (target, source)
-            preferred, other = parts_by_node[low_degree], parts_by_node[high_degree]
+            preferred = parts_by_node[low_degree]
+            other = parts_by_node[high_degree]
             part = min(preferred & other or preferred or other or range(num_parts), key=loads.__getitem__)
             preferred.add(part)
             other.add(part)
@@ -106,7 +107,8 @@ def partition_graph(graph: NodeGraph, num_parts: int, partitioner: Partitioner =
         return links[links[:, 1].argsort(stable=True)]
 
     for part in range(num_parts):
-        is_local, has_local_root = parts == part, root_parts == part
+        is_local = parts == part
+        has_local_root = root_parts == part
         node_ids = nodes[is_local]
         yield GraphPartition(
             features=select_rows(graph.features, node_ids),

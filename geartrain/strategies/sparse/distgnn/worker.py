@@ -75,7 +75,8 @@ class GraphPartitionWorker(TaskWorker):
         return Batch(replace(data, loss_weights=shares / shares.sum()), num_roots, self._loss_items / num_train_nodes)
 
     def _describe_partitions(self, partitioner: str) -> str:
-        partition, ctx = self.partition, self._ctx
+        partition = self.partition
+        ctx = self._ctx
         edge_counts = [partition.edge_index.shape[1] * (rank == ctx.rank) for rank in range(ctx.num_workers)]
         replicas, nodes, *edges = self._sum_over_workers(
             partition.num_nodes, int(partition.is_root.sum()), *edge_counts

@@ -68,11 +68,13 @@ def _update_jacobian(csr: _Csr, row: int, factor: float, jacobian: _Array, scrat
     indptr, indices, values = csr
     scratch[:] = 0.0
     for entry in range(indptr[row], indptr[row + 1]):
-        feature, value = indices[entry], values[entry]
+        feature = indices[entry]
+        value = values[entry]
         for column in range(len(scratch)):
             scratch[column] += value * jacobian[feature, column]
     for entry in range(indptr[row], indptr[row + 1]):
-        feature, value = indices[entry], factor * values[entry]
+        feature = indices[entry]
+        value = factor * values[entry]
         for column in range(len(scratch)):
             jacobian[feature, column] -= value * scratch[column]
 
@@ -88,9 +90,11 @@ def run_per_sample_sgd(
             that output's final weights with respect to its initial weights.
     """
     loss, lr, decay = rule
-    scratch, total = np.empty(jacobians.shape[2]), 0.0
+    scratch = np.empty(jacobians.shape[2])
+    total = 0.0
     for output in range(len(weights)):
-        vector, current_scale = weights[output], scale
+        vector = weights[output]
+        current_scale = scale
         for row in range(targets.shape[1]):
             score = current_scale * _dot_with_row(csr, row, vector)
             value, slope, curvature = _loss_and_derivatives(loss, score, targets[output, row])
@@ -112,7 +116,8 @@ def compute_scores_and_gram_matrix(csr: _Csr, weights: _Array, bounds: _Array, z
     size = 0
     for step in range(len(bounds) - 1):
         size += (bounds[step + 1] - bounds[step]) * (len(weights) + bounds[step] - bounds[0])
-    products, position = np.empty(size), 0
+    products = np.empty(size)
+    position = 0
     for step in range(len(bounds) - 1):
         for row in range(bounds[step], bounds[step + 1]):
             for output in range(len(weights)):
@@ -133,11 +138,14 @@ def run_sgd_from_gram_matrix(
 ) -> float:
     """Take one SGD step per mini-batch, using dot products summed over all feature shards. Return the total loss."""
     loss, lr, decay = rule
-    row_factors, total = np.empty(bounds[-1] - bounds[0]), 0.0
+    row_factors = np.empty(bounds[-1] - bounds[0])
+    total = 0.0
     for output in range(len(weights)):
-        position, current_scale = 0, scale
+        position = 0
+        current_scale = scale
         for step in range(len(bounds) - 1):
-            start, stop = bounds[step], bounds[step + 1]
+            start = bounds[step]
+            stop = bounds[step + 1]
             for row in range(start, stop):
                 score = products[position + output]
                 position += len(weights)

@@ -87,7 +87,8 @@ class SparseLinearWorker(Worker):
     """
 
     def __init__(self, ctx: Context, task: Task, feature_shards: int = 1) -> None:
-        self._ctx, self._feature_shards = ctx, feature_shards
+        self._ctx = ctx
+        self._feature_shards = feature_shards
         self._problem = task.unwrap(SparseLinearTask).problem
         self._kernels = import_sgd_kernels()
         self._columns = slice(ctx.rank % feature_shards, None, feature_shards)
@@ -113,7 +114,8 @@ class SparseLinearWorker(Worker):
 
         position_ranges = self._local_sample_ranges(len(batch_rows))
         rows = np.concatenate([batch_rows[positions.start : positions.stop] for positions in position_ranges])
-        matrix, targets = data.features[rows], self._problem.encode_labels(data.labels[rows])
+        matrix = data.features[rows]
+        targets = self._problem.encode_labels(data.labels[rows])
         if self._problem.fit_intercept:
             matrix = sparse.hstack([matrix, sparse.csr_array(np.ones((len(rows), 1)))], format="csr")
         start = 0

@@ -59,7 +59,10 @@ class SpikeExchange:
     """
 
     def __init__(self, group: dist.ProcessGroup, neuron: LIFNeuron, width: int, owned: range, capacity: int) -> None:
-        self._group, self._neuron, self._owned, self._capacity = group, neuron, owned, capacity
+        self._group = group
+        self._neuron = neuron
+        self._owned = owned
+        self._capacity = capacity
         self.width = width
         self.num_spikes = self.num_dropped = 0
 
@@ -103,7 +106,8 @@ class SpikeExchange:
 
     def _all_gather_active_neurons(self, keys: Tensor, num_spikes: int) -> tuple[Tensor, int]:
         """All-gather the integer-encoded active neurons, up to the capacity, and sum `num_spikes` over the ranks."""
-        group, size = self._group, self._group.size()
+        group = self._group
+        size = self._group.size()
         own_counts = torch.tensor([[len(keys), num_spikes]] * size, device=keys.device)
         counts = torch.empty_like(own_counts)
         dist.all_to_all_single(counts, own_counts, group=group)

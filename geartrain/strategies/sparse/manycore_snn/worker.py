@@ -30,7 +30,8 @@ class ShardedSpikingNetwork(nn.Module):
 
     def __init__(self, network: SpikingNetwork, ctx: Context, max_activity: float) -> None:
         super().__init__()
-        self._group, self._neuron = ctx.workers, network.neuron
+        self._group = ctx.workers
+        self._neuron = network.neuron
         self.layers: Any = network.layers
         self.readout: Any = network.readout
         mesh = ctx.mesh(("neurons", ctx.num_workers))
@@ -46,7 +47,8 @@ class ShardedSpikingNetwork(nn.Module):
 
     def _local_neuron_range(self, num_rows: int) -> range:
         """Return the rows of a weight that `Shard(0)` gives this rank."""
-        chunk, rank = math.ceil(num_rows / self._group.size()), self._group.rank()
+        chunk = math.ceil(num_rows / self._group.size())
+        rank = self._group.rank()
         return range(num_rows)[rank * chunk : (rank + 1) * chunk]
 
     def forward(self, inputs: Tensor) -> Tensor:
@@ -76,7 +78,8 @@ class NeuronShardWorker(Worker):
     """Trains a shard of a spiking network, logging the fraction of neurons that spiked and the dropped spikes."""
 
     def __init__(self, ctx: Context, task: Task, max_activity: float) -> None:
-        self._ctx, self._task = ctx, task
+        self._ctx = ctx
+        self._task = task
         network = task.build_model(ctx.seed)
         assert isinstance(network, SpikingNetwork)
         self._meta_network = copy.deepcopy(network).to("meta")

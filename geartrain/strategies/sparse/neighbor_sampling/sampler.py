@@ -39,7 +39,8 @@ class NeighborSampler:
         """
         nodes = frontier = seeds.numpy()
         self._local_ids[nodes] = np.arange(len(nodes))
-        edges, edge_ids = [], []
+        edges = []
+        edge_ids = []
         for fanout in self._fanouts:
             positions, targets = self._sample_hop(frontier, fanout, rng)
             sources = self._sources[positions]

@@ -93,7 +93,8 @@ class NeighborSampling(Strategy):
         unlimited = [graph.edge_index.shape[1]] * len(self.fanout_per_hop)
         sampler = NeighborSampler(graph.edge_index, graph.num_nodes, unlimited)
         degrees = compute_gcn_degrees(graph)
-        seeds, outputs = torch.arange(4), []
+        seeds = torch.arange(4)
+        outputs = []
         for seed in seeds.split(1):
             nodes, edges, edge_ids = sampler.sample(seed, np.random.default_rng(0))
             edge_inputs = graph.select_edge_attributes(edge_ids)

@@ -49,7 +49,8 @@ class EmbeddingTableSpec:
 
 def embedding_table_specs(workload: Workload, sparse_gradients: bool = False) -> list[EmbeddingTableSpec]:
     """Return the trainable, untied `nn.EmbeddingBag` tables of a workload, in the order of its parameters."""
-    calls, tables = dict[str, list[Layer]](), []
+    calls = dict[str, list[Layer]]()
+    tables = []
     for layer in workload.layers:
         calls.setdefault(f"{layer.name.partition('#')[0]}.weight", []).append(layer)
     tied = {name for block in workload.blocks for name in block.tied_parameters}
@@ -110,7 +111,8 @@ class TableWiseCostModel:
         return [forward_op_cost(self.workload, layer, batch) for t in self.tables_on_rank(rank) for layer in t.layers]
 
     def backward_and_update_op_costs(self, rank: int, batch: int) -> list[OpCost]:
-        ops, workload = [], self.workload
+        ops = []
+        workload = self.workload
         for table in self.tables_on_rank(rank):
             numel = table.gradient_numel(batch)
             if table.is_sparse:  # copies each bag's gradient once for each of its indices
@@ -121,8 +123,11 @@ class TableWiseCostModel:
         return ops
 
     def _table_memory(self, rank: int, batch: int) -> Counter[str]:
-        tables, workload, size = self.tables_on_rank(rank), self.workload, self.workload.element_size
-        weights, gradients = sum(t.weight.numel for t in tables), sum(t.gradient_numel(batch) for t in tables)
+        tables = self.tables_on_rank(rank)
+        workload = self.workload
+        size = self.workload.element_size
+        weights = sum(t.weight.numel for t in tables)
+        gradients = sum(t.gradient_numel(batch) for t in tables)
         saved = sum(layer.activation for table in tables for layer in table.layers)
         return Counter(
             parameters=size * weights,
@@ -135,10 +140,8 @@ class TableWiseCostModel:
     def predict_cost(self, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
         """Return the cost of a step in which every all-to-all waits for the rank with the slowest tables."""
         self.check_optimizer_is_modeled()
-        dense, ranks = (
-            DDP().cost(self.workload_without_tables, placement, batch, compute_model),
-            set(self.owners),
-        )
+        dense = DDP().cost(self.workload_without_tables, placement, batch, compute_model)
+        ranks = set(self.owners)
         table_seconds = sum(
             max(
                 sum(cost_terms.op_time(op, placement, rank, compute_model) for op in ops(rank, batch)) for rank in ranks
@@ -180,7 +183,8 @@ class SimulatedTableWiseWorker(TaskWorker):
         self._table_step = step
 
     def _fetch_batch_and_simulate_lookups(self, batches: Batches) -> Batch:
-        batch, ctx = batches.take(), self._ctx
+        batch = batches.take()
+        ctx = self._ctx
         self._global_batch = round(batch.num_samples / batch.weight)
         sizes = [len(shard_range(self._global_batch, ctx.num_workers, rank)) for rank in range(ctx.num_workers)]
         if sizes[ctx.rank] != batch.num_samples:
@@ -201,6 +205,7 @@ class SimulatedTableWiseWorker(TaskWorker):
         return result
 
     def _all_to_all(self, nbytes: NDArray[np.int64]) -> None:
-        receive, send = nbytes[:, self._ctx.rank].tolist(), nbytes[self._ctx.rank].tolist()
+        receive = nbytes[:, self._ctx.rank].tolist()
+        send = nbytes[self._ctx.rank].tolist()
         output, input = (torch.empty(sum(sizes), dtype=torch.uint8, device="meta") for sizes in (receive, send))
         dist.all_to_all_single(output, input, receive, send, group=self._ctx.workers)

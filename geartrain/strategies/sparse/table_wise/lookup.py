@@ -69,7 +69,9 @@ class ShardedTableLookups:
     def __init__(
         self, ctx: Context, tables: Sequence[nn.EmbeddingBag], owners: Sequence[int], dtype: torch.dtype
     ) -> None:
-        self._ctx, self._tables, self._dtype = ctx, tables, dtype
+        self._ctx = ctx
+        self._tables = tables
+        self._dtype = dtype
         self._tables_by_rank = [[i for i, owner in enumerate(owners) if owner == r] for r in range(ctx.num_workers)]
         self._queued: dict[int, _LookupRequest] = {}
         # For each exchange: this rank's requests by owner, and its tables' outputs by requesting rank.
@@ -96,7 +98,8 @@ class ShardedTableLookups:
         return pending
 
     def _run_queued_lookups(self) -> None:
-        queued, self._queued = self._queued, {}
+        queued = self._queued
+        self._queued = {}
         requests = [[queued[i] for i in tables if i in queued] for tables in self._tables_by_rank]
         # The hooks hide the lookups from activation checkpointing, which would repeat them on the owners alone.
         with pause_op_cost_cache(), torch.enable_grad(), saved_tensors_hooks(Tensor.detach, Tensor.detach):
@@ -122,7 +125,8 @@ class ShardedTableLookups:
         """Run each local embedding table on the indices from all ranks, and return the pooled vectors by rank."""
         outputs: list[list[Tensor]] = [[] for _ in received]
         for position, index in enumerate(self._tables_by_rank[self._ctx.rank]):
-            table, start = self._tables[index], position * NUM_REQUEST_PARTS
+            table = self._tables[index]
+            start = position * NUM_REQUEST_PARTS
             lengths, indices, weights = (
                 torch.cat([row[start + k] for row in received]) for k in range(NUM_REQUEST_PARTS)
             )
@@ -177,7 +181,8 @@ def _encode_request(
         lengths = indices.new_full((len(input),), input.shape[1])
     else:
         bounds = offsets if table.include_last_offset else F.pad(offsets, (0, 1), value=len(indices))
-        lengths, indices = bounds.diff().long(), indices[: int(bounds[-1])]
+        lengths = bounds.diff().long()
+        indices = indices[: int(bounds[-1])]
     if weights is None:
         return lengths, indices, indices[:0]
     return lengths, indices, weights.flatten()[: len(indices)].double().view(torch.long)

@@ -94,7 +94,8 @@ class TableWise(Strategy):
                     f"owners={self.owners} must give a rank below {num_workers} for each of {len(loads)} table(s)"
                 )
             return list(map(int, ranks))
-        owners, totals = [index % num_workers for index in range(len(loads))], [0.0] * num_workers
+        owners = [index % num_workers for index in range(len(loads))]
+        totals = [0.0] * num_workers
         if self.sharder != "round_robin":
             for index in sorted(range(len(loads)), key=lambda index: -loads[index]):
                 owners[index] = totals.index(min(totals))

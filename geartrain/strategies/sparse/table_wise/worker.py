@@ -70,7 +70,8 @@ class _TableWiseHooks(GradientSyncHooks):
     ) -> None:
         layouts = bucket_layouts(replicated, DDP.bucket_size)
         super().__init__(loop, layouts, make_grad_reducer(ctx, "native", overlap=True), ctx.workers, overlap=True)
-        self._replicated, self._lookups = set(replicated), lookups
+        self._replicated = set(replicated)
+        self._lookups = lookups
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         if parameter in self._replicated:
@@ -96,7 +97,8 @@ class TableWiseWorker(TaskWorker):
         from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer
 
         deferred = DeferredInitModel(lambda: task.build_model(ctx.seed))
-        model, tables = deferred.model, find_embedding_tables(deferred.model)
+        model = deferred.model
+        tables = find_embedding_tables(deferred.model)
         self._tables = list(tables.values())
         self._owners, self._dtype = (
             assign_tables_to_ranks([t.weight.numel() for t in self._tables]),

@@ -53,7 +53,8 @@ def _fine_to_coarse_indices(size: int, kind: ProlongationKind) -> Tensor:
         return torch.randperm(size, generator=torch.Generator().manual_seed(size), device="cpu") // 2
     if side * side != size or side % 2:
         return positions % -(-size // 2)
-    row, column = positions // side, positions % side
+    row = positions // side
+    column = positions % side
     return row // 2 * (side // 2) + column // 2 + (column % 2 == 0) * (size // 4)
 
 

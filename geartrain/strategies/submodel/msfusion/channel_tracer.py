@@ -68,7 +68,8 @@ class ChannelTracer(DispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name = func.overloadpacket.__name__.removesuffix("_")
         result = func(*args, **(kwargs or {}))
-        inputs, outputs = list(tensors_in((args, kwargs))), list(tensors_in(result))
+        inputs = list(tensors_in((args, kwargs)))
+        outputs = list(tensors_in(result))
         if not outputs or not any(self._ids.get(tensor) for tensor in inputs):
             return result
         if name in _IDENTITY_OPS:

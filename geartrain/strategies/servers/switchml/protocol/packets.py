@@ -26,7 +26,8 @@ Indices = NDArray[np.int64]
 
 HEADER_WORDS = 4
 HEADER_BYTES = 4 * HEADER_WORDS
-WORKER_HEADER_INDEX, EXPONENT_HEADER_INDEX = 2, 3
+WORKER_HEADER_INDEX = 2
+EXPONENT_HEADER_INDEX = 3
 
 
 def sequence_numbers(rows: PacketRows) -> Indices:

@@ -34,7 +34,8 @@ Int32Array = NDArray[np.int32]
 
 NO_EXPONENT = -(1 << 15)
 """Value of a packet header's exponent field when the packet carries no scaling exponent."""
-OVERFLOW_EXPONENT, NONFINITE_EXPONENT = (1 << 15) - 2, (1 << 15) - 1
+OVERFLOW_EXPONENT = (1 << 15) - 2
+NONFINITE_EXPONENT = (1 << 15) - 1
 MIN_EXPONENT = -96
 """Lower clamp for exponents. Below it, the dequantization scale would leave the range of float32."""
 INT32_MAX = (1 << 31) - 1
@@ -79,7 +80,8 @@ class BlockFloatingPoint(ChunkQuantizer):
     sends_exponents_first = True
 
     def __init__(self, num_workers: int, dtype: Any = np.float32) -> None:
-        self._shift, self._dtype = (INT32_MAX // num_workers).bit_length() - 1, dtype
+        self._shift = (INT32_MAX // num_workers).bit_length() - 1
+        self._dtype = dtype
 
     def scale_factors(self, exponents: Int32Array) -> NDArray[Any]:
         """Return, for each packet, the power of two by which its values are multiplied before rounding to int32."""
@@ -122,7 +124,8 @@ class FixedScaleQuantizer(ChunkQuantizer):
     sends_exponents_first = False
 
     def __init__(self, num_workers: int, factor: float, dtype: Any = np.float32) -> None:
-        self._factor, self._dtype = factor, dtype
+        self._factor = factor
+        self._dtype = dtype
         self._max_magnitude = (INT32_MAX + 1 - num_workers) / (num_workers * factor)
 
     def scale_exponents(self, chunks: PacketPayloadArray) -> Int32Array:

@@ -56,9 +56,11 @@ class RetransmissionTimer:
     """
 
     def __init__(self, min_timeout: float, max_timeout: float) -> None:
-        self._min_timeout, self._max_timeout = min_timeout, max(min_timeout, max_timeout)
+        self._min_timeout = min_timeout
+        self._max_timeout = max(min_timeout, max_timeout)
         self._srtt: float | None = None
-        self._rttvar, self._backoff = 0.0, 1.0
+        self._rttvar = 0.0
+        self._backoff = 1.0
 
     @property
     def timeout(self) -> float:
@@ -70,7 +72,8 @@ class RetransmissionTimer:
         """Update the estimate with the longest round trip among packets that were sent only once."""
         self._backoff = 1.0
         if self._srtt is None:
-            self._srtt, self._rttvar = seconds, seconds / 2
+            self._srtt = seconds
+            self._rttvar = seconds / 2
             return
         self._rttvar += (abs(seconds - self._srtt) - self._rttvar) / 4
         self._srtt += (seconds - self._srtt) / 8
@@ -113,8 +116,12 @@ class SlidingWindowSender:
         first: int,
         timer: RetransmissionTimer,
     ) -> None:
-        self._worker, self._chunks, self._quantizer = worker, chunks, quantizer
-        self._slots, self._first, self._timer = slots, first, timer
+        self._worker = worker
+        self._chunks = chunks
+        self._quantizer = quantizer
+        self._slots = slots
+        self._first = first
+        self._timer = timer
         self._num_chunks = len(chunks)
         self._extra = num_header_only_packets(len(chunks), slots, exponents_ahead=quantizer.sends_exponents_first)
         self.num_packets = len(chunks) + self._extra
@@ -155,7 +162,8 @@ class SlidingWindowSender:
         fresh = (index >= 0) & (index < self.num_packets)
         fresh[fresh] = ~self._received[index[fresh]]
         if not fresh.all():
-            index, rows = index[fresh], rows[fresh]
+            index = index[fresh]
+            rows = rows[fresh]
         if not len(index):
             return []
         self._acknowledge(index, now)
@@ -177,7 +185,8 @@ class SlidingWindowSender:
         if not len(expired):
             return []
         self._timer.back_off()
-        self._sent_at[expired], self._retransmitted[expired] = now, True
+        self._sent_at[expired] = now
+        self._retransmitted[expired] = True
         return self._outgoing_packets(expired)
 
     def _acknowledge(self, index: Indices, now: float) -> None:
@@ -191,7 +200,8 @@ class SlidingWindowSender:
 
     def _next_sendable_packets(self, index: Indices) -> Indices:
         """Return the packets that may be sent now that the results for `index` have arrived."""
-        extra, slots = self._extra, self._slots
+        extra = self._extra
+        slots = self._slots
         steps = {slots, extra} - {0}
         following = index + slots
         if len(steps) > 1:
@@ -211,7 +221,8 @@ class SlidingWindowSender:
         self._sent_at[slot], self._retransmitted[slot], self._header_only[slot] = now, False, index < self._extra
         rows = np.empty((len(index), self._in_flight.shape[1]), np.int32)
         sequence_numbers(rows)[:] = self._first + index
-        rows[:, WORKER_HEADER_INDEX], rows[:, EXPONENT_HEADER_INDEX] = self._worker, NO_EXPONENT
+        rows[:, WORKER_HEADER_INDEX] = self._worker
+        rows[:, EXPONENT_HEADER_INDEX] = NO_EXPONENT
         known = int(np.searchsorted(index, self._num_chunks))
         rows[:known, EXPONENT_HEADER_INDEX] = own = self._quantizer.scale_exponents(
             select_rows(self._chunks, index[:known])

@@ -65,7 +65,8 @@ class SwitchState:
     """
 
     def __init__(self, num_workers: int, slots: int, width: int) -> None:
-        self._num_workers, self._slots = num_workers, slots
+        self._num_workers = num_workers
+        self._slots = slots
         self._pool = np.zeros((2, slots, width), np.int32)
         self._exponent = np.zeros((2, slots), np.int32)
         self._count = np.zeros((2, slots), np.int32)
@@ -91,14 +92,19 @@ class SwitchState:
         slot, version = self._locate_slots(sequence)
         in_time = self._non_stale_packet_mask(worker, slot, sequence)
         if not in_time.all():
-            rows, sequence, slot, version = rows[in_time], sequence[in_time], slot[in_time], version[in_time]
+            rows = rows[in_time]
+            sequence = sequence[in_time]
+            slot = slot[in_time]
+            version = version[in_time]
         self._newest[worker, slot] = sequence
         duplicate = self._seen[version, slot, worker]
         if duplicate.any():
             ready = duplicate & (self._count[version, slot] == 0)
             if ready.any():
                 replies.unicast_packets.append((worker, self._result_packets(rows[ready], version[ready], slot[ready])))
-            rows, slot, version = rows[~duplicate], slot[~duplicate], version[~duplicate]
+            rows = rows[~duplicate]
+            slot = slot[~duplicate]
+            version = version[~duplicate]
         if len(rows):
             self._mark_packets_seen(worker, version, slot)
             self._accumulate_packets(rows, version, slot, replies)

@@ -133,7 +133,9 @@ class SwitchAllReduce:
     """
 
     def __init__(self, ctx: Context, config: ProtocolConfig, switch: int) -> None:
-        self._ctx, self._config, self._switch = ctx, config, switch
+        self._ctx = ctx
+        self._config = config
+        self._switch = switch
         self._port = LossyDatagramSocket(ctx, config)
         self._timer = RetransmissionTimer(config.timeout, _MAX_RETRANSMIT_BACKOFF_FACTOR * config.timeout)
         self.packets = 0
@@ -142,7 +144,9 @@ class SwitchAllReduce:
         """Sum `flat` in place over `group`, which must consist of all workers."""
         if not flat.numel():
             return
-        numel, element_size, dtype = flat.numel(), flat.element_size(), dtype_key(flat.dtype)
+        numel = flat.numel()
+        element_size = flat.element_size()
+        dtype = dtype_key(flat.dtype)
         with self._port.operation("all_reduce", flat.nbytes, range(group.size())):
             add_simulated_op_time(quantize_cost(numel, element_size, dtype))
             with uncharged():
@@ -153,7 +157,8 @@ class SwitchAllReduce:
             add_simulated_op_time(dequantize_cost(numel, element_size, dtype))
 
     def _stream_through_switch(self, chunks: PacketPayloadArray, quantizer: ChunkQuantizer) -> None:
-        clock, port = self._ctx.clock, self._port
+        clock = self._ctx.clock
+        port = self._port
         stream = SlidingWindowSender(self._ctx.rank, chunks, quantizer, port.slots, self.packets, self._timer)
         self.packets += stream.num_packets
         burst = packets_per_burst(len(chunks), self._config.burst)
