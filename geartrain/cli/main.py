@@ -60,6 +60,7 @@ def _run_command(args: list[str]) -> None:
     from geartrain.cli.app import app
     from geartrain.cli.errors import exit_with_error
     from geartrain.cli.output import print_notes
+    from geartrain.common.options import options_as_flags
     from geartrain.common.usercode.trust_policy import trust_command_line_scripts
 
     try:
@@ -69,4 +70,5 @@ def _run_command(args: list[str]) -> None:
         finally:
             flush_stdout()
     except Exception as error:
-        exit_with_error(error)
+        with options_as_flags():
+            exit_with_error(error)

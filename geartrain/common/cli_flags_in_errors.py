@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 
 from geartrain.common.errors import GeartrainError
+from geartrain.common.options import on_command_line, options_as_flags
 
 _FLAG = r"(?<![\w-])--(?P<flag>[a-z]+(?:-[a-z]+)*)"
 _WORD_VALUES = "real|simulated|emulated|speed|geartrain|torchtitan|deepspeed|accelerate|megatron|roofline|digits"
@@ -35,17 +35,12 @@ _PYTHON_BY_SWITCH = {
     },
 }
 
-_in_cli: ContextVar[bool] = ContextVar("flags_known", default=False)
-
 
 @contextmanager
 def keep_flag_names_in_errors() -> Iterator[None]:
     """Keep flag names in error messages while a CLI command runs."""
-    token = _in_cli.set(True)
-    try:
+    with options_as_flags():
         yield
-    finally:
-        _in_cli.reset(token)
 
 
 @contextmanager
@@ -54,7 +49,8 @@ def use_argument_names_in_errors() -> Iterator[None]:
     try:
         yield
     except GeartrainError as error:
-        error.args = (cli_flags_to_python_names(str(error), bare_names=True), *error.args[1:])
+        if not error.options:
+            error.args = (cli_flags_to_python_names(str(error), bare_names=True),)
         raise
 
 
@@ -81,7 +77,7 @@ def cli_flags_to_python_names(text: str, *, bare_names: bool = False) -> str:
         separator = "," if text.startswith(" --", match.end()) else ""
         return f"{_argument_name(flag)}={_python_value(value)}{separator}"
 
-    return text if _in_cli.get() else _COMMAND_OR_FLAG.sub(rewrite, text)
+    return text if on_command_line() else _COMMAND_OR_FLAG.sub(rewrite, text)
 
 
 def cli_options_to_python_arguments(options: str) -> str:
@@ -89,7 +85,7 @@ def cli_options_to_python_arguments(options: str) -> str:
 
     Other text, such as a whole command or a file, is kept, and so is all text while a CLI command runs.
     """
-    if _in_cli.get() or not re.match(rf" *{_FLAG}", options):
+    if on_command_line() or not re.match(rf" *{_FLAG}", options):
         return options
     indent = options[: len(options) - len(options.lstrip())]
     arguments = [

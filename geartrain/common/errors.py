@@ -29,12 +29,40 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from geartrain.common.options import Option
+
 _MAX_LISTED_NAMES = 32
 _NUM_SIMILAR_NAMES = 8
 
 
 class GeartrainError(Exception):
-    """Base class for all geartrain exceptions."""
+    """Base class for all geartrain exceptions.
+
+    Args:
+        message: What was wrong, what was expected, and how to fix it. With `values`, it is a template for
+            `str.format`, so text from the user belongs in `values`.
+        values: The values of the template's fields. Each `Option` among them is shown as a Python argument or as a
+            flag, depending on who reads the message.
+
+    Example:
+        >>> print(ConfigurationError("{} applies only to {}", Option("max_restarts"), Option("engine", "real")))
+        max_restarts applies only to engine="real"
+    """
+
+    def __init__(self, message: str, *values: object) -> None:
+        super().__init__(message, *values)
+
+    @property
+    def options(self) -> tuple[Option, ...]:
+        """The options that the message names."""
+        return tuple(value for value in self.args[1:] if isinstance(value, Option))
+
+    def __str__(self) -> str:
+        # Formatted late, since a worker process that raises the error does not know who will read it.
+        message, *values = self.args
+        if not values:
+            return str(message)
+        return str(message).format(*values)
 
 
 class ConfigurationError(GeartrainError):
@@ -151,8 +179,8 @@ class RunError(GeartrainError):
         record: The `RunRecord` up to the failure, if the engine kept one.
     """
 
-    def __init__(self, message: str, *, rank: int | None = None, step: int | None = None) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, *values: object, rank: int | None = None, step: int | None = None) -> None:
+        super().__init__(message, *values)
         self.rank = rank
         self.step = step
         self.record: object | None = None
