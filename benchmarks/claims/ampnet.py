@@ -47,7 +47,7 @@ def ampnet_samples_to_target(task: gt.Task, max_samples: int, lr_scale: float, s
         seed=seed,
         targets=StoppingTargets(metric=TARGET_ACCURACY, evaluate_every=1),
     )
-    evaluations = ENGINE.run(trainer, load_cluster("dgx-a100"), workers=3, seed=seed).results[0]["evaluations"]
+    evaluations = ENGINE.run(trainer, load_cluster("dgx-a100"), workers=3, seed=seed).results[0].evaluations
     reached = [BATCH * (step + 1) for step, metrics in evaluations if metrics["accuracy"] >= TARGET_ACCURACY]
     return float(min(reached, default="inf"))
 

@@ -55,7 +55,7 @@ class Setup:
             result = SimulatedEngine().run(trainer, self.cluster, workers=workers, seed=seed).results[0]
         except NonFiniteLossError:
             return self.max_steps, 1.0
-        accuracies = {step + 1: metrics["accuracy"] for step, metrics in result["evaluations"]}
+        accuracies = {step + 1: metrics["accuracy"] for step, metrics in result.evaluations}
         reached = [step for step, accuracy in accuracies.items() if accuracy >= TARGET_ACCURACY]
         return min(reached, default=self.max_steps), 1 - max(accuracies.values())
 

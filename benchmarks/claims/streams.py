@@ -33,8 +33,8 @@ def errors(text: str, task: Task, batch: int, steps: int, workers: int, every: i
     targets = StoppingTargets(evaluate_every=every)
     main = Trainer(strategy=parse(text), task=task, steps=steps, batch=batch, targets=targets)
     result = SimulatedEngine().run(main, CLUSTER, workers=workers).results[0]
-    periodic = {(step + 1) * batch: metrics["error"] for step, metrics in result["evaluations"]} if every else {}
-    return periodic | {steps * batch: result["metric"]["error"]}
+    periodic = {(step + 1) * batch: metrics["error"] for step, metrics in result.evaluations} if every else {}
+    return periodic | {steps * batch: result.metrics["error"]}
 
 
 def tuned_error(strategy: str, batch: int, samples: int) -> float:

@@ -15,7 +15,7 @@ from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.strategies import parse
 from geartrain.training.strategy_api import Context
-from geartrain.training.trainer import Trainer
+from geartrain.training.trainer import Trainer, WorkerResult
 
 TEST_SEEDS = (1, 2, 3)
 """Seeds for the reported runs. Learning rates are tuned on seed 0."""
@@ -52,7 +52,7 @@ def tuned_metric(task: gt.Task, strategy: str, *, workers: int, batch: int, step
 def _final_objective(trainer: Trainer, workers: int) -> float:
     """Return the main metric after training, negated if higher is better, or infinity if training diverges."""
 
-    def train_untimed(ctx: Context) -> dict[str, Any]:
+    def train_untimed(ctx: Context) -> WorkerResult | None:
         with uncharged():
             return trainer(ctx)
 
@@ -60,5 +60,5 @@ def _final_objective(trainer: Trainer, workers: int) -> float:
         record = SimulatedEngine().run(train_untimed, load_cluster("ethernet-10g"), workers=workers, seed=trainer.seed)
     except NonFiniteLossError:
         return math.inf
-    name, value = next(iter(record.results[0]["metric"].items()), ("loss", math.inf))
+    name, value = next(iter(record.results[0].metrics.items()), ("loss", math.inf))
     return float(value if name in trainer.task.lower_is_better else -value)

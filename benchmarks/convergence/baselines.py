@@ -218,7 +218,7 @@ def trial(comparison: Comparison, strategy_text: str, rate: float, seed: int) ->
 
 def _summarize_run(record: RunRecord) -> Trial:
     logs = [log for log in record.logs if log.role == "worker"]
-    seconds = record.results[0]["time_to_target"] or math.inf
+    seconds = record.results[0].time_to_target or math.inf
     start = min(log.steps[0].begin for log in logs)
     losses = list[float]()
     curve = []

@@ -54,7 +54,7 @@ class ElasticSegmentResult:
     @property
     def exit_step(self) -> int | None:
         """The step after which all workers checkpointed and exited, or None if they did not."""
-        return next((result["left"] for result in self.record.results if result), None)
+        return next((result.resize_step for result in self.record.results if result), None)
 
 
 GenerationRunner = Callable[[Trainer, Placement, float], ElasticSegmentResult]

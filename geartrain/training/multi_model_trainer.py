@@ -77,7 +77,8 @@ class SingleRankContext:
             outcome = trainer(cast("Context", self), worker)
         except NonFiniteLossError as error:
             return {"error": f"its loss became NaN or infinite in step {error.step}"}
-        if outcome["stopped"] is not None:
+        assert outcome is not None, "a single rank is a worker"
+        if outcome.nonfinite_step is not None:
             return {"error": f"its weights became NaN or infinite in step {outcome['stopped']}"}
         step_times = [entry.end - entry.begin for entry in self._log.steps]
         return {"outcome": outcome, "step_time": median(step_times) if step_times else None}

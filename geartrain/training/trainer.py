@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -48,6 +48,42 @@ StepCallback = Callable[[int, float | None, dict[str, float]], None]
 
 
 @dataclass(frozen=True, kw_only=True)
+class WorkerResult:
+    """The outcome of training on one worker.
+
+    The global loss is the sample-weighted mean of the workers' losses. The logs record the loss and the number of
+    samples of each step.
+
+    Attributes:
+        losses: This worker's mean loss per step (None on meta tensors). Includes the steps before a resume, unless the
+            number of workers changed.
+        samples: Number of samples processed.
+        metrics: The task's metrics for the final model. Empty except on the lowest live rank.
+        notes: See `Worker.notes`.
+        evaluations: `(step, metrics)` for each periodic evaluation.
+        time_to_target: Seconds from the start of the first step, or None if the targets were not reached.
+        nonfinite_step: The step in which the weights, or another worker's loss, became NaN or infinite.
+        resumed_from_step: Steps completed before resuming, or None if the run started from scratch.
+        resize_step: Steps completed when all workers saved and exited to resize, or None if the run finished.
+    """
+
+    losses: list[float | None] = field(default_factory=list)
+    samples: int = 0
+    metrics: dict[str, float] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    evaluations: list[tuple[int, dict[str, float]]] = field(default_factory=list)
+    time_to_target: float | None = None
+    nonfinite_step: int | None = None
+    resumed_from_step: int | None = None
+    resize_step: int | None = None
+
+    @property
+    def final_loss(self) -> float | None:
+        """This worker's loss in its last step."""
+        return self.losses[-1] if self.losses else None
+
+
+@dataclass(frozen=True, kw_only=True)
 class Trainer:
     """The callable that an engine runs on every rank to train a task. Picklable if strategy and task are.
 
@@ -67,21 +103,7 @@ class Trainer:
             may miss the target, because the workers stop at least one step later.
         on_step: Called on worker 0 after each step.
 
-    Calling it returns an empty dict on a service. On a worker the keys are:
-        losses: This worker's mean loss per step (None on meta tensors). Includes steps before a resume, unless the
-            number of workers changed.
-        final_loss: The last of these losses.
-        samples: Number of samples processed.
-        metric: The task's metrics. Empty except on the lowest live rank.
-        notes: See `Worker.notes`.
-        stopped: The step in which another worker's loss was non-finite, or None.
-        resumed: Steps completed before resuming, or None.
-        left: Steps completed when all workers saved and exited to resize, or None if the run finished.
-        evaluations: `[step, metrics]` for each periodic evaluation.
-        time_to_target: Seconds from the start of the first step, or None if the targets were not reached.
-
-    The global loss is the sample-weighted mean of the workers' losses. The logs record loss and sample count for each
-    step.
+    Calling it returns a `WorkerResult` on a worker, and None on a service.
 
     Raises:
         NonFiniteLossError: On the worker whose loss became NaN or infinite. The others return their results so far.
@@ -140,7 +162,7 @@ class Trainer:
             "data order": self.seed,
         }
 
-    def __call__(self, ctx: Context, worker: Worker | None = None) -> dict[str, Any]:
+    def __call__(self, ctx: Context, worker: Worker | None = None) -> WorkerResult | None:
         """Train on this rank. `worker` replaces the one that the strategy would create."""
         self._check_options(ctx.num_workers, ctx.seed)
         if self.weights_folder and not self.weights_folder.is_dir():
@@ -160,7 +182,7 @@ class Trainer:
             if checkpoint_manager:
                 checkpoint_manager.checkpoint_server_rank(participant)
             participant.run()
-            return {}
+            return None
         try:
             return _WorkerLoop(self, ctx, participant, checkpoint_manager).run()
         finally:
@@ -172,7 +194,7 @@ class Trainer:
 def check_finished(record: RunRecord) -> None:
     """Raise `RunError` unless the `Trainer` that produced `record` ran to its end, and so has a final model."""
     outcomes = [outcome for outcome in record.results if outcome]
-    stopped = [outcome["stopped"] for outcome in outcomes if outcome["stopped"] is not None]
+    stopped = [outcome.nonfinite_step for outcome in outcomes if outcome.nonfinite_step is not None]
     if stopped:
         error = RunError(f"the weights became NaN or infinite in step {stopped[0]}; lower the learning rate")
     elif record.interrupted or not outcomes:
@@ -241,14 +263,14 @@ class _WorkerLoop:
         self._monitor = EarlyStoppingMonitor(self._targets, ctx.num_workers) if needs_monitor else None
         self._coordination_log = ctx.control_plane.open_coordination_log(PROGRESS_LOG_NAME) if needs_monitor else None
 
-    def run(self) -> dict[str, Any]:
+    def run(self) -> WorkerResult:
         # Simulated ranks are threads, which must not fork, and loading takes them no virtual time.
         if isinstance(self._batches, ShardedBatches) and not self._ctx.control_plane.has_virtual_clock:
             with self._batches.prefetching():
                 return self._train()
         return self._train()
 
-    def _train(self) -> dict[str, Any]:
+    def _train(self) -> WorkerResult:
         trainer = self._trainer
         ctx = self._ctx
         checkpoint_manager = self._checkpoint_manager
@@ -281,18 +303,17 @@ class _WorkerLoop:
         )
         if nonfinite_step is None and resize_step is None:
             metric = self._finish()
-        return {
-            "final_loss": self._losses[-1] if self._losses else None,
-            "losses": self._losses,
-            "metric": metric,
-            "notes": list(self._worker.notes),
-            "samples": self._samples,
-            "stopped": nonfinite_step,
-            "resumed": first_step or None,
-            "left": resize_step,
-            "evaluations": list(self._monitor.evaluations.items()) if self._monitor else [],
-            "time_to_target": self._monitor.time_to_target if self._monitor else None,
-        }
+        return WorkerResult(
+            losses=self._losses,
+            samples=self._samples,
+            metrics=metric,
+            notes=list(self._worker.notes),
+            evaluations=list(self._monitor.evaluations.items()) if self._monitor else [],
+            time_to_target=self._monitor.time_to_target if self._monitor else None,
+            nonfinite_step=nonfinite_step,
+            resumed_from_step=first_step or None,
+            resize_step=resize_step,
+        )
 
     def _finish(self) -> dict[str, float]:
         """Complete the training, save the final model if requested, and return its metrics on the evaluating worker."""

@@ -100,7 +100,7 @@ def run_trainer(strategy, rank, workers, device, steps=STEPS, **options):
         strategy=strategy.resolve_task_options(task, placement, 24), task=task, steps=steps, batch=24, **options
     )
     result = with_resolved_strategy(trainer, CLUSTER, workers)(ctx)
-    return [*result["losses"], *result["metric"].values()] if result else []
+    return [*result.losses, *result.metrics.values()] if result else []
 
 
 def run_resumed(strategy, rank, workers, device):

@@ -236,7 +236,7 @@ def test_nonfinite_loss_stops_all_workers_in_same_step(text):
     services = training.strategy.roles(3).services
     record = SIMULATED.run(main, CLUSTER, workers=3, services=services)
     assert (ends[1].rank, ends[1].step) == (1, 2)
-    assert ends[0]["stopped"] == ends[2]["stopped"] == 2
+    assert ends[0].nonfinite_step == ends[2].nonfinite_step == 2
     assert len(ends) == 3 + len(services)  # the services stopped too
     assert math.isinf(record.logs[1].steps[-1].values["loss"])
 
@@ -267,9 +267,9 @@ def assert_converges(text, workers, task, steps):
     """Assert that training reaches 90% accuracy and a quarter of the initial loss."""
     training = Trainer(strategy=parse(text), task=task, steps=steps, batch=64)
     results = run(SIMULATED, training, workers).results
-    assert results[0]["metric"]["accuracy"] > 0.9
-    learner = next(result for result in results if result["losses"][0] is not None)  # not all need to see a loss
-    assert learner["final_loss"] < learner["losses"][0] / 4
+    assert results[0].metrics["accuracy"] > 0.9
+    learner = next(result for result in results if result.losses[0] is not None)  # not all need to see a loss
+    assert learner.final_loss < learner.losses[0] / 4
 
 
 # Real processes

@@ -4,6 +4,7 @@ import itertools
 import math
 import os
 import statistics
+from dataclasses import replace
 
 import pytest
 import torch
@@ -84,7 +85,7 @@ def tensors(state):
 
 def history(record):
     """Return the results, timings, ops (without ids) and link traffic of a run, for exact comparison."""
-    kept = [{key: value for key, value in result.items() if key != "resumed"} for result in record.results]
+    kept = [result and replace(result, resumed_from_step=None) for result in record.results]
     ranks = [(rank.total, rank.steps) for rank in compute_run_time_breakdown(record).ranks]
     ops = [sorted(map(op_without_id, log.ops)) for log in record.logs]
     return kept, ranks, ops, record.link_bytes
@@ -99,7 +100,7 @@ def test_resumed_run_matches_uninterrupted(text, tmp_path):
     how = {"workers": workers, "task": DropoutTask(), "every": 3}
     whole = train(text, tmp_path / "whole", 7, **how)
     resumed = train(text, tmp_path / "resumed", 7, **how, resume=list_checkpoints(tmp_path / "whole")[0])
-    assert resumed.results[0]["resumed"] == 3
+    assert resumed.results[0].resumed_from_step == 3
     compared = 3 if text == "gossipfl:density=0.5" else 4  # it probes its links on every start, adding traffic
     assert history(resumed)[:compared] == history(whole)[:compared]
     mine, other = weights(tmp_path / "resumed"), weights(tmp_path / "whole")
@@ -135,9 +136,9 @@ def test_exact_strategy_keeps_losses_after_resize(name, tmp_path):
         whole = train(text, folder / "whole", 8, workers=3, every=0)
         train(text, folder / "ended", 4, workers=2, every=4)
         resumed = train(text, folder / "ended", 8, workers=3, every=0, resume=latest_checkpoint(folder / "ended"))
-        assert [len(result["losses"]) for result in resumed.results[:3]] == [4, 4, 4]
+        assert [len(result.losses) for result in resumed.results[:3]] == [4, 4, 4]
         for mine, other in zip(resumed.results[:3], whole.results[:3], strict=True):
-            assert mine["losses"] == pytest.approx(other["losses"][4:], rel=1e-4)
+            assert mine.losses == pytest.approx(other.losses[4:], rel=1e-4)
 
 
 RESIZABLE_STRATEGIES = [
@@ -155,10 +156,10 @@ def test_resized_run_keeps_training_progress(name, before, after, tmp_path):
     text = strategy_variants(name)[0]
     whole = train(text, tmp_path / "whole", 5, workers=before, every=4)
     resumed = train(text, tmp_path / "resumed", 6, workers=after, every=4, resume=latest_checkpoint(tmp_path / "whole"))
-    losses = [result["losses"] for result in resumed.results[:after]]
+    losses = [result.losses for result in resumed.results[:after]]
     assert all(len(each) == 2 and all(map(math.isfinite, each)) for each in losses)
     if not STRATEGY_REGISTRY[name].kind.requirements.dynamic_batch_size:
-        expected = statistics.fmean(result["losses"][4] for result in whole.results[:before])
+        expected = statistics.fmean(result.losses[4] for result in whole.results[:before])
         assert statistics.fmean(each[0] for each in losses) == pytest.approx(expected, rel=0.1)
 
 
@@ -196,7 +197,7 @@ def test_real_engine_resumes(text, tmp_path):
     simulated = train(text, tmp_path / "simulated", 5, workers=2)
     train(text, tmp_path / "real", 3, workers=2, engine=engine)
     resumed = train(text, tmp_path / "real", 5, workers=2, resume=latest_checkpoint(tmp_path / "real"), engine=engine)
-    assert [r.get("losses") for r in resumed.results] == [r.get("losses") for r in simulated.results]
+    assert [r and r.losses for r in resumed.results] == [r and r.losses for r in simulated.results]
     steps = resumed.logs[0].steps
     assert [mark.step for mark in steps] == [0, 1, 2, 3, 4]
     assert all(before.end <= after.begin for before, after in itertools.pairwise(steps))

@@ -93,7 +93,7 @@ def train(strategy, recipe, workers=3, engine=ENGINE, **options):
     """Return the final weights. Three workers get batches of unequal size."""
     task = WeightReportingTask(**recipe, shuffle=False)
     trainer = Trainer(strategy=parse(strategy), task=task, steps=STEPS, batch=BATCH, **options)
-    return torch.tensor(list(run(engine, trainer, workers).results[0]["metric"].values()))
+    return torch.tensor(list(run(engine, trainer, workers).results[0].metrics.values()))
 
 
 def initial_model(recipe):

@@ -36,7 +36,7 @@ def test_restart_resumes_from_checkpoint_with_identical_losses():
     """The node returns before the restart, so only the timing differs."""
     calm, when = run("ddp"), time_into_run("ddp")
     record = run("ddp", InjectedFault(at=when, node=1, action="dies for 1 ms"))
-    assert [result["losses"] for result in record.results] == [result["losses"] for result in calm.results]
+    assert [result.losses for result in record.results] == [result.losses for result in calm.results]
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.why) == (10, 3, "node-1 died")
     assert restart.resumed - restart.time == pytest.approx(DETECT + RESTART)
@@ -79,14 +79,14 @@ def test_fault_tolerant_strategy_continues_without_restart(text, node):
     assert not record.restarts and list(record.lost) == [node]
     left = [result for rank, result in enumerate(record.results[:3]) if rank != node]
     assert record.results[node] is None
-    assert all(len(result["losses"]) == STEPS and math.isfinite(result["final_loss"]) for result in left)
+    assert all(len(result.losses) == STEPS and math.isfinite(result.final_loss) for result in left)
 
 
 @pytest.mark.parametrize("text", ["async_sgd", "adpsgd"])
 def test_the_next_worker_evaluates_when_the_first_one_is_lost(text):
     event = InjectedFault(at=time_into_run(text, 0.3), node=0, action="dies")
     record = run(text, event, task=Digits(), targets=StoppingTargets(evaluate_every=STEPS))
-    assert record.results[1]["metric"]["accuracy"] > 0 and not record.results[2]["metric"]
+    assert record.results[1].metrics["accuracy"] > 0 and not record.results[2].metrics
 
 
 @pytest.mark.parametrize("text", ["async_sgd", "adpsgd", "local_sgd"])

@@ -160,14 +160,14 @@ def _run(
 def _check_outcome(fault: Fault, record: RunRecord | None, error: RunError | None) -> str:
     if fault.harmless:
         assert error is None and record is not None, error
-        assert [len(result["losses"]) for result in record.results[:WORKERS]] == [STEPS] * WORKERS
+        assert [len(result.losses) for result in record.results[:WORKERS]] == [STEPS] * WORKERS
         return "continues"
     if fault.parent:
         assert record is not None and re.search(fault.expected_message, record.interrupted or ""), (record, error)
         return "ends"
     if record is not None:
         assert re.search(fault.expected_message, record.lost.get(RANK, "")), record.lost
-        assert len(record.results[0]["losses"]) == STEPS
+        assert len(record.results[0].losses) == STEPS
         return "continues without it"
     assert re.search(fault.expected_message, str(error)), error
     assert fault.any_rank or error.rank == RANK, error

@@ -58,5 +58,5 @@ def train(text, task, *, workers=4, steps=120, batch=64):
     """Return worker 0's metrics and the mean loss over all workers in each step."""
     training = Trainer(strategy=parse(text), task=task, steps=steps, batch=batch)
     results = SimulatedEngine().run(training, CLUSTER, workers=workers).results
-    losses = [sum(step) / workers for step in zip(*(result["losses"] for result in results), strict=True)]
-    return results[0]["metric"], losses
+    losses = [sum(step) / workers for step in zip(*(result.losses for result in results), strict=True)]
+    return results[0].metrics, losses

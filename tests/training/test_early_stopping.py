@@ -92,28 +92,28 @@ def run(text, targets, *, workers=2, steps=60, task=None, batch=64):
 def test_workers_stop_one_step_after_target_and_time_matches_logs(text):
     record = run(text, StoppingTargets(loss=2.0))
     results = record.results[:2]
-    losses = [sum(pair) / 2 for pair in zip(*(result["losses"] for result in results), strict=True)]
+    losses = [sum(pair) / 2 for pair in zip(*(result.losses for result in results), strict=True)]
     reached = next(k for k in range(60) if sum(losses[max(0, k - 9) : k + 1]) / min(10, k + 1) <= 2.0)
-    assert [len(result["losses"]) for result in results] == [reached + 2] * 2
+    assert [len(result.losses) for result in results] == [reached + 2] * 2
     marks = [log.steps for log in record.logs[:2]]
     expected = max(steps[reached].end for steps in marks) - min(steps[0].begin for steps in marks)
-    assert [result["time_to_target"] for result in results] == [expected] * 2
+    assert [result.time_to_target for result in results] == [expected] * 2
 
 
 def test_monitoring_takes_no_virtual_time():
     plain, watched = run("ddp", None, steps=4), run("ddp", StoppingTargets(evaluate_every=2), steps=4)
     assert plain.logs == watched.logs
-    assert [step for step, _ in watched.results[0]["evaluations"]] == [1, 3]
-    assert watched.results[0]["evaluations"][-1][1] == watched.results[0]["metric"]
-    assert watched.results[0]["time_to_target"] is None
+    assert [step for step, _ in watched.results[0].evaluations] == [1, 3]
+    assert watched.results[0].evaluations[-1][1] == watched.results[0].metrics
+    assert watched.results[0].time_to_target is None
 
 
 def test_evaluation_takes_time_only_if_charged():
     free, charged = (
         run("ddp", StoppingTargets(metric=0.0, evaluate_every=2, charge_evaluation=charge)) for charge in (False, True)
     )
-    times = [record.results[1]["time_to_target"] for record in (free, charged)]
-    assert [len(record.results[1]["losses"]) for record in (free, charged)] == [3, 3]
+    times = [record.results[1].time_to_target for record in (free, charged)]
+    assert [len(record.results[1].losses) for record in (free, charged)] == [3, 3]
     assert times[0] < times[1]
     assert free.logs[0].steps[2].begin == free.logs[0].steps[1].end
     assert charged.logs[0].steps[2].begin == pytest.approx(times[1] + charged.logs[0].steps[0].begin)
@@ -124,14 +124,14 @@ def test_metric_target_respects_lower_is_better():
         def evaluate(self, model):
             return {"loss": super().evaluate(model)["loss"]}
 
-    assert run("ddp", StoppingTargets(metric=100.0), task=Lossy(), steps=12).results[0]["time_to_target"] is not None
-    assert run("ddp", StoppingTargets(metric=0.0), task=Lossy(), steps=12).results[0]["time_to_target"] is None
+    assert run("ddp", StoppingTargets(metric=100.0), task=Lossy(), steps=12).results[0].time_to_target is not None
+    assert run("ddp", StoppingTargets(metric=0.0), task=Lossy(), steps=12).results[0].time_to_target is None
 
 
 def test_metric_target_is_checked_after_the_last_step():
     record = run("ddp", StoppingTargets(metric=0.0, evaluate_every=100), steps=3)
-    assert [step for step, _ in record.results[0]["evaluations"]] == [2]
-    assert record.results[0]["time_to_target"] is not None
+    assert [step for step, _ in record.results[0].evaluations] == [2]
+    assert record.results[0].time_to_target is not None
 
 
 def test_metric_target_without_metric_raises():

@@ -21,27 +21,27 @@ def make_trainer(text="ddp", **changes):
 def test_results_and_step_marks():
     record = SimulatedEngine().run(make_trainer(), CLUSTER, workers=2)
     first, second = record.results
-    assert first["samples"] == 3 * 4 and second["samples"] == 3 * 3
-    assert len(first["losses"]) == 3 and first["final_loss"] == first["losses"][-1]
-    assert "accuracy" in first["metric"] and second["metric"] == {}
-    assert [mark.values["loss"] for mark in record.logs[1].steps] == second["losses"]
+    assert first.samples == 3 * 4 and second.samples == 3 * 3
+    assert len(first.losses) == 3 and first.final_loss == first.losses[-1]
+    assert "accuracy" in first.metrics and second.metrics == {}
+    assert [mark.values["loss"] for mark in record.logs[1].steps] == second.losses
     assert [mark.step for mark in record.logs[0].steps] == [0, 1, 2]
 
 
 def test_services_return_nothing_and_end():
     main = make_trainer("parameter_server:servers=2")
     record = SimulatedEngine().run(main, CLUSTER, workers=2, services=main.strategy.roles(2).services)
-    assert record.results[2:] == [{}, {}]
+    assert record.results[2:] == [None, None]
 
 
 def test_without_evaluation_there_is_no_metric():
     record = SimulatedEngine().run(make_trainer("single", evaluate=False), CLUSTER, workers=1)
-    assert record.results[0]["metric"] == {}
+    assert record.results[0].metrics == {}
 
 
 def test_meta_run_has_no_losses():
     record = SimulatedEngine().run(make_trainer(), CLUSTER, workers=2, meta=True)
-    assert record.results[0]["losses"] == [None] * 3 and record.results[0]["metric"] == {}
+    assert record.results[0].losses == [None] * 3 and record.results[0].metrics == {}
 
 
 def test_too_small_batch_or_zero_steps_raises():

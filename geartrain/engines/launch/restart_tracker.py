@@ -26,6 +26,7 @@ from geartrain.perf.trace.incremental_logs import load_log_segment
 from geartrain.perf.trace.rank_log import RankLog, Restart, RunRecord
 from geartrain.perf.trace.restarts import RestartGeneration, merge_elastic_run_records
 from geartrain.training.checkpoint.files import LOG_DIR
+from geartrain.training.trainer import WorkerResult
 
 
 @dataclass(frozen=True)
@@ -155,7 +156,7 @@ class RestartTracker:
 
 def exited_for_restart(results: Iterable[object]) -> bool:
     """Return whether the workers checkpointed and exited early, possibly at step 0, because one was lost."""
-    return any(isinstance(result, dict) and result.get("left") is not None for result in results)
+    return any(isinstance(result, WorkerResult) and result.resize_step is not None for result in results)
 
 
 def _summarize_attempt(outcome: LaunchOutcome) -> tuple[RunRecord, str]:

@@ -118,5 +118,5 @@ def principal_component_error(*, batch: int, c: float, samples: int, draws: int)
         task = KrasulinaPCATask(c=c, samples=samples, data=data)
         main = Trainer(strategy=parse("streams"), task=task, steps=samples // batch, batch=batch)
         result = SimulatedEngine().run(main, load_cluster("ethernet-1g"), workers=2).results[0]
-        errors.append(result["metric"]["error"])
+        errors.append(result.metrics["error"])
     return statistics.fmean(errors)

@@ -46,7 +46,7 @@ from geartrain.training.checkpoint.manager import (
 )
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.trainer import Trainer, check_finished
+from geartrain.training.trainer import Trainer, WorkerResult, check_finished
 
 RESULT_KEYS = (
     "strategy",
@@ -442,7 +442,7 @@ def _build_result(
         lost_workers=record.lost if record else {},
         mean=mean,
         final_loss=_global_loss(breakdown, finished[-1]) if finished else None,
-        metrics=_metrics_at_target(grid, record) or _first_worker_result(record, "metric") or {},
+        metrics=_metrics_at_target(grid, record) or _first_worker_result(record, "metrics") or {},
         time_to_target=_first_worker_result(record, "time_to_target"),
         evaluations=_first_worker_result(record, "evaluations") or (),
         loss_curve=_global_loss_curve(breakdown),
@@ -507,8 +507,8 @@ def _global_loss_curve(breakdown: RunBreakdown) -> list[LossPoint]:
 
 def _first_worker_result(record: RunRecord | None, key: str) -> Any:
     """Return `key` from the result of the first surviving worker, which runs the evaluation."""
-    first = next((result for result in record.results if isinstance(result, dict)), None) if record else None
-    return first.get(key) if first is not None else None
+    first = next((result for result in record.results if isinstance(result, WorkerResult)), None) if record else None
+    return getattr(first, key) if first is not None else None
 
 
 def load_saved_result(grid: ComparisonGrid, cell: ComparisonCell) -> ComparisonRunResult | None:

@@ -223,12 +223,12 @@ def _train_and_write_outputs(
         steps=max(losses, default=options.steps),
         seed=options.seed,
         out=options.out,
-        metrics=outcome["metric"],
+        metrics=outcome.metrics,
         losses=losses,
-        evaluations=history.evaluations | {step + 1: metrics for step, metrics in outcome["evaluations"]},
+        evaluations=history.evaluations | {step + 1: metrics for step, metrics in outcome.evaluations},
         step_time=mean.step_time if mean else None,
         resumed_from=start.step if start else None,
-        notes=(*notes, *outcome["notes"]),
+        notes=(*notes, *outcome.notes),
         _weights=FinalWeightsHandle(folder / WEIGHTS_DIR, in_memory=options.out is None),
     )
     if options.out is not None:

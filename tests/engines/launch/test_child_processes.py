@@ -20,6 +20,7 @@ from geartrain.perf.cluster.files import load_cluster
 from geartrain.report.rendering import render_svg
 from geartrain.scripts.ranks import processes
 from geartrain.scripts.ranks.run import simulate_script
+from geartrain.training.trainer import WorkerResult
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
@@ -107,8 +108,8 @@ def test_run_folder_is_private_and_removed():
 
 
 def test_exit_for_restart_at_step_zero_counts():
-    assert exited_for_restart([None, {"left": 0}])
-    assert not exited_for_restart([None, {"left": None}])
+    assert exited_for_restart([None, WorkerResult(resize_step=0)])
+    assert not exited_for_restart([None, WorkerResult()])
 
 
 @pytest.mark.extended

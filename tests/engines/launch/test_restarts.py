@@ -34,7 +34,7 @@ def test_training_resumes_from_checkpoint_with_identical_losses(tmp_path):
     assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS and not record.lost
     calm = Trainer(strategy=parse("ddp"), task=CurveFitTask(), steps=STEPS, batch=12)
     expected = SimulatedEngine().run(calm, CLUSTER, workers=2)
-    assert [result["losses"] for result in record.results] == [result["losses"] for result in expected.results]
+    assert [result.losses for result in record.results] == [result.losses for result in expected.results]
 
 
 @pytest.mark.multi

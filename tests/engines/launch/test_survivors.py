@@ -93,4 +93,4 @@ def test_survivors_keep_averaging_after_worker_is_killed(text):
     main = Trainer(strategy=parse(text), task=CrashingTask(), steps=12, batch=16)
     record = RealEngine(timeout=60).run(main, load_cluster("ethernet-1g"), workers=4)
     assert record.lost == {1: "was killed by SIGKILL in step 5"} and record.interrupted is None
-    assert [len(record.results[rank]["losses"]) for rank in (0, 2, 3)] == [12, 12, 12]
+    assert [len(record.results[rank].losses) for rank in (0, 2, 3)] == [12, 12, 12]

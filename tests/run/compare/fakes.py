@@ -15,6 +15,7 @@ from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.run.compare.grid import ComparisonGrid
 from geartrain.training.core.strategy import Paper, Roles, Strategy
 from geartrain.training.task.definition import Task
+from geartrain.training.trainer import WorkerResult
 from tests.perf.trace.logs import op, rank, record
 
 
@@ -92,8 +93,8 @@ def fake_record(main, workers, services):
         log.steps.extend(marks)
         logs.append(log)
     logs += [rank(workers + i, role=service.name, end=1.0) for i, service in enumerate(services)]
-    result = {"metric": {"accuracy": 0.5}} if main.evaluate else {}
-    return record(*logs, results=[result, *[{}] * (len(logs) - 1)])
+    first = WorkerResult(metrics={"accuracy": 0.5} if main.evaluate else {})
+    return record(*logs, results=[first, *[WorkerResult()] * (workers - 1), *[None] * len(services)])
 
 
 WEIGHT = ParameterSpec("w", (10,), 0)

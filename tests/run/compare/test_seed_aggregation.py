@@ -1,7 +1,7 @@
 """Seeds, the learning-rate search, figures, whole periods and the choice of a winner."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
@@ -114,7 +114,9 @@ class FakeLossyStrategy(FakeTimedStrategy):
 )
 def test_time_to_target_decides_among_strategies_that_change_learning(lossy, exact, expected):
     def reach(trainer, workers, run):
-        run.results[0]["time_to_target"] = (lossy if trainer.strategy.effect == "lossy" else exact)[trainer.seed]
+        run.results[0] = replace(
+            run.results[0], time_to_target=(lossy if trainer.strategy.effect == "lossy" else exact)[trainer.seed]
+        )
 
     strategies = (FakeLossyStrategy(), FakeTimedStrategy(time=2.0))
     verdict = run_grid(grid(engine=FakeEngine(reach), strategies=strategies, seeds=(0, 1)), RecordingProgress()).verdict

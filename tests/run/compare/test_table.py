@@ -1,4 +1,5 @@
 import io
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -62,7 +63,9 @@ def test_cells_that_never_ran_are_counted():
 
 def test_seeds_that_reach_the_target_are_counted():
     def reach(main, workers, run):
-        run.results[0]["time_to_target"] = 3.0 if main.seed and main.strategy.time == 2.0 else None
+        run.results[0] = replace(
+            run.results[0], time_to_target=3.0 if main.seed and main.strategy.time == 2.0 else None
+        )
 
     options = {"engine": FakeEngine(reach), "targets": StoppingTargets(loss=1.5), "seeds": (0, 1, 2)}
     assert "only 2 of 3 seeds" in printed(run_grid(grid(**options), RecordingProgress()))
@@ -70,7 +73,7 @@ def test_seeds_that_reach_the_target_are_counted():
 
 def test_final_model_that_meets_the_target_late_is_explained():
     def finish(main, workers, run):
-        run.results[0]["metric"] = {"accuracy": 0.95 if main.strategy.time == 2.0 else 0.5}
+        run.results[0] = replace(run.results[0], metrics={"accuracy": 0.95 if main.strategy.time == 2.0 else 0.5})
 
     comparison = run_grid(grid(engine=FakeEngine(finish), targets=StoppingTargets(metric=0.9)), RecordingProgress())
     assert sum("only after the averaging" in warning for warning in collect_warnings(comparison)) == 1
@@ -78,7 +81,8 @@ def test_final_model_that_meets_the_target_late_is_explained():
 
 def test_a_target_has_its_column_note_and_winner():
     def reach(main, workers, run):
-        run.results[0]["time_to_target"] = None if main.strategy.time == 2.0 else 3.0
+        seconds = None if main.strategy.time == 2.0 else 3.0
+        run.results[0] = replace(run.results[0], time_to_target=seconds)
 
     comparison = run_grid(
         grid(engine=FakeEngine(reach), targets=StoppingTargets(loss=1.5, metric=0.9)), RecordingProgress()

@@ -448,13 +448,13 @@ def test_momentum_correction_requires_momentum_optimizer():
 def test_momentum_correction_learns_digits():
     strategy = parse("top_k:feedback=momentum_correction")
     result = run(SIMULATED, Trainer(strategy=strategy, task=Digits(), steps=120, batch=64), 2).results[0]
-    assert result["metric"]["accuracy"] > 0.8
+    assert result.metrics["accuracy"] > 0.8
 
 
 def test_signs_with_error_feedback_learn():
     task = DigitsWithLR(rate=0.1, momentum=0.0)
     result = run(SIMULATED, Trainer(strategy=parse("sign_sgd"), task=task, steps=200, batch=64), 2).results[0]
-    assert result["metric"]["accuracy"] > 0.85
+    assert result.metrics["accuracy"] > 0.85
 
 
 def test_shared_terngrad_rejects_more_than_127_workers():

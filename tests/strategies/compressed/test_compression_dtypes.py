@@ -123,7 +123,7 @@ def test_nonfinite_flag_in_matrix_stops_all_workers(text, workers):
 
     def main(ctx):
         try:
-            ends[ctx.rank] = training(ctx)["stopped"]
+            ends[ctx.rank] = training(ctx).nonfinite_step
         except NonFiniteLossError as error:
             ends[ctx.rank] = error.step
 

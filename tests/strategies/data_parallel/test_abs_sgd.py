@@ -255,4 +255,4 @@ def test_loss_decreases_on_real_processes():
     training = Trainer(strategy=ABSSGD(microbatch_size=8, max_microbatches=4), task=Digits(), steps=60, batch=64)
     record = RealEngine().run(training, cluster(), workers=2)
     first, second = record.results[:2]
-    assert first["losses"][-1] < first["losses"][0] and len(second["losses"]) == 60
+    assert first.losses[-1] < first.losses[0] and len(second.losses) == 60

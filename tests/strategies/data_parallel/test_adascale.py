@@ -177,11 +177,11 @@ def test_ranks_and_microbatches_give_same_gain_and_weights():
 @pytest.mark.extended
 def test_larger_batch_reaches_same_accuracy_in_fewer_steps():
     small = Trainer(strategy=parse("single"), task=Digits(), steps=240, batch=16)
-    expected = ENGINE.run(small, CLUSTER, workers=1).results[0]["metric"]["accuracy"]
+    expected = ENGINE.run(small, CLUSTER, workers=1).results[0].metrics["accuracy"]
     large = Trainer(strategy=AdaScale(), task=Digits(), steps=130, batch=64)
     record = ENGINE.run(large, CLUSTER, workers=4)
     assert record.logs[0].steps[-1].values["progress"] == pytest.approx(240, rel=0.1)
-    assert record.results[0]["metric"]["accuracy"] >= expected - 0.01
+    assert record.results[0].metrics["accuracy"] >= expected - 0.01
 
 
 def test_gain_rises_when_learning_rate_drops():

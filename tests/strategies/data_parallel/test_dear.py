@@ -353,9 +353,9 @@ def test_mid_run_evaluation_sees_updated_weights_without_side_effects(text):
 
     every = StoppingTargets(evaluate_every=2)
     watched, plain, reference = results(text, every), results(text), results("ddp", every)
-    assert watched["evaluations"] == reference["evaluations"] and len(watched["evaluations"]) == 2
-    assert watched["losses"] == plain["losses"] == reference["losses"]
-    assert watched["metric"] == plain["metric"] == reference["metric"]
+    assert watched.evaluations == reference.evaluations and len(watched.evaluations) == 2
+    assert watched.losses == plain.losses == reference.losses
+    assert watched.metrics == plain.metrics == reference.metrics
 
 
 @pytest.mark.parametrize("engine", [SIMULATED, pytest.param(None, marks=pytest.mark.multi)], ids=["simulated", "real"])
@@ -377,7 +377,7 @@ def test_nonfinite_loss_stops_other_workers_one_step_later(engine):
 
     engine.run(main, CLUSTER, workers=3)
     assert (ends[1].rank, ends[1].step) == (1, 2)
-    assert ends[0]["stopped"] == ends[2]["stopped"] == 3
+    assert ends[0].nonfinite_step == ends[2].nonfinite_step == 3
 
 
 def test_regrouping_while_training_keeps_the_optimizer_and_the_weights():

@@ -231,7 +231,7 @@ def test_random_delays_do_not_deadlock(text, workers):
     stumbling = slow("all", jitter=0.5, straggler=Straggler(probability=0.2, factor=20))
     main = Trainer(strategy=parse(text), task=CurveFitTask(), steps=15, batch=14)
     record = SimulatedEngine(ConstantCompute(20e-6)).run(main, stumbling, workers=workers, seed=workers)
-    assert [len(result["losses"]) for result in record.results] == [15] * workers
+    assert [len(result.losses) for result in record.results] == [15] * workers
     assert sum(log.counts.get("exchanges", 0) for log in record.logs) > workers
 
 
@@ -339,7 +339,7 @@ def test_random_ring_beats_fixed_ring_at_32_workers():
     for graph in ("ring", "random_ring"):
         main = Trainer(strategy=DPSGD(graph=graph), task=Linear(), steps=24, batch=256)
         record = SIMULATED.run(main, CLUSTER, workers=32)
-        losses = np.array([result["losses"] for result in record.results])[:, -4:].mean()
+        losses = np.array([result.losses for result in record.results])[:, -4:].mean()
         found[graph] = losses, sum(op.nbytes for log in record.logs for op in log.ops)
     assert found["random_ring"][0] < 0.8 * found["ring"][0]
     assert found["random_ring"][1] == found["ring"][1]
@@ -566,7 +566,7 @@ def test_a_dead_peer_does_not_stop_the_others(text, victim):
     assert list(record.lost) == [victim] and "SIGKILL" in record.lost[victim]
     assert record.results[victim] is None
     for rank in {0, 1, 2, 3} - {victim}:
-        assert np.isfinite(record.results[rank]["losses"]).all() and len(record.results[rank]["losses"]) == 30
+        assert np.isfinite(record.results[rank].losses).all() and len(record.results[rank].losses) == 30
         assert "consensus_distance" in record.logs[rank].counts  # it was there when the models were averaged
 
 
@@ -574,7 +574,7 @@ def test_a_dead_peer_does_not_stop_the_others(text, victim):
 def test_workers_of_different_speed_exit_cleanly():
     main = Trainer(strategy=ADPSGD(), task=StragglerDigits(), steps=10, batch=32)
     record = real_engine().run(main, load_cluster("local"), workers=3)
-    assert [len(result["losses"]) for result in record.results] == [10] * 3
+    assert [len(result.losses) for result in record.results] == [10] * 3
     assert record.logs[0].counts["exchanges"] + record.logs[2].counts["exchanges"] > 0
 
 

@@ -126,7 +126,7 @@ def test_krasulina_step_matches_formula():
 
 def error(strategy, task, batch, steps):
     main = Trainer(strategy=parse(strategy), task=task, steps=steps, batch=batch)
-    return SIMULATED.run(main, CLUSTER, workers=2).results[0]["metric"]["error"]
+    return SIMULATED.run(main, CLUSTER, workers=2).results[0].metrics["error"]
 
 
 def test_acceleration_allows_larger_batches():

@@ -193,7 +193,7 @@ def test_bottom_gradient_matches_finite_differences():
 def test_digits_accuracy_matches_sgd():
     def accuracy(text, workers):
         training = Trainer(strategy=parse(text), task=Digits(), steps=100, batch=64)
-        return SimulatedEngine().run(training, CLUSTER, workers=workers).results[0]["metric"]["accuracy"]
+        return SimulatedEngine().run(training, CLUSTER, workers=workers).results[0].metrics["accuracy"]
 
     plain = accuracy("single", 1)
     for ratio in (2, 8):  # 1 is plain SGD to the bit
@@ -462,7 +462,7 @@ def test_free_gears_learn_digits_and_replay_while_they_wait():
         strategy=parse("gear:mode=free,split_points=hidden,speeds=1-2,replay=1"), task=Digits(), steps=70, batch=64
     )
     record = ENGINE.run(training, CLUSTER, workers=2)
-    assert record.results[0]["metric"]["accuracy"] > 0.8
+    assert record.results[0].metrics["accuracy"] > 0.8
     assert sum(step.values["replays"] for step in record.logs[1].steps) > 0
 
 
@@ -556,6 +556,6 @@ def test_real_run_matches_simulation_and_predicted_traffic():
 def test_real_free_gears_learn():
     training = Trainer(strategy=parse(FREE), task=MLPTask(), steps=20, batch=BATCH)
     record = real_engine().run(training, CLUSTER, workers=2)
-    losses = [loss for loss in record.results[1]["losses"] if loss is not None]  # a step without samples has none
+    losses = [loss for loss in record.results[1].losses if loss is not None]  # a step without samples has none
     assert losses[-1] < losses[0]
     assert mean_sent(record, 20) == list(predicted_traffic(parse(FREE), MLPTask(), 2))

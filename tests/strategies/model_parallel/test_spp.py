@@ -490,8 +490,8 @@ def test_mid_run_evaluation_sees_all_stages():
         DeepMLPTask().batch_loss(model, batches.take()).backward()
         optimizer.step()
         found.append(DeepMLPTask().evaluate(model)["error"])
-    assert [metrics["error"] for _, metrics in result["evaluations"]] == pytest.approx([found[1], found[3]])
-    assert result["metric"]["error"] == pytest.approx(found[3])
+    assert [metrics["error"] for _, metrics in result.evaluations] == pytest.approx([found[1], found[3]])
+    assert result.metrics["error"] == pytest.approx(found[3])
 
 
 @pytest.mark.parametrize(("text", "workers"), [("spp:plan=2@0+1/4@2", 3), ("spp:plan=2@1/4@2", 4)])
@@ -504,7 +504,7 @@ def test_nonfinite_loss_stops_all_stages_in_same_step(text, workers):
 
     def main(ctx):
         try:
-            ends[ctx.rank] = training(ctx)["stopped"]
+            ends[ctx.rank] = training(ctx).nonfinite_step
         except NonFiniteLossError as error:
             ends[ctx.rank] = error.step
 

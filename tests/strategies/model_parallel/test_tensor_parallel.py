@@ -157,7 +157,7 @@ def test_nonfinite_loss_stops_all_groups():
 
     def main(ctx):
         try:
-            ends[ctx.rank] = training(ctx)["stopped"]
+            ends[ctx.rank] = training(ctx).nonfinite_step
         except NonFiniteLossError as error:
             ends[ctx.rank] = error.step
 

@@ -212,9 +212,9 @@ def test_synchronous_epochs_with_a_fixed_batch_have_a_best_number_of_workers():
 def test_quality_does_not_depend_on_the_number_of_workers():
     """All runs use 400 gradients of 32 samples. Accuracies are within 5 percent, and SGD is far below."""
     accuracy = {
-        workers: run("apam", Digits(), workers, 400 // workers, batch=32 * workers).results[0]["metric"]["accuracy"]
+        workers: run("apam", Digits(), workers, 400 // workers, batch=32 * workers).results[0].metrics["accuracy"]
         for workers in (1, 4, 8)
     }
     assert max(accuracy.values()) - min(accuracy.values()) < 0.05 and min(accuracy.values()) > 0.9
-    plain = run("apam:rule=sgd,lr=0.05", Digits(), 8, 50, batch=256).results[0]["metric"]["accuracy"]
+    plain = run("apam:rule=sgd,lr=0.05", Digits(), 8, 50, batch=256).results[0].metrics["accuracy"]
     assert plain < accuracy[8]

@@ -94,7 +94,7 @@ def test_replaying_the_schedule_of_delays_by_hand_gives_the_trajectory():
     for delay in ages(record):
         path.append(path[-1] - ScalarQuadratic().rate * path[len(path) - 1 - delay])
     assert len(path) == 25
-    assert record.results[0]["metric"]["x"] == pytest.approx(path[-1], rel=1e-5)
+    assert record.results[0].metrics["x"] == pytest.approx(path[-1], rel=1e-5)
 
 
 @pytest.fixture
@@ -237,7 +237,9 @@ def test_stability_boundary_matches_theory(delay):
                 delay + 1,
                 steps,
                 batch=delay + 1,
-            ).results[0]["metric"]["x"]
+            )
+            .results[0]
+            .metrics["x"]
         )
         for share in (0.97, 1.03)
     )
@@ -339,7 +341,7 @@ def test_lr_schedules_scale_with_staleness():
     ]:
         record = run(text, ScalarQuadratic(rate=0.01), 4, 1, batch=4)
         used = len(ages(record))
-        assert record.results[0]["metric"]["x"] == pytest.approx(1 - 0.01 * factor * used, rel=1e-5)
+        assert record.results[0].metrics["x"] == pytest.approx(1 - 0.01 * factor * used, rel=1e-5)
 
 
 # Cost
@@ -387,7 +389,7 @@ def test_nonfinite_loss_stops_all_workers_within_two_steps(text):
 
     SimulatedEngine().run(main, CLUSTER, workers=3, services=training.strategy.roles(3).services)
     assert (ends[1].rank, ends[1].step) == (1, 2)
-    assert {ends[0]["stopped"], ends[2]["stopped"]} <= {2, 3, 4}
+    assert {ends[0].nonfinite_step, ends[2].nonfinite_step} <= {2, 3, 4}
 
 
 def test_all_workers_end_with_final_model():
@@ -424,7 +426,7 @@ def test_training_continues_when_worker_dies(text, number, how):
     record = RealEngine(timeout=30).run(main, CLUSTER, workers=3, services=strategy.roles(3).services)
     assert record.lost == {1: how}
     assert record.results[1] is None and record.interrupted is None
-    assert [len(record.results[rank]["losses"]) for rank in (0, 2)] == [12, 12]
-    assert record.results[0]["metric"]
+    assert [len(record.results[rank].losses) for rank in (0, 2)] == [12, 12]
+    assert record.results[0].metrics
     steps = mean_step_statistics(compute_run_time_breakdown(record))
     assert steps is not None and steps.steps == 11

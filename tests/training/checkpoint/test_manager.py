@@ -177,7 +177,7 @@ def test_corrupt_checkpoint_warns_and_falls_back(name, count, tmp_path):
         found = latest_checkpoint(tmp_path)
     assert found.name == "step-00000004"
     again = train(tmp_path, steps=7, resume=found)
-    assert [one["losses"] for one in again.results] == [one["losses"] for one in whole.results]
+    assert [one.losses for one in again.results] == [one.losses for one in whole.results]
     assert latest_checkpoint(tmp_path).name == "step-00000006"  # rewritten
 
 

@@ -42,7 +42,7 @@ def test_replicas_that_differ_resume_exactly(tmp_path):
     def losses(steps, checkpoints):
         strategy, task = gt.Parallel(dp_shard=2, replicate=gt.DiLoCo(period=2)), mlp_recipe(residual_mlp).task()
         trainer = Trainer(strategy=strategy, task=task, steps=steps, batch=8, checkpoints=checkpoints)
-        return [result["losses"] for result in SIMULATED.run(trainer, CLUSTER, workers=4).results]
+        return [result.losses for result in SIMULATED.run(trainer, CLUSTER, workers=4).results]
 
     expected = losses(5, CheckpointConfig(folder=tmp_path, every=3))
     assert losses(5, CheckpointConfig(folder=tmp_path, resume=latest_checkpoint(tmp_path))) == expected

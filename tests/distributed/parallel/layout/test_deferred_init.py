@@ -96,8 +96,8 @@ class MeasurePeak:
     trainer: Trainer
 
     def __call__(self, ctx):
-        result = {}
-        return measure_peak_bytes(lambda: result.update(self.trainer(ctx))), result["metric"]
+        results = []
+        return measure_peak_bytes(lambda: results.append(self.trainer(ctx))), results[0].metrics
 
 
 @pytest.mark.multi

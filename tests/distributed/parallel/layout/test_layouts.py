@@ -202,9 +202,9 @@ def test_checkpoint_resumes_under_other_layouts(tmp_path):
         )
         trainer = Trainer(strategy=strategy, task=task, steps=steps, batch=recipe.batch, checkpoints=checkpoints)
         result = SIMULATED.run(trainer, CLUSTER, workers=workers).results[0]
-        assert result["resumed"] == (steps - 1 or None)
+        assert result.resumed_from_step == (steps - 1 or None)
     expected = recipe.loss(recipe.plain(), recipe.collate(recipe.samples))
-    assert result["metric"]["loss"] == pytest.approx(expected.item(), rel=1e-6)
+    assert result.metrics["loss"] == pytest.approx(expected.item(), rel=1e-6)
 
 
 @pytest.mark.parametrize(
