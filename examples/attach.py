@@ -3,8 +3,8 @@
 Runs under torchrun, on this machine with a summary, under a virtual clock, and alone:
 
     torchrun --nproc-per-node 2 examples/attach.py
-    geartrain run --ranks 2 examples/attach.py --clip 1 --accumulate 2
-    geartrain simulate --ranks 2 --cluster ethernet-1g examples/attach.py --autocast
+    geartrain run --workers 2 examples/attach.py --clip 1 --accumulate 2
+    geartrain simulate --workers 2 --cluster ethernet-1g examples/attach.py --autocast
     python examples/attach.py
 
 attach.out has the default output for two workers, which is the same on every engine.

@@ -1,6 +1,6 @@
 """Tasks whose samples differ in shape: sequences, trees and graphs. The models are ordinary PyTorch modules.
 
-geartrain train --task examples/dynamic_models.py:trees --strategy ampnet --ranks 2 --batch 8 --steps 60
+geartrain train --task examples/dynamic_models.py:trees --strategy ampnet --workers 2 --batch 8 --steps 60
 """
 
 import random

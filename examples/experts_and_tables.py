@@ -1,6 +1,6 @@
 """A mixture of experts with a capacity factor, and recommendation models for table-wise and column-wise sharding.
 
-geartrain train --task examples/experts_and_tables.py:recommender --strategy table_wise --ranks 2 --out runs/tables
+geartrain train --task examples/experts_and_tables.py:recommender --strategy table_wise --workers 2 --out runs/tables
 """
 
 import math

@@ -1,6 +1,6 @@
 """A GPU training script that is slow for two common reasons. `--workers 8 --no-sync` repairs both.
 
-geartrain simulate --cluster ethernet-10g --ranks 2 examples/slow_step.py
+geartrain simulate --cluster ethernet-10g --workers 2 examples/slow_step.py
 """
 
 import argparse

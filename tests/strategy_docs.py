@@ -10,7 +10,7 @@ import re
 import textwrap
 from collections.abc import Mapping
 
-from geartrain.cli.commands.show_strategy import describe_strategy
+from geartrain.cli.show_strategy import describe_strategy
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
 from geartrain.training.core.strategy_options import option_types
@@ -19,7 +19,7 @@ FOLDER = "reference/strategies"
 NEW_PAGE = """# `{name}`
 
 ```bash
-geartrain compare --task digits --cluster ethernet-1g --ranks 4 \\
+geartrain compare --task digits --cluster ethernet-1g --workers 4 \\
     --strategies ddp,{name}
 ```
 

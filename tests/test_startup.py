@@ -62,11 +62,11 @@ def test_commands_and_simulated_ranks_avoid_slow_imports(tmp_path):
     (tmp_path / "other.py").write_text("import torch.distributed.fsdp")  # which nobody imports
     run(
         """
-digits = "--task", "digits", "--cluster", "ethernet-10g", "--ranks", "2"
+digits = "--task", "digits", "--cluster", "ethernet-10g", "--workers", "2"
 for words in (
     ("predict", *digits),
     ("compare", *digits, "--steps", "1", "--strategies", "ddp"),
-    ("simulate", "--ranks", "2", sys.argv[1]),
+    ("simulate", "--workers", "2", sys.argv[1]),
 ):
     assert not loaded(*words), (words, loaded(*words))
 """,

@@ -12,7 +12,7 @@ from tests.printed_text import assert_same_lines
 
 LAUNCH_ARGS = {
     "torchrun": ["-m", "torch.distributed.run", "--nproc-per-node"],
-    "geartrain": ["-m", "geartrain", "simulate", "--ranks"],
+    "geartrain": ["-m", "geartrain", "simulate", "--workers"],
 }
 
 

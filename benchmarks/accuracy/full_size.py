@@ -53,7 +53,7 @@ def write_corpus(folder: Path) -> None:
 
 def simulate_recipe(recipe: str, ranks: int, folder: Path) -> tuple[dict[str, Any], float, int]:
     """Return the JSON report, the CPU seconds, and the peak bytes of all processes together."""
-    options = f"--shapes-only --gpu h100-96gb-500w --ranks {ranks} --json"
+    options = f"--shapes-only --gpu h100-96gb-500w --workers {ranks} --json"
     command = f"-m geartrain simulate {options} -m torchtitan.train --module full_size_recipes --config {recipe}"
     env = {"PYTHONPATH": f"{ROOT}{os.pathsep}{Path(__file__).parent}", "HF_HUB_OFFLINE": "1", "HF_HOME": str(folder)}
     start = children_cpu_seconds()

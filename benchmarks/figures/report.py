@@ -64,7 +64,7 @@ def write_quickstart_report(folder: Path, quick: bool) -> str:
     """Run the first comparison of the quickstart, and return its HTML report."""
     quickstart = (ROOT / "docs/tutorials/quickstart.md").read_text(encoding="utf-8").replace("\\\n", " ")
     arguments = re.search(r"^\$ geartrain (compare .*) --out runs/first$", quickstart, re.MULTILINE)[1].split()
-    tiny = ["--ranks", "2", "--steps", "3"] if quick else []
+    tiny = ["--workers", "2", "--steps", "3"] if quick else []
     for command in ([*arguments, *tiny, "--jobs", "1", "--out", folder], ["report", folder]):
         subprocess.run([sys.executable, "-m", "geartrain", *command], cwd=ROOT, stdout=subprocess.DEVNULL, check=True)
     return (folder / "report.html").read_text(encoding="utf-8")

@@ -12,11 +12,11 @@ from benchmarks.common.results import Header, Outputs
 from benchmarks.common.timing import time_call
 
 MAX_CPU_SECONDS_BY_ARGUMENTS = {
-    "--workload llama3-70b --gpu h100 --ranks 1024 --tokens 1T": 30,
-    "--workload llama2-7b --gpu a100-40gb --ranks 64": 60,
-    "--workload llama2-7b --cluster dtfm-worldwide --ranks 64": 60,
+    "--workload llama3-70b --gpu h100 --workers 1024 --tokens 1T": 30,
+    "--workload llama2-7b --gpu a100-40gb --workers 64": 60,
+    "--workload llama2-7b --cluster dtfm-worldwide --workers 64": 60,
 }
-QUICK_ARGUMENTS = {"--workload gpt2 --gpu h100 --ranks 2": 30}
+QUICK_ARGUMENTS = {"--workload gpt2 --gpu h100 --workers 2": 30}
 
 
 def plan_with_empty_cache(arguments: str) -> None:

@@ -24,8 +24,8 @@ _SCRIPT_ARGS_PARAM = "args"
 
 _ADVICE_BY_FOREIGN_FLAG = {
     **dict.fromkeys(
-        ("--nproc-per-node", "--nnodes", "--world-size", "--workers", "--gpus", "--num-gpus", "--num-processes"),
-        "give the total number of processes as --ranks N",
+        ("--nproc-per-node", "--nnodes", "--world-size", "--gpus", "--num-gpus", "--num-processes"),
+        "give the total number of processes as --workers N",
     ),
     "--model": "give the model as --workload NAME or --task NAME",
     "--lora": "add it to the model, like --workload llama3-8b:tuning=lora",
@@ -121,7 +121,17 @@ def check_command_line_args(command: Any, name: str | None, parent: Any, args: l
             raise ConfigurationError(
                 f"{_cli_parameter_name(command, parameter)} is empty: is a shell variable not set?"
             )
+    _reject_workers_with_ranks(args, parsed.get(_SCRIPT_ARGS_PARAM))
     _warn_of_misplaced_options(command, parsed.get("script"), parsed.get(_SCRIPT_ARGS_PARAM))
+
+
+def _reject_workers_with_ranks(args: list[str], script_args: object) -> None:
+    """Raise if both spellings are given. The parser would silently take the last."""
+    if isinstance(script_args, list | tuple):
+        args = args[: len(args) - len(script_args)]
+    flags = {arg.partition("=")[0] for arg in args}
+    if "--workers" in flags and "--ranks" in flags:
+        raise ConfigurationError("--ranks is another name for --workers; give only one of them")
 
 
 def _warn_of_misplaced_options(command: Any, script: object, script_args: object) -> None:

@@ -7,8 +7,6 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from typer.core import TyperCommand
-
 from geartrain.common.terminal_text import format_two_column_entry, wrap_text
 
 COMMAND_GROUPS = {
@@ -46,7 +44,7 @@ _UNGROUPED = "Other options"
 _OPTION_GROUPS = {
     "Arguments": "module",
     "Model and strategy": "task workload strategy strategies framework layer-groups vary runs",
-    "Hardware": "gpu cluster ranks engine device price",
+    "Hardware": "gpu cluster workers engine device price",
     "Training": "steps completed-steps tokens batch batch-per-worker batch-split seed seeds lr-scales",
     "Goals": "target-loss target-metric max-time min-efficiency statistics",
     "Evaluation": "evaluate evaluate-every charge-evaluation",
@@ -57,13 +55,6 @@ _OPTION_GROUPS = {
 }
 _GROUP_BY_FLAG = {f"--{name}": group for group, names in _OPTION_GROUPS.items() for name in names.split()}
 _MAX_NAME_WIDTH = 22
-
-
-class GroupedHelpCommand(TyperCommand):
-    """A command whose help groups its options by topic."""
-
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        formatter.write(format_command_help(self, ctx, {}))
 
 
 def format_command_help(command: Any, ctx: Any, subcommands: Mapping[str, Mapping[str, str]]) -> str:

@@ -10,9 +10,8 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Annotated, Any
+from typing import Any
 
-import typer
 from rich.console import Console
 from rich.text import Text
 
@@ -20,10 +19,6 @@ from geartrain.common.errors import OutputError, TaskError
 from geartrain.common.terminal_text import wrap_text
 from geartrain.perf.trace.progress import ProgressReporter
 from geartrain.report.progress import console_progress
-
-DetailsFlag = Annotated[bool, typer.Option("--details", help="Show all columns, notes and sources.")]
-JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
-OverwriteFlag = Annotated[bool, typer.Option("--overwrite", help="Replace earlier results.")]
 
 _CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
 

@@ -1,4 +1,4 @@
-"""Parses the value of `--ranks`, and other lists of integers."""
+"""Parses the value of `--workers`, and other lists of integers."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ def parse_int_list(flag: str, text: str, example: str) -> list[int]:
 
 def parse_worker_counts(text: str) -> list[int]:
     """Parse worker counts such as "2,4,8", keeping their order and dropping duplicates."""
-    counts = parse_int_list("--ranks", text, "2,4,8")
+    counts = parse_int_list("--workers", text, "2,4,8")
     if min(counts) < 1:
-        raise ConfigurationError(f"--ranks {text!r}: a run needs at least 1 worker")
-    check_int_range("--ranks", max(counts), maximum=MAX_RANKS)
+        raise ConfigurationError(f"--workers {text!r}: a run needs at least 1 worker")
+    check_int_range("--workers", max(counts), maximum=MAX_RANKS)
     return list(dict.fromkeys(counts))

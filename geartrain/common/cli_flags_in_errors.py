@@ -23,7 +23,6 @@ _COMMAND = r"`(?:geartrain )?[a-z]+ [^`]*`|geartrain [a-z]+ --.*"
 _COMMAND_OR_FLAG = re.compile(rf"{_COMMAND}|{_FLAG}(?:\s(?!--)(?P<value>{_VALUE}))?")
 _NUMBER = re.compile(r"-?(?:\d+(?:\.\d+)?(?:e[+-]?\d+)?|inf|nan)")
 
-_ARGUMENT_BY_FLAG = {"ranks": "workers"}
 _PYTHON_BY_SWITCH = {
     "details": "details()",
     "json": "as_json()",
@@ -61,7 +60,7 @@ def cli_flags_to_python_names(text: str, *, bare_names: bool = False) -> str:
         bare_names: Write a flag without a value as `price`, as Python's errors do, instead of `price=...`.
 
     Example:
-        >>> cli_flags_to_python_names("give --ranks 8 --emit megatron, or change --price")
+        >>> cli_flags_to_python_names("give --workers 8 --emit megatron, or change --price")
         'give workers=8, emit="megatron", or change price=...'
     """
 
@@ -96,7 +95,7 @@ def cli_options_to_python_arguments(options: str) -> str:
 
 
 def _argument_name(flag: str) -> str:
-    return _ARGUMENT_BY_FLAG.get(flag, flag.replace("-", "_"))
+    return flag.replace("-", "_")
 
 
 def _python_value(value: str | None) -> str:

@@ -60,7 +60,7 @@ class AutoParallelSearchRunner:
 
     def _reason_to_skip(self, search: LayoutSearch) -> str | None:
         if self._predict.request.uniform_only:
-            return "several GPU types or counts were compared; give one --gpu and one --ranks"
+            return "several GPU types or counts were compared; give one --gpu and one --workers"
         if not self._predict.request.optimizer_allows_tensor_sharding:
             return f"it splits tensors, which {self._spec.workload.recipe.optimizer} updates whole"
         if self._spec.ranks > _MAX_RANKS:

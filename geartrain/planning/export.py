@@ -51,7 +51,7 @@ def as_command(plan: Plan, names: ModelAndClusterNames) -> str:
     command = "predict" if request.gpu or request.framework else "compare"
     argv = ["geartrain", command, f"--{names.kind}", names.model_with_checkpointing(best.checkpointing)]
     argv += ["--gpu", request.gpu] if request.gpu else ["--cluster", names.cluster]
-    argv += ["--ranks", str(best.ranks), "--batch", str(best.batch), "--strategies", str(best.strategy)]
+    argv += ["--workers", str(best.ranks), "--batch", str(best.batch), "--strategies", str(best.strategy)]
     if request.framework:
         argv += ["--framework", request.framework]
     if names.batch_split:

@@ -82,5 +82,5 @@ def _describe_sufficient_devices(request: PlanRequest) -> str:
         batch = request.batch if request.batch and request.batch % ranks == 0 else ranks
         if any_layout_fits(replace(request, cluster=cluster, ranks=ranks, batch=batch)):
             larger_batch = f" --batch {batch}" if request.batch not in (None, batch) else ""
-            return f"{ranks} devices would be enough: give --ranks {ranks}{larger_batch}"
+            return f"{ranks} devices would be enough: give --workers {ranks}{larger_batch}"
     return "more devices would not help; choose one with more memory"

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from rich.console import Console
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, PlacementError
 from geartrain.common.garbage_collection import collect_garbage_less_often
@@ -44,6 +45,7 @@ _DEFAULT_CLUSTER_WORKERS = 8
 _GC_THRESHOLD = 50_000  # with the default, scanning cached step graphs takes a fifth of a large search
 
 
+@accepts_ranks
 def plan(
     *,
     workload: WorkloadLike | None = None,

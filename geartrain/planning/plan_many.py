@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import check_int_range
@@ -106,6 +107,7 @@ class PlanManyResult(Result):
 
 
 @use_argument_names_in_errors()
+@accepts_ranks
 def plan_many(
     workloads: Sequence[str],
     *,
@@ -134,7 +136,7 @@ def plan_many(
     """
     if not (isinstance(workloads, list | tuple) and workloads and all(isinstance(name, str) for name in workloads)):
         raise arguments.argument_type_error("workloads", workloads, 'a list of names, like ["gpt2", "llama3-8b"]')
-    check_int_range("--ranks", arguments.require_int("workers", workers), minimum=1)
+    check_int_range("--workers", arguments.require_int("workers", workers), minimum=1)
     if batch is not None:
         check_int_range("--batch", arguments.require_int("batch", batch), minimum=1)
     completed = _validate_completed_steps(completed_steps, len(workloads), batch)

@@ -186,7 +186,7 @@ def choose_cheapest_job(jobs: Sequence[JobEstimate], max_time: float | None) -> 
         fastest = min(jobs, key=lambda job: job.seconds)
         raise ConfigurationError(
             f"no plan finishes within --max-time: the fastest, {fastest.hardware}, takes "
-            f"{format_duration(fastest.seconds)}\n  give more --ranks, or more time"
+            f"{format_duration(fastest.seconds)}\n  give more --workers, or more time"
         )
 
     def penalized(job: JobEstimate, value: float | None) -> float:

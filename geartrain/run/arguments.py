@@ -150,8 +150,8 @@ def resolve_worker_count(value: int) -> int:
     """Return `value` as a worker count. Raises `ConfigurationError` if it is not an integer in range."""
     count = require_int("workers", value)
     if count < 1:
-        raise ConfigurationError(f"--ranks {count}: a run needs at least 1 worker")
-    check_int_range("--ranks", count, maximum=MAX_RANKS)
+        raise ConfigurationError(f"--workers {count}: a run needs at least 1 worker")
+    check_int_range("--workers", count, maximum=MAX_RANKS)
     return count
 
 

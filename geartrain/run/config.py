@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.resource_limits import check_int_range
@@ -46,6 +47,7 @@ class RunConfig:
     framework: str | None
 
     @use_argument_names_in_errors()
+    @accepts_ranks
     def __init__(
         self,
         *,

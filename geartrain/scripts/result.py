@@ -150,7 +150,7 @@ def validate_script_launch_args(
     if not module and not Path(script).is_file():
         raise ScriptError(f"there is no script {str(script)!r}; give the path of a Python file written for torchrun")
     if ranks < 1:
-        raise ConfigurationError(f"--ranks {ranks}: a run needs at least 1 rank")
+        raise ConfigurationError(f"--workers {ranks}: a run needs at least 1 rank")
     check_can_start_ranks(ranks, simulated=simulated)
     if trace:
         check_output_files([trace], overwrite)

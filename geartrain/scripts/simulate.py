@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.graph.framework_overhead import with_eager_timing
@@ -15,6 +16,7 @@ from geartrain.scripts.ranks.run import simulate_script
 from geartrain.scripts.result import ScriptRun, validate_script_launch_args
 
 
+@accepts_ranks
 def simulate(
     script: str | Path,
     args: Sequence[object] = (),

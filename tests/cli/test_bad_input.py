@@ -11,7 +11,7 @@ import pytest
 
 from geartrain.cli.main import main
 
-DIGITS = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--steps", "2"]
+DIGITS = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--steps", "2"]
 ONE = [*DIGITS, "--strategies", "ddp"]
 FAULTS = str(Path(__file__).parents[2] / "examples" / "clusters" / "faults.toml")
 PREDICT = ["predict", "--workload", "alexnet", "--cluster", "ethernet-1g"]
@@ -32,8 +32,8 @@ def run_cli(capsys, *args):
         ([*ONE, "--seeds", "9" * 30], "--seeds 999"),
         ([*ONE, "--steps", "9" * 30], "--steps 999"),
         ([*ONE, "--batch", "9" * 30], "999"),
-        ([*ONE, "--ranks", "9" * 30], "is not a list of integers"),
-        ([*ONE, "--ranks", "1000000"], "--ranks 1000000: give an integer from 1 to 131,072"),
+        ([*ONE, "--workers", "9" * 30], "is not a list of integers"),
+        ([*ONE, "--workers", "1000000"], "--workers 1000000: give an integer from 1 to 131,072"),
         ([*ONE, "--out", ""], "--out is empty: is a shell variable not set?"),
         ([*ONE, "--out=  "], "--out is empty: is a shell variable not set?"),
         (["report", ""], "is empty: is a shell variable not set?"),
@@ -64,12 +64,12 @@ def run_cli(capsys, *args):
         ([*PREDICT, "--strategies", "parameter_server:servers=1000000000"], "servers=1000000000 is too large"),
         ([*PREDICT, "--strategies", "adascale:scale=inf"], "scale='inf' is invalid; expected a number"),
         ([*PREDICT, "--compute", "roofline:efficiency=nan"], "'roofline' accepts only 'efficiency=NUMBER'"),
-        (["simulate", "--ranks", "100000", __file__], "100,000 ranks need 100,000 threads"),
-        (["run", "--ranks", "100000", __file__], "100,000 ranks need 600,000 threads"),
+        (["simulate", "--workers", "100000", __file__], "100,000 ranks need 100,000 threads"),
+        (["run", "--workers", "100000", __file__], "100,000 ranks need 600,000 threads"),
         (["run", "--max-restarts", "-1", __file__], "--max-restarts -1: give an integer"),
         ([*ONE, "--max-restarts", "2"], "--max-restarts 2 is for --engine real"),
         ([*ONE, "--engine", "emulated", "--cluster", FAULTS], "which engine emulated does not support"),
-        (["emulate", "--cluster", FAULTS, "--ranks", "2", __file__], "which engine emulated does not support"),
+        (["emulate", "--cluster", FAULTS, "--workers", "2", __file__], "which engine emulated does not support"),
     ],
 )
 def test_out_of_range_numbers_are_rejected_early(args, words, capsys, workdir):

@@ -15,7 +15,7 @@ OFFICE = ["calibrate", "--engine", "simulated", "--cluster", "examples/clusters/
 
 def test_a_cluster_file_is_written_and_shown(tmp_path, capsys):
     out = tmp_path / "found.toml"
-    code, text, told = run_cli(capsys, *OFFICE, "--ranks", "4", "--sizes", "1 KiB", "--out", str(out), "--details")
+    code, text, told = run_cli(capsys, *OFFICE, "--workers", "4", "--sizes", "1 KiB", "--out", str(out), "--details")
     assert code == 0 and str(out) in told
     assert "all_to_all" in text and "median error 0%" in text
     found, given = load_cluster(out), load_cluster("examples/clusters/slow-office.toml")
@@ -31,7 +31,7 @@ def test_a_cluster_file_is_written_and_shown(tmp_path, capsys):
 
 
 def test_json_without_out_writes_no_file(tmp_path, capsys):
-    code, text, told = run_cli(capsys, *OFFICE, "--ranks", "2", "--sizes", "64 B,1 KiB", "--json")
+    code, text, told = run_cli(capsys, *OFFICE, "--workers", "2", "--sizes", "64 B,1 KiB", "--json")
     found = json.loads(text)
     assert code == 0 and "no file written" in told
     assert {row["size"] for row in found["collectives"]} == {4, 64, 1024}
@@ -41,7 +41,7 @@ def test_json_without_out_writes_no_file(tmp_path, capsys):
 
 
 def test_single_rank_measures_only_the_device(capsys):
-    code, text, told = run_cli(capsys, *OFFICE, "--ranks", "1")
+    code, text, told = run_cli(capsys, *OFFICE, "--workers", "1")
     assert code == 0 and "one rank: only its device was measured" in told and "all_reduce" not in text
 
 
@@ -56,11 +56,11 @@ def test_a_preset_is_shown_without_origins(capsys):
         (["--engine", "simulatd"], "did you mean 'simulated'"),
         (["--engine", "simulated"], "needs the cluster to build"),
         (["--cluster", "local"], "the real engine measures this machine"),
-        (["--ranks", "0"], "give at least 1"),
+        (["--workers", "0"], "give at least 1"),
         (["--sizes", "4"], "has no unit"),
         (["--sizes", "0 B"], "no bandwidth"),
         (["--out", "found.txt"], r"ends in \.toml"),
-        ([*OFFICE[1:], "--ranks", "7"], "use at most 6 workers"),
+        ([*OFFICE[1:], "--workers", "7"], "use at most 6 workers"),
         (["--engine", "emulated", "--cluster", "absent"], "unknown cluster preset"),
     ],
 )
@@ -72,7 +72,7 @@ def test_invalid_options_are_rejected(args, message, capsys):
 @pytest.mark.parametrize("there", ["found.toml", "found.compute.json"])
 def test_existing_files_require_overwrite_flag(there, tmp_path, capsys):
     (tmp_path / there).write_text("mine", encoding="utf-8")
-    more = ["--ranks", "2", "--sizes", "64 B", "--out", str(tmp_path / "found.toml")]
+    more = ["--workers", "2", "--sizes", "64 B", "--out", str(tmp_path / "found.toml")]
     code, _, told = run_cli(capsys, *OFFICE, *more)
     assert code == 2 and "--overwrite" in told and (tmp_path / there).read_text(encoding="utf-8") == "mine"
     assert run_cli(capsys, *OFFICE, *more, "--overwrite")[0] == 0
@@ -85,7 +85,7 @@ def test_options_conflicting_with_launcher_are_rejected(monkeypatch, capsys):
     monkeypatch.setattr(
         "geartrain.engines.real.script_context.script_context", lambda: type("Ctx", (), {"num_workers": 2})()
     )
-    code, _, told = run_cli(capsys, "calibrate", "--ranks", "3")
+    code, _, told = run_cli(capsys, "calibrate", "--workers", "3")
     assert code == 2 and "the launcher started 2" in told
     code, _, told = run_cli(capsys, *OFFICE)
     assert code == 2 and "call it once, without a launcher" in unwrapped(told)

@@ -47,11 +47,11 @@ def check_text(tmp_path, monkeypatch, capfd):
 
 def test_endless_module_is_bounded_and_findings_are_suppressed_by_tensor_or_comment(check_text):
     text = f"""{TRAINING}
-assert sys.argv[1:] == ["--ranks", "7"]
+assert sys.argv[1:] == ["--workers", "7"]
 open("shared.txt", "w").close()  # geartrain: ignore[file-race]
 train(model.module, itertools.count())
 """
-    code, report = check_text(text, "--steps", "3", "--ignore", "replicas-differ:b*", "-m", "train", "--ranks", "7")
+    code, report = check_text(text, "--steps", "3", "--ignore", "replicas-differ:b*", "-m", "train", "--workers", "7")
     assert (code, report["status"], report["steps"]) == (1, "findings", 3)
     (finding,) = report["findings"]
     assert [finding[key] for key in ("ranks", "step", "tensors", "line")] == [[0, 1], 0, ["weight"], 12]
@@ -112,7 +112,7 @@ def test_failed_run_reports_its_error_and_output(check_text):
     ("arguments", "message"),
     [
         (["--ignore", "no-shuffle", __file__], "'no-reshuffle'?"),
-        (["--ranks", "1", __file__], "--ranks"),
+        (["--workers", "1", __file__], "--workers"),
         (["--task", "digits", __file__], "does not apply to a script"),
         (["--ignore", "file-race"], "needs a script"),
         (["missing.py"], "there is no script"),

@@ -11,7 +11,7 @@ import pytest
 from geartrain.cli.main import main
 from tests.printed_text import unwrapped
 
-COMMAND = ("compare", "--task", "own.py:Own", "--strategies", "ddp", "--ranks", "2")
+COMMAND = ("compare", "--task", "own.py:Own", "--strategies", "ddp", "--workers", "2")
 FILE = """
 import os, sys, threading
 from geartrain.models.tasks.digits import Digits

@@ -5,7 +5,7 @@ from importlib import resources
 import pytest
 
 from geartrain import __version__
-from geartrain.cli.commands import compare
+from geartrain.cli import comparison as compare
 from geartrain.cli.main import main
 from geartrain.common.errors import DeadlockError, RankFailed
 from geartrain.perf.trace.rank_log import BlockedInterval
@@ -78,13 +78,13 @@ def test_workload_list_shows_parameter_count(capsys):
         ([*BASE, "--strategies", "ddp:bucket_size=25"], "unit"),
         ([*BASE, "--cluster", "ethernet-9g"], "did you mean"),
         ([*BASE, "--cluster", "none.toml"], "cannot read cluster file"),
-        ([*BASE, "--ranks", "2,four"], "write it like --ranks 2,4,8"),
-        ([*BASE, "--ranks", "0"], "at least 1 worker"),
+        ([*BASE, "--workers", "2,four"], "write it like --workers 2,4,8"),
+        ([*BASE, "--workers", "0"], "at least 1 worker"),
         ([*BASE, "--engine", "reel"], "did you mean 'real'?"),
         ([*BASE, "--engine", "real", "--cluster", "ethernet-1g"], "--engine real runs on this machine"),
         ([*BASE, "--engine", "real", "--compute", "roofline"], "leave it out"),
         (["compare", "--workload", "resnet50", "--engine", "real"], "shapes and no numbers"),
-        ([*BASE, "--batch", "3", "--ranks", "4"], "each needs at least one sample"),
+        ([*BASE, "--batch", "3", "--workers", "4"], "each needs at least one sample"),
         ([*BASE, "--steps", "0"], "--steps must be at least 1, got 0"),
         ([*BASE, "--out", __file__], "cannot write to the output folder"),
         ([*BASE, "--cluster", "ethernet-1g", "--compute", "guess"], "unknown compute model 'guess'"),
@@ -99,7 +99,7 @@ def test_workload_list_shows_parameter_count(capsys):
         (["compare", "--resume", "none"], "there is no comparison to resume in 'none'"),
         (["simulate", "none.py"], "there is no script 'none.py'"),
         (["run", "none.py"], "there is no script 'none.py'"),
-        (["run", "--ranks", "0", __file__], "at least 1 rank"),
+        (["run", "--workers", "0", __file__], "at least 1 rank"),
         (["simulate", "--trace", "/", __file__], "it is a folder"),
     ],
 )
@@ -113,7 +113,7 @@ def test_user_error_prints_one_message(args, words, capsys):
 def test_too_few_devices_are_rejected(capsys, workdir):
     preset = resources.files("geartrain.perf.cluster") / "presets" / "ethernet-1g.toml"
     (workdir / "two.toml").write_text(preset.read_text().replace('count = "any"', "count = 2"))
-    code, out, err = run_cli(capsys, *BASE, "--cluster", "two.toml", "--ranks", "2,3", "--strategies", "ddp")
+    code, out, err = run_cli(capsys, *BASE, "--cluster", "two.toml", "--workers", "2,3", "--strategies", "ddp")
     assert code == 2 and "3 workers need 3 devices" in err and out == ""
 
 
@@ -187,7 +187,7 @@ def script(tmp_path, monkeypatch):
 
 def test_run_ends_with_a_summary(script, capsys):
     path, given = script
-    code, out, _ = run_cli(capsys, "run", "--ranks", "2", path)
+    code, out, _ = run_cli(capsys, "run", "--workers", "2", path)
     lines = [line.rstrip() for line in out.splitlines()]
     assert code == 0 and given["ranks"] == 2
     assert lines[0] == "the script's output"
@@ -199,8 +199,8 @@ def test_run_ends_with_a_summary(script, capsys):
 
 def test_arguments_after_script_are_passed_through(script, capsys):
     path, given = script
-    rest = ["--ranks", "7", "--json", "--", "-x", "--trace=a", "b c"]
-    assert run_cli(capsys, "run", "--ranks", "3", path, *rest)[0] == 0
+    rest = ["--workers", "7", "--json", "--", "-x", "--trace=a", "b c"]
+    assert run_cli(capsys, "run", "--workers", "3", path, *rest)[0] == 0
     assert given == {"args": rest, "ranks": 3, "timeout": 8.0, "max_restarts": 0}
 
 

@@ -19,7 +19,7 @@ def run_compare_json(capsys, *args):
 
 
 def test_simulated_task_matches_analytical_model_and_writes_files(capsys, tmp_path):
-    flags = ["--task", "digits", "--cluster", "ethernet-10g", "--ranks", "2", "--steps", "3", "--out", str(tmp_path)]
+    flags = ["--task", "digits", "--cluster", "ethernet-10g", "--workers", "2", "--steps", "3", "--out", str(tmp_path)]
     found = run_compare_json(capsys, *flags, "--strategies", STRATEGIES)
     assert len({cell["final_loss"] for cell in found}) == 1  # two workers: the order of summation cannot differ
     for cell in found:
@@ -31,14 +31,14 @@ def test_simulated_task_matches_analytical_model_and_writes_files(capsys, tmp_pa
 
 
 def test_workload_has_times_and_no_losses(capsys):
-    found = run_compare_json(capsys, "--workload", "resnet50", "--ranks", "2", "--strategies", "ddp", "--steps", "2")
+    found = run_compare_json(capsys, "--workload", "resnet50", "--workers", "2", "--strategies", "ddp", "--steps", "2")
     assert found[0]["final_loss"] is None and found[0]["metric"] is None
     assert found[0]["bytes_sent_per_rank"] == 4 * 25_557_032
 
 
 @pytest.mark.multi
 def test_real_and_simulated_results_match(capsys):
-    flags = ["--task", "digits", "--ranks", "2", "--strategies", "ddp", "--steps", "3"]
+    flags = ["--task", "digits", "--workers", "2", "--strategies", "ddp", "--steps", "3"]
     real = run_compare_json(capsys, *flags, "--engine", "real")[0]
     simulated = run_compare_json(capsys, *flags, "--engine", "simulated", "--compute", "roofline")[0]
     same = ("final_loss", "metric", "bytes_sent_per_rank", "messages_per_rank", "steps")

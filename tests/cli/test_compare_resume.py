@@ -14,7 +14,7 @@ from geartrain.run.compare.single_run import CHECKPOINT_DIR
 from geartrain.training.checkpoint.manager import latest_checkpoint
 from tests.printed_text import unwrapped
 
-GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--batch", "64", "--steps", "50"]
+GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--batch", "64", "--steps", "50"]
 GRID += ["--strategies", "ddp,parameter_server:servers=2,peer_to_peer"]
 GRID += ["--checkpoint-every", "5", "--target-loss", "2.25", "--json"]
 
@@ -98,7 +98,7 @@ def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
     few = ["--strategies", "ddp", "--steps", "2", "--out", str(tmp_path)]
     run_cli_json(capsys, *GRID, *few)
     again = ["compare", "--resume", str(tmp_path)]
-    assert run_cli_json(capsys, *again, "--json", "--ranks", "2") == run_cli_json(
+    assert run_cli_json(capsys, *again, "--json", "--workers", "2") == run_cli_json(
         capsys, *again, "--json", "--out", str(tmp_path)
     )
     with pytest.raises(SystemExit) as left:
@@ -108,7 +108,7 @@ def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
 
 
 def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp_path):
-    start = "compare --task digits --cluster ethernet-1g --ranks 1 --strategies single --lr-scales 1e-9,2 --jobs 1"
+    start = "compare --task digits --cluster ethernet-1g --workers 1 --strategies single --lr-scales 1e-9,2 --jobs 1"
     command = [*start.split(), "--target-metric", "0.3", "--out", str(tmp_path), "--json"]
 
     def error_of(*args):
@@ -128,8 +128,8 @@ def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp
 
 
 def test_resume_reuses_measured_op_timings(capsys, tmp_path):
-    local = ["compare", "--task", "digits", "--ranks", "2", "--steps", "2", "--strategies", "single,ddp"]
-    flags = [*local, "--ranks", "1", "--out", str(tmp_path), "--json"]
+    local = ["compare", "--task", "digits", "--workers", "2", "--steps", "2", "--strategies", "single,ddp"]
+    flags = [*local, "--workers", "1", "--out", str(tmp_path), "--json"]
     whole = run_cli_json(capsys, *flags)
     for path in tmp_path.glob("ddp*/run.json"):
         path.unlink()
@@ -158,7 +158,7 @@ def test_user_task_runs_on_real_engine(capsys, workdir):
         "compare",
         "--task",
         "own.py:Mine",
-        "--ranks",
+        "--workers",
         "2",
         "--strategies",
         "ddp",
@@ -183,8 +183,8 @@ def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     """The run resumes from its last checkpoint with the same global batch. Later resumes keep the new size."""
     grid = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--steps", "7", "--checkpoint-every", "5"]
     out = ["--out", str(tmp_path), "--json"]
-    (before,) = run_cli_json(capsys, *grid, "--strategies", strategy, "--ranks", "2", *out)
-    (after,) = run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--ranks", "3", "--json")
+    (before,) = run_cli_json(capsys, *grid, "--strategies", strategy, "--workers", "2", *out)
+    (after,) = run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--workers", "3", "--json")
     assert (before["ranks"], before["steps"], after["ranks"], after["steps"]) == (2, 7, 3, 7)
     (resumed_log,) = tmp_path.glob("*--3/steps.jsonl")
     assert {json.loads(line)["step"] for line in resumed_log.read_text().splitlines()} == {5, 6}

@@ -23,6 +23,7 @@ FLAGS = {
         "--profile",
         "--quick",
         "--ranks",
+        "--workers",
         "--sizes",
         "--task",
         "--trace",
@@ -34,6 +35,7 @@ FLAGS = {
         "--json",
         "--module",
         "--ranks",
+        "--workers",
         "--seed",
         "--steps",
         "--strategies",
@@ -60,6 +62,7 @@ FLAGS = {
         "--overwrite",
         "--plot",
         "--ranks",
+        "--workers",
         "--resume",
         "--seeds",
         "--steps",
@@ -81,6 +84,7 @@ FLAGS = {
         "--overwrite",
         "--timeout",
         "--ranks",
+        "--workers",
         "--torchrun",
         "--trace",
     ],
@@ -102,6 +106,7 @@ FLAGS = {
         "--out",
         "--overwrite",
         "--ranks",
+        "--workers",
         "--statistics",
         "--task",
         "--workload",
@@ -118,6 +123,7 @@ FLAGS = {
         "--compute",
         "--json",
         "--ranks",
+        "--workers",
         "--batch-split",
         "--simulate",
         "--strategies",
@@ -133,6 +139,7 @@ FLAGS = {
         "--overwrite",
         "--timeout",
         "--ranks",
+        "--workers",
         "--trace",
         "-m",
     ],
@@ -144,6 +151,7 @@ FLAGS = {
         "--module",
         "--overwrite",
         "--ranks",
+        "--workers",
         "--gpu",
         "--shapes-only",
         "--share-ranks",
@@ -167,6 +175,7 @@ FLAGS = {
         "--out",
         "--overwrite",
         "--ranks",
+        "--workers",
         "--batch-split",
         "--simulate",
         "--strategies",
@@ -188,6 +197,7 @@ FLAGS = {
         "--out",
         "--overwrite",
         "--ranks",
+        "--workers",
         "--resume",
         "--seed",
         "--steps",
@@ -212,7 +222,9 @@ FLAGS = {
 
 
 def flags(command):
-    return sorted(flag for param in command.params for flag in param.opts if flag.startswith("-") and flag != "--help")
+    return sorted(
+        flag for param in command.params for flag in param.opts if flag.startswith("-") and flag not in ("-h", "--help")
+    )
 
 
 def test_commands_and_flags():

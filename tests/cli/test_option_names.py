@@ -17,8 +17,7 @@ CLI_ONLY = {"details", "json", "out", "overwrite", "plot", "runs", "trace", "tru
 
 def option_names(command):
     """Return the arguments and long flags of a command, spelled as Python parameters."""
-    names = {max(param.opts, key=len).lstrip("-").replace("-", "_") for param in COMMANDS[command].params}
-    return {"workers" if name == "ranks" else name for name in names}
+    return {max(param.opts, key=len).lstrip("-").replace("-", "_") for param in COMMANDS[command].params}
 
 
 @pytest.mark.parametrize("command", ["compare", "predict", "plan", "sweep", "train", "simulate"])

@@ -12,7 +12,7 @@ from geartrain.cli.app import app
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
 from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter
 
-COMPARE = "compare --task digits --cluster ethernet-1g --ranks 2 --strategies ddp --jobs 1"
+COMPARE = "compare --task digits --cluster ethernet-1g --workers 2 --strategies ddp --jobs 1"
 RUN = "ddp--ethernet-1g--2"
 
 
@@ -44,7 +44,7 @@ def out(finished, tmp_path, monkeypatch):
     [
         f"{COMPARE} --out out",
         "compare --resume out --overwrite",
-        "plan --workload alexnet --cluster ethernet-1g --ranks 2 --out out",
+        "plan --workload alexnet --cluster ethernet-1g --workers 2 --out out",
         "sweep --workload alexnet --cluster ethernet-1g --vary ranks=2,4 --out out",
         "validate --only network --out out",
         f"report out/{RUN} --out out/index.html",
@@ -115,7 +115,7 @@ def test_exports_and_reports_replace_files_on_request():
 
 
 def test_step_count_includes_the_steps_before_resizing():
-    (result,) = json.loads(run("compare --resume out --ranks 1 --jobs 1 --json"))
+    (result,) = json.loads(run("compare --resume out --workers 1 --jobs 1 --json"))
     assert result["steps"] == 3
 
 

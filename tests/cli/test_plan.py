@@ -24,7 +24,7 @@ def run(words, capsys):
 
 
 def test_saved_plan_runs_unchanged(tmp_path, capsys):
-    given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--ranks", "2", "--batch", "1024"]
+    given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--workers", "2", "--batch", "1024"]
     code, told = run([*given, "--out", str(tmp_path / "plan"), "--json"], capsys)
     assert code == 0
     found = json.loads(told.out)
@@ -43,14 +43,15 @@ def test_saved_plan_runs_unchanged(tmp_path, capsys):
     plan = tmp_path / "plan" / "plan.toml"
     assert tomllib.loads(plan.read_text())["batch"] == 1024
     assert (
-        run(["predict", "--task", "digits", "--strategies", str(plan), "--ranks", str(found["ranks"])], capsys)[0] == 0
+        run(["predict", "--task", "digits", "--strategies", str(plan), "--workers", str(found["ranks"])], capsys)[0]
+        == 0
     )
 
 
 @pytest.mark.extended
 @pytest.mark.multi
 def test_generated_python_script_trains(tmp_path, capsys):
-    given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--ranks", "2", "--batch", "1024"]
+    given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--workers", "2", "--batch", "1024"]
     assert run([*given, "--compute", "measured", "--out", str(tmp_path)], capsys)[0] == 0
     done = subprocess.run([sys.executable, str(tmp_path / "plan.py")], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
@@ -60,11 +61,11 @@ def test_generated_python_script_trains(tmp_path, capsys):
 
 def test_explanation_ends_with_the_command(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")
-    code, told = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--ranks", "2", "--details"], capsys)
+    code, told = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--details"], capsys)
     assert code == 0
     assert "digits on ethernet-1g with 1 worker: " in told.out
     assert (
-        "geartrain compare --task digits --cluster ethernet-1g --ranks 1 --batch 64 --strategies single"
+        "geartrain compare --task digits --cluster ethernet-1g --workers 1 --batch 64 --strategies single"
         in unwrapped(told.out)
     )
 
@@ -73,8 +74,8 @@ def test_explanation_ends_with_the_command(capsys, monkeypatch):
     ("words", "message"),
     [
         (["--task", "digits", "--min-efficiency", "1.2"], "--min-efficiency 1.2 is out of range"),
-        (["--task", "digits", "--ranks", "0"], "needs at least 1 worker"),
-        (["--task", "digits", "--ranks", "8", "--batch", "4"], "leaves some of 8 workers without a sample"),
+        (["--task", "digits", "--workers", "0"], "needs at least 1 worker"),
+        (["--task", "digits", "--workers", "8", "--batch", "4"], "leaves some of 8 workers without a sample"),
         (["--task", "digits", "--tokens", "many"], "write it like 50M"),
         (["--task", "digits", "--tokens", "1B"], "does not read tokens"),
         (["--task", "digits", "--max-time", "1h"], "as --tokens"),
@@ -83,7 +84,7 @@ def test_explanation_ends_with_the_command(capsys, monkeypatch):
         (["--task", "digits", "--gpu", "h100", "--price", "a100=2"], "add it to --gpu"),
         (["--task", "digits", "--gpu", "h100", "--price", "nan"], "not a positive number"),
         (["--task", "digits", "--emit", "deepsped"], "deepspeed"),
-        (["--ranks", "2"], "give either --task or --workload"),
+        (["--workers", "2"], "give either --task or --workload"),
         (["--task", "digits", "--statistics", "nowhere"], "there is no comparison to resume"),
     ],
 )

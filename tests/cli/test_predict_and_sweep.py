@@ -43,7 +43,7 @@ def run(capsys):
 
 
 def test_predict_json(run):
-    code, out, _ = run("predict", *DIGITS, "--ranks", "1,2", "--json")
+    code, out, _ = run("predict", *DIGITS, "--workers", "1,2", "--json")
     told = json.loads(out)
     assert (code, told["format"], told["failed"]) == (0, 1, [])
     assert [(one["strategy"], one["ranks"], one["batch"]) for one in told["predictions"]] == [
@@ -58,7 +58,7 @@ def test_predict_json(run):
 
 
 def test_predict_text(run):
-    code, out, _ = run("predict", *DIGITS, "--ranks", "2", "--strategies", "ddp,dear", "--batch", "10", "--details")
+    code, out, _ = run("predict", *DIGITS, "--workers", "2", "--strategies", "ddp,dear", "--batch", "10", "--details")
     assert code == 0
     assert "digits on ethernet-10g, analytical model, compute model: fitted" in out
     assert "ddp on ethernet-10g with 2 workers: " in out
@@ -88,15 +88,15 @@ def test_unmodeled_lookup_skew_is_noted_once():
 
 
 def test_predict_labels_simulated_and_analytical_results(run):
-    _, closed, _ = run("predict", *DIGITS, "--ranks", "2", "--json")
-    _, simulated, _ = run("predict", *DIGITS, "--ranks", "2", "--simulate", "--json")
+    _, closed, _ = run("predict", *DIGITS, "--workers", "2", "--json")
+    _, simulated, _ = run("predict", *DIGITS, "--workers", "2", "--simulate", "--json")
     one, other = (json.loads(text)["predictions"][0] for text in (closed, simulated))
     assert (one["estimator"], other["estimator"]) == ("analytical model", "simulated")
     assert other["step_time"] == pytest.approx(one["step_time"], rel=0.02)
 
 
 def test_infeasible_run_is_reported_and_others_continue(run):
-    code, out, _ = run("predict", *DIGITS, "--ranks", "1,2", "--strategies", "single", "--json")
+    code, out, _ = run("predict", *DIGITS, "--workers", "1,2", "--strategies", "single", "--json")
     told = json.loads(out)
     assert (code, len(told["predictions"]), len(told["failed"])) == (1, 1, 1)
     assert told["failed"][0]["ranks"] == 2 and "trains in one process" in told["failed"][0]["error"]
@@ -105,7 +105,7 @@ def test_infeasible_run_is_reported_and_others_continue(run):
 def test_out_of_memory_prediction_exits_with_code_1(run, tmp_path):
     small = tmp_path / "small.toml"
     small.write_text(SMALL)
-    code, out, _ = run("predict", "--task", "digits", "--cluster", str(small), "--ranks", "1")
+    code, out, _ = run("predict", "--task", "digits", "--cluster", str(small), "--workers", "1")
     assert code == 1
     assert "memory: worker 0 needs " in out and "more than its device has" in out
 
@@ -118,8 +118,8 @@ def test_out_of_memory_prediction_exits_with_code_1(run, tmp_path):
         (("--task", "resnet50"), "--workload resnet50"),
         ((*DIGITS, "--batch", "8", "--batch-per-worker", "4"), "give one of them"),
         ((*DIGITS, "--batch", "0"), "at least 1 sample"),
-        ((*DIGITS, "--ranks", "2,x"), "not a list of integers"),
-        ((*DIGITS, "--ranks", "0"), "at least 1 worker"),
+        ((*DIGITS, "--workers", "2,x"), "not a list of integers"),
+        ((*DIGITS, "--workers", "0"), "at least 1 worker"),
         ((*DIGITS, "--compute", "magic"), "compute model"),
         ((*DIGITS, "--strategies", "sync"), "strategy"),
         (("--task", "digits", "--cluster", "ethernet-10"), "ethernet-10g"),
@@ -132,7 +132,16 @@ def test_predict_rejects_invalid_options(run, words, message):
 
 def test_sweep_writes_files_and_prints_winner(run, tmp_path):
     names = "ddp,parameter_server:servers=2,dear"
-    words = ("sweep", *DIGITS, "--strategies", names, "--vary", "links.bandwidth=1Mbit/s..100Gbit/s:6", "--ranks", "4")
+    words = (
+        "sweep",
+        *DIGITS,
+        "--strategies",
+        names,
+        "--vary",
+        "links.bandwidth=1Mbit/s..100Gbit/s:6",
+        "--workers",
+        "4",
+    )
     code, out, err = run(*words, "--out", str(tmp_path / "out"))
     assert code == 0
     assert "index.html" in err

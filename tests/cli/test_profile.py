@@ -42,7 +42,7 @@ def test_a_trace_becomes_a_profile(tmp_path, trace, capsys):
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        (["--profile", "here.json", "--ranks", "2", "--out", "x.toml"], "leave out --ranks, --out"),
+        (["--profile", "here.json", "--workers", "2", "--out", "x.toml"], "leave out --workers, --out"),
         (["--profile", "here.toml"], "ends in .json"),
         (["--trace", "trace.json"], "give --profile FILE.json"),
         (["--task", "digits"], "give --profile FILE.json"),

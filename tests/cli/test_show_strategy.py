@@ -5,8 +5,8 @@ from dataclasses import fields
 
 import pytest
 
-from geartrain.cli.commands.show_strategy import REQUIREMENT_DESCRIPTIONS, describe_strategy
 from geartrain.cli.main import main
+from geartrain.cli.show_strategy import REQUIREMENT_DESCRIPTIONS, describe_strategy
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.core.strategy import Requirements
 from tests.printed_text import unwrapped

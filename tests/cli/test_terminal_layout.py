@@ -18,20 +18,20 @@ DIGITS = "--task digits --cluster ethernet-1g"
 STRATEGIES = "--strategies ddp,parameter_server:servers=2,chunk_size=64KiB,overlap=true"
 
 FIRST_LINES = {
-    f"compare {DIGITS} {STRATEGIES} --ranks 2 --steps 2 --jobs 1": "ddp wins",
-    f"compare {DIGITS} --strategies ddp --ranks 2 --steps 2 --seeds 0,1 --jobs 1": "ddp takes",
+    f"compare {DIGITS} {STRATEGIES} --workers 2 --steps 2 --jobs 1": "ddp wins",
+    f"compare {DIGITS} --strategies ddp --workers 2 --steps 2 --seeds 0,1 --jobs 1": "ddp takes",
     "compare --workload alexnet --cluster ethernet-1g --strategies single --ranks 1 --batch 99999 --steps 1 --jobs 1": (
         "1 of 1 run would not fit in memory"
     ),
-    f"predict {DIGITS} --ranks 2": "A step takes",
-    f"predict {DIGITS},ethernet-10g {STRATEGIES} --ranks 2,4": "Fastest is",
-    "predict --workload alexnet --gpu t4 --ranks 1 --batch 8192": "Does not fit in memory",
+    f"predict {DIGITS} --workers 2": "A step takes",
+    f"predict {DIGITS},ethernet-10g {STRATEGIES} --workers 2,4": "Fastest is",
+    "predict --workload alexnet --gpu t4 --workers 1 --batch 8192": "Does not fit in memory",
     f"sweep {DIGITS} {STRATEGIES} --vary links.bandwidth=1Gbit/s..10Gbit/s:3": "Fastest",
-    f"plan {DIGITS} --ranks 1 --batch 8": "digits on ethernet-1g with 1 worker: ",
+    f"plan {DIGITS} --workers 1 --batch 8": "digits on ethernet-1g with 1 worker: ",
     f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: accuracy",
     "check --task digits --steps 2": r"\d+ checks passed",
     "validate --quick --only network": "All checked accuracy targets are met",
-    "calibrate --engine simulated --cluster ethernet-1g --ranks 2 --quick": "Links: ",
+    "calibrate --engine simulated --cluster ethernet-1g --workers 2 --quick": "Links: ",
     "doctor": "Nothing wrong was found",
     "strategies": "exact: ",
     "clusters": r"\d+ clusters",
@@ -72,8 +72,8 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
 @pytest.mark.parametrize(
     ("command", "advice"),
     [
-        ("simulate --nproc_per_node 2 train.py", "--ranks N"),
-        ("simulate --rank 2 train.py", "Possible options: --ranks"),
+        ("simulate --nproc_per_node 2 train.py", "--workers N"),
+        ("simulate --rank 2 train.py", "Possible options: --workers"),
         ("compare --task mine.py", "mine.py:NAME"),
         ("compare --task digits --seeds 0", "--seeds 0,"),
         ("compare --task digits --strategies DILOCO", "did you mean 'diloco'"),

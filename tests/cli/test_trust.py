@@ -24,7 +24,7 @@ def test_resume_requires_trust_for_saved_python_file(tmp_path, capfd):
         "with Path(__file__).with_suffix('.log').open('a') as file:\n    file.write('ran ')\n"
         "class Mine(Single):\n    name = 'mine'\n"
     )
-    options = ("--task", "digits", "--strategies", f"{mine}:Mine", "--ranks", 1, "--steps", 1)
+    options = ("--task", "digits", "--strategies", f"{mine}:Mine", "--workers", 1, "--steps", 1)
     assert run(*options, "--out", folder) == 0
     loader._load_module.cache_clear()  # as in another process
     assert run("--resume", folder) == 2
@@ -41,7 +41,7 @@ def test_resume_requires_trust_to_download_a_model(tmp_path, capfd, monkeypatch)
         raise TaskError("reached the Hub")
 
     monkeypatch.setattr(CausalLM, "__post_init__", download)
-    assert run("--task", "digits", "--strategies", "single", "--ranks", 1, "--steps", 1, "--out", tmp_path) == 0
+    assert run("--task", "digits", "--strategies", "single", "--workers", 1, "--steps", 1, "--out", tmp_path) == 0
     grid = read_comparison_config(tmp_path)
     grid["asked"]["task"] = task = "causal-lm:model=somebody/model,text=a.txt"
     (tmp_path / "grid.json").write_bytes(checksummed_json(grid))

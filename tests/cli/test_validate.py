@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from geartrain.cli.commands.validate import parse_only_flag
 from geartrain.cli.main import main
+from geartrain.cli.validation import parse_only_flag
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE
 

@@ -95,7 +95,7 @@ def run(capsys):
 
 
 def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
-    command = "compare --task digits --strategies ddp,gathered --cluster ethernet-1g --ranks 2 --steps 2 --json"
+    command = "compare --task digits --strategies ddp,gathered --cluster ethernet-1g --workers 2 --steps 2 --json"
     plain, gathered = json.loads(run(command, "--out", tmp_path / "run"))
     assert gathered["final_loss"] == plain["final_loss"]
     assert gathered["analytical_step_time"] is None
@@ -104,7 +104,7 @@ def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
 
 
 def test_new_strategy_is_simulated_by_predict_and_plan(run):
-    asked = "--task digits --strategies ddp,gathered --cluster ethernet-1g --ranks 4 --json"
+    asked = "--task digits --strategies ddp,gathered --cluster ethernet-1g --workers 4 --json"
     plain, gathered = json.loads(run("predict " + asked))["predictions"]
     assert (plain["estimator"], gathered["estimator"]) == ("analytical model", "simulated")
     assert gathered["bytes_sent_per_rank"] == pytest.approx(2 * plain["bytes_sent_per_rank"], rel=1e-6)

@@ -112,12 +112,31 @@ def device(random, folder):
 
 
 def predict_cluster(random, folder):
-    return ["predict", "--workload", _model(folder), "--ranks", "1,3", "--cluster", _cluster(random, folder), "--json"]
+    return [
+        "predict",
+        "--workload",
+        _model(folder),
+        "--workers",
+        "1,3",
+        "--cluster",
+        _cluster(random, folder),
+        "--json",
+    ]
 
 
 def strategy(random, folder):
     text = mutations.text(random, random.choice(random.choice(STRATEGIES).split(",dear:")[:1]))
-    return ["predict", "--workload", _model(folder), "--cluster", "ethernet-10g", "--ranks", "4", "--strategies", text]
+    return [
+        "predict",
+        "--workload",
+        _model(folder),
+        "--cluster",
+        "ethernet-10g",
+        "--workers",
+        "4",
+        "--strategies",
+        text,
+    ]
 
 
 def one_strategy(random, folder):
@@ -127,11 +146,11 @@ def one_strategy(random, folder):
 def strategy_file(random, folder):
     text = 'ranks = 4\nbatch = 128\n[strategy]\nname = "ddp"\nbucket_size = "25 MiB"\noverlap = false\n'
     (folder / "plan.toml").write_text(mutations.text(random, text), encoding="utf-8")
-    return ["predict", "--workload", _model(folder), "--ranks", "2", "--strategies", str(folder / "plan.toml")]
+    return ["predict", "--workload", _model(folder), "--workers", "2", "--strategies", str(folder / "plan.toml")]
 
 
 def numbers(random, folder):
-    flags = "--ranks 2,4 --batch 64 --compute roofline:efficiency=0.5 --cluster local,ethernet-1g"
+    flags = "--workers 2,4 --batch 64 --compute roofline:efficiency=0.5 --cluster local,ethernet-1g"
     return ["predict", "--workload", _model(folder), *mutations.text(random, flags).split(" ")]
 
 
@@ -139,7 +158,7 @@ def workload(random, folder):
     settings = random.choice(
         ("width=16,depth=1", "dtype=bf16,activation_checkpoint=blocks", "optimizer=adamw,dtype=bf16_mixed")
     )
-    return ["predict", "--workload", mutations.text(random, f"{_model(folder)}:{settings}"), "--ranks", "1"]
+    return ["predict", "--workload", mutations.text(random, f"{_model(folder)}:{settings}"), "--workers", "1"]
 
 
 def _mutate_within_limit(mutated, number, most):
@@ -159,24 +178,32 @@ def configuration(random, folder):
     llama |= {"intermediate_size": 32, "vocab_size": 64, "max_position_embeddings": 8}
     text = _mutate_within_limit(lambda: mutations.data(random, random.choice((config, llama))), r'_layers?": (\d+)', 16)
     (folder / "config.json").write_text(text, encoding="utf-8")
-    return ["predict", "--workload", f"hf:{folder / 'config.json'}", "--ranks", "1"]
+    return ["predict", "--workload", f"hf:{folder / 'config.json'}", "--workers", "1"]
 
 
 def compute(random, folder):
     text = mutations.text(random, random.choice(COMPUTE[:3]))
-    return ["predict", "--workload", _model(folder), "--ranks", "1", "--compute", text]
+    return ["predict", "--workload", _model(folder), "--workers", "1", "--compute", text]
 
 
 def profile(random, folder):
     data = json.loads((BUILTIN_PROFILES_DIR / random.choice(("v100.json", "a100.json"))).read_text())
     data["table"] = _times()
     (folder / "device.json").write_text(mutations.data(random, data), encoding="utf-8")
-    return ["predict", "--workload", _model(folder), "--ranks", "1,2", "--compute", f"profile:{folder / 'device.json'}"]
+    return [
+        "predict",
+        "--workload",
+        _model(folder),
+        "--workers",
+        "1,2",
+        "--compute",
+        f"profile:{folder / 'device.json'}",
+    ]
 
 
 def table(random, folder):
     (folder / "times.json").write_text(mutations.data(random, _times()), encoding="utf-8")
-    return ["predict", "--workload", _model(folder), "--ranks", "1,2", "--compute", f"table:{folder / 'times.json'}"]
+    return ["predict", "--workload", _model(folder), "--workers", "1,2", "--compute", f"table:{folder / 'times.json'}"]
 
 
 def _times():
@@ -192,7 +219,7 @@ def sweep(random, folder):
         _mutate_within_limit(lambda: mutations.text(random, random.choice(VARIED)), r"(\d+)", 9_999) for _ in several
     ]
     flags = [part for text in vary for part in ("--vary", text)]
-    return ["sweep", "--workload", _model(folder), "--strategies", "ddp,dear", "--ranks", "2", *flags]
+    return ["sweep", "--workload", _model(folder), "--strategies", "ddp,dear", "--workers", "2", *flags]
 
 
 def trace(random, folder):
@@ -229,7 +256,7 @@ _RUN_FILES = (f"{RUN}/run.json", f"{RUN}/run.json", f"{RUN}/steps.jsonl", f"{RUN
 @cache
 def _comparison_files():
     """Return the files of a finished comparison by name, with a fault and a restart added to its run."""
-    command = "compare --task digits --strategies ddp --ranks 2 --steps 11 --target-loss 9 --jobs 1 --out"
+    command = "compare --task digits --strategies ddp --workers 2 --steps 11 --target-loss 9 --jobs 1 --out"
     with tempfile.TemporaryDirectory() as folder:
         code, output = call([*command.split(), folder])
         assert code == 0, output
@@ -290,7 +317,7 @@ def resume(random, folder):
 
 def statistics(random, folder):
     runs = _damage_one(random, write_comparison(folder / "runs"), ("grid.json", "compare.json"))
-    return ["plan", "--workload", _model(folder), "--cluster", "ethernet-1g", "--ranks", "2", "--statistics", runs]
+    return ["plan", "--workload", _model(folder), "--cluster", "ethernet-1g", "--workers", "2", "--statistics", runs]
 
 
 def validation(random, folder):
@@ -302,12 +329,12 @@ def transformers_config(random, folder):
 
     text = _mutate_within_limit(lambda: mutations.data(random, QWEN2), r'_layers": (\d+)', 16)
     (folder / "config.json").write_text(text, encoding="utf-8")
-    return ["predict", "--workload", f"hf:{folder / 'config.json'}:seq_len=8", "--ranks", "1"]
+    return ["predict", "--workload", f"hf:{folder / 'config.json'}:seq_len=8", "--workers", "1"]
 
 
 def plan(random, folder):
-    text = "--ranks 2 --batch 8 --min-efficiency 0.5 --cluster ethernet-1g"
-    flags = _mutate_within_limit(lambda: mutations.text(random, text), r"--ranks (\d+)", 99)
+    text = "--workers 2 --batch 8 --min-efficiency 0.5 --cluster ethernet-1g"
+    flags = _mutate_within_limit(lambda: mutations.text(random, text), r"--workers (\d+)", 99)
     return ["plan", "--workload", _model(folder), *flags.split(" ")]
 
 

@@ -15,8 +15,8 @@ from tests.printed_text import unwrapped
 from tests.report.run_folders import write_validation
 
 EXPORT, RESUME = "export runs --to csv:tables", "compare --resume runs --jobs 1"
-PREDICT = "predict --workload model.py:small --ranks 1"
-PLAN = "plan --workload model.py:small --cluster ethernet-1g --ranks 2 --statistics runs"
+PREDICT = "predict --workload model.py:small --workers 1"
+PLAN = "plan --workload model.py:small --cluster ethernet-1g --workers 2 --statistics runs"
 PROFILE, CONFIG = f"{PREDICT} --compute profile:v100.json", "predict --workload hf:qwen2.json"
 IMPORT = "calibrate --profile new.json --device t4 --trace trace.json"
 
@@ -43,7 +43,7 @@ def valid_files(tmp_path, monkeypatch):
         ("report checked", "checked/validation.json", "sections.network.columns", "abc", "a list"),
         (EXPORT, f"runs/{RUN}/run.json", "config", [], "an object"),
         (EXPORT, f"runs/{RUN}/trace.json.gz", "traceEvents[3].pid", "0", "an integer"),
-        (RESUME, "runs/grid.json", "asked.ranks", 2, "a string"),
+        (RESUME, "runs/grid.json", "asked.workers", 2, "a string"),
         (RESUME, "runs/grid.json", "files", [], "an object"),
         (RESUME, "runs/baselines.json", "local", "fast", "a number"),
         (RESUME, "runs/compute.json", "entries[1].seconds", -1, "a number greater than or equal to 0"),

@@ -172,7 +172,7 @@ def test_a_changed_file_is_read_again(workdir):
 
 def test_compare_simulates_workload_string(workdir, capsys):
     text = f"hf:{config_file(workdir, 'llama').name}:seq_len=6,dtype=bf16_mixed,activation_checkpoint=blocks"
-    words = ["compare", "--workload", text, "--cluster", "dgx-a100", "--ranks", "2", "--strategies", "ddp"]
+    words = ["compare", "--workload", text, "--cluster", "dgx-a100", "--workers", "2", "--strategies", "ddp"]
     with pytest.raises(SystemExit) as left:
         main([*words, "--json"])
     assert not left.value.code

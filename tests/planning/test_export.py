@@ -42,7 +42,7 @@ def test_all_export_formats_round_trip(text, tmp_path):
     assert words[:2] == ["geartrain", "compare"]
     given = dict(zip(words[2::2], words[3::2], strict=True))
     assert parse(given.pop("--strategies")) == plan.best.strategy
-    assert given == {"--workload": "resnet18", "--cluster": "ethernet-10g", "--ranks": "4", "--batch": "8"}
+    assert given == {"--workload": "resnet18", "--cluster": "ethernet-10g", "--workers": "4", "--batch": "8"}
 
     table = tomllib.loads(as_toml(plan, NAMES))
     assert from_table(table.pop("strategy")) == plan.best.strategy

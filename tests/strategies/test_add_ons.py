@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import geartrain
-from geartrain.cli.commands import list_builtins
+from geartrain.cli import listings
 from geartrain.common.errors import UnknownNameError
 from geartrain.models.tasks.registry import TASKS, get_task
 from geartrain.strategies import STRATEGY_REGISTRY, parse
@@ -40,8 +40,8 @@ def install(tmp_path, monkeypatch):
 def test_an_installed_package_adds_a_strategy_and_a_task(install):
     install(tomllib.loads((EXAMPLE / "pyproject.toml").read_text())["project"]["entry-points"])
     assert str(parse("half_sum:bucket_size=1KiB")) == "half_sum:bucket_size=1KiB"
-    assert {"name": "line", "summary": "Find the line y = 2 x + 1", "source": "an example"} in list_builtins.task_rows()
-    assert next(row for row in list_builtins.strategy_rows() if row["name"] == "half_sum")["summary"].startswith(
+    assert {"name": "line", "summary": "Find the line y = 2 x + 1", "source": "an example"} in listings.task_rows()
+    assert next(row for row in listings.strategy_rows() if row["name"] == "half_sum")["summary"].startswith(
         "Sums gradients"
     )
     table = geartrain.compare(

@@ -1,1 +1,1 @@
-"""One module per command of the command line."""
+"""One file for each command. They import PyTorch only when they run, so that `--help` is fast."""

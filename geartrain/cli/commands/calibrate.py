@@ -1,4 +1,4 @@
-"""The `geartrain calibrate` command. Slow imports are deferred to keep `--help` fast."""
+"""The `geartrain calibrate` command."""
 
 from __future__ import annotations
 
@@ -12,10 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from geartrain.cli.flags import DetailsFlag, JsonFlag, OverwriteFlag
 from geartrain.cli.output import (
-    DetailsFlag,
-    JsonFlag,
-    OverwriteFlag,
     print_json,
     print_notes,
     print_text,
@@ -39,7 +37,7 @@ if TYPE_CHECKING:
 
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain calibrate --ranks 2 --out lab.toml\n\n"
+    "geartrain calibrate --workers 2 --out lab.toml\n\n"
     "torchrun --nnodes 2 --nproc-per-node 8 ... -m geartrain calibrate --out lab.toml\n\n"
     "geartrain calibrate --profile here.json --task digits --batch 64\n\n"
     "geartrain calibrate --engine emulated --cluster examples/clusters/slow-office.toml --quick"
@@ -55,7 +53,7 @@ _OP_TIMING_BATCH_SIZE = 32
 
 
 def calibrate(
-    ranks: Annotated[
+    workers: Annotated[
         int | None,
         typer.Option(
             metavar="N",
@@ -127,7 +125,7 @@ def calibrate(
     Each measured collective is shown next to its simulated time, so you can judge the quality of the fit.
     """
     if any(flag is not None for flag in (profile, trace, device, task, batch)):
-        network_flags = {"--ranks": ranks, "--cluster": cluster, "--sizes": sizes, "--out": out}
+        network_flags = {"--workers": workers, "--cluster": cluster, "--sizes": sizes, "--out": out}
         conflicting_flags = [name for name, value in network_flags.items() if value is not None] + ["--engine"] * (
             engine != "real"
         )
@@ -137,7 +135,7 @@ def calibrate(
             raise ConfigurationError(
                 "--trace, --device, --task and --batch make a profile; give --profile FILE.json to write it to"
             )
-        from geartrain.cli.commands import profile as profiling
+        from geartrain.cli import profile as profiling
 
         profile_options = profiling.ProfileOptions(
             out=profile,
@@ -152,7 +150,7 @@ def calibrate(
         raise typer.Exit(profiling.make_device_profile(profile_options, as_json, details))
 
     options = CalibrateOptions(
-        ranks=ranks, engine=engine, cluster=cluster, sizes=sizes, out=out, overwrite=overwrite, quick=quick
+        ranks=workers, engine=engine, cluster=cluster, sizes=sizes, out=out, overwrite=overwrite, quick=quick
     )
     raise typer.Exit(run_calibration(options, as_json, details))
 
@@ -216,7 +214,7 @@ def _validate_options(options: CalibrateOptions) -> Cluster | None:
     if options.engine not in ENGINES:
         raise UnknownNameError("engine", options.engine, ENGINES)
     if options.ranks is not None and options.ranks < 1:
-        raise ConfigurationError(f"--ranks {options.ranks}: give at least 1; at least 2 to measure the network")
+        raise ConfigurationError(f"--workers {options.ranks}: give at least 1; at least 2 to measure the network")
     if options.out is not None:
         _check_output_path(options.out, options.overwrite)
     if options.engine == "real":
@@ -307,7 +305,7 @@ def _open_benchmark_runner(
 def _check_launcher_ranks(options: CalibrateOptions, ctx: Any) -> Any:
     if options.ranks not in (None, ctx.num_workers):
         raise ConfigurationError(
-            f"--ranks {options.ranks}, but the launcher started {ctx.num_workers} process(es); leave --ranks out"
+            f"--workers {options.ranks}, but the launcher started {ctx.num_workers} process(es); leave --workers out"
         )
     return ctx
 

@@ -1,4 +1,4 @@
-"""The `geartrain check` command. Slow imports are deferred to keep `--help` fast."""
+"""The `geartrain check` command."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from typing import Annotated, Any
 
 import typer
 
-from geartrain.cli.output import JsonFlag, output_to_stderr, print_json, stdout_console
+from geartrain.cli.flags import JsonFlag
+from geartrain.cli.output import output_to_stderr, print_json, stdout_console
 from geartrain.common.errors import ConfigurationError
 
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain check --ranks 4 train.py --epochs 2\n\n"
+    "geartrain check --workers 4 train.py --epochs 2\n\n"
     "geartrain check --ignore no-reshuffle --json -m my_package.train\n\n"
     "geartrain check --task my_task.py:task --strategies ddp,fsdp,pipeline"
 )
@@ -37,7 +38,7 @@ def check(
     strategies: Annotated[
         str | None, typer.Option(metavar="LIST", help="Strategies, comma-separated. (default: ddp)")
     ] = None,
-    ranks: Annotated[int, typer.Option(metavar="N", help="Number of workers; servers are extra.")] = 2,
+    workers: Annotated[int, typer.Option(metavar="N", help="Number of workers; servers are extra.")] = 2,
     batch: Annotated[int | None, typer.Option(metavar="N", help="Global batch size. (default: 8 per worker)")] = None,
     steps: Annotated[
         int | None, typer.Option(metavar="N", help="Steps per run. (default: up to 100 for a script, 6 for a task)")
@@ -68,7 +69,7 @@ def check(
     from geartrain.run.conformance.check import check as check_task
     from geartrain.scripts.check.check import check_script
 
-    options = _drop_unset_options(workers=ranks, steps=steps, seed=seed, cluster=cluster)
+    options = _drop_unset_options(workers=workers, steps=steps, seed=seed, cluster=cluster)
     report: Result
     if script is None:
         report = check_task(**task_options, **options, progress=True)

@@ -1,70 +1,76 @@
-"""Implements `geartrain emulate`: runs a script on an emulated cluster and cleans up after crashed runs."""
+"""The `geartrain emulate` command."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from pathlib import Path
+from typing import Annotated
 
-from geartrain.cli.commands.run_script import run_script_and_print_summary
-from geartrain.cli.output import print_notes
-from geartrain.common.errors import ConfigurationError
-from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.run.engines import describe_emulation_accuracy
-from geartrain.scripts.result import validate_script_launch_args
+import typer
+
+from geartrain.cli.flags import (
+    DetailsFlag,
+    JsonFlag,
+    OverwriteFlag,
+    ScriptArguments,
+    TimeoutFlag,
+    TraceFileFlag,
+)
+
+HELP_EPILOG = (
+    "Examples:\n\n"
+    "geartrain emulate --cluster slow-link.toml --workers 4 train.py --epochs 2\n\n"
+    "geartrain emulate --clean"
+)
 
 
 def emulate(
-    script: str | None,
-    args: Sequence[str],
-    *,
-    cluster: str,
-    ranks: int,
-    compute: str | None,
-    torchrun: bool,
-    clean: bool,
-    timeout: str | None,
-    trace: Path | None,
-    overwrite: bool,
-    as_json: bool,
-    details: bool,
-) -> int:
-    """Run a script in network namespaces with throttled links, print a summary, and return the exit code."""
-    if clean:
-        _remove_stale_runs()
-        if script is None:
-            return 0
-    if script is None:
-        raise ConfigurationError("give a SCRIPT to run, or --clean to remove what crashed runs have left")
-    validate_script_launch_args(script, ranks, trace=trace, overwrite=overwrite)
-    from geartrain.engines.emulated.engine import emulate_script
-    from geartrain.engines.emulated.spawn import StartMethod
-    from geartrain.engines.launch.local_launcher import parse_timeout
-    from geartrain.perf.cluster import load_cluster
-    from geartrain.perf.compute.parser import parse_compute
+    script: Annotated[
+        str | None, typer.Argument(metavar="[SCRIPT]", help="A Python file written for torchrun.", show_default=False)
+    ] = None,
+    args: ScriptArguments = None,
+    cluster: Annotated[
+        str, typer.Option(metavar="NAME|FILE", help="A preset (geartrain clusters), TOML or nccl-tests file.")
+    ] = "ethernet-1g",
+    workers: Annotated[int, typer.Option(metavar="N", help="Number of ranks.")] = 4,
+    trace: TraceFileFlag = None,
+    overwrite: OverwriteFlag = False,
+    compute: Annotated[
+        str | None,
+        typer.Option(
+            metavar="MODEL",
+            help="Sleep for what computing would take on the cluster's devices: fitted, roofline, "
+            '"constant:10 us" per operation, table:FILE, profile:FILE. (default: it takes what this machine takes)',
+        ),
+    ] = None,
+    torchrun: Annotated[
+        bool, typer.Option("--torchrun", help="Start the ranks with torchrun on each node; slower than the default.")
+    ] = False,
+    clean: Annotated[
+        bool,
+        typer.Option("--clean", help="Remove processes and networks left by crashed runs, then run SCRIPT if given."),
+    ] = False,
+    timeout: TimeoutFlag = None,
+    details: DetailsFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Run a torchrun script as real processes on this machine, with the cluster's bandwidth and latency.
 
-    seconds = parse_timeout(timeout)
-    start: StartMethod = "torchrun" if torchrun else "fork"
-    resolved_cluster = load_cluster(cluster)
-    compute_model = parse_compute(compute) if compute else None
+    Linux only; needs root, or the right to create user namespaces. Options go before SCRIPT.
+    """
+    from geartrain.cli import emulation as emulating
 
-    def run() -> RunRecord:
-        record = emulate_script(
-            script, args, cluster=resolved_cluster, ranks=ranks, compute=compute_model, timeout=seconds, start=start
+    raise typer.Exit(
+        emulating.emulate(
+            script,
+            args or [],
+            cluster=cluster,
+            ranks=workers,
+            compute=compute,
+            torchrun=torchrun,
+            clean=clean,
+            timeout=timeout,
+            trace=trace,
+            overwrite=overwrite,
+            as_json=as_json,
+            details=details,
         )
-        print_notes(*describe_emulation_accuracy(record.emulation))
-        return record
-
-    return run_script_and_print_summary(run, trace, as_json, details)
-
-
-def _remove_stale_runs() -> None:
-    from geartrain.engines.launch.cleanup import remove_stale_runs
-
-    removed = remove_stale_runs()
-    for stale_run in removed:
-        print_notes(
-            f"removed run {stale_run.run_id}: {stale_run.num_killed_processes} process(es) ended, and "
-            f"their networks removed"
-        )
-    if not removed:
-        print_notes("nothing to remove: no crashed run of this user")
+    )

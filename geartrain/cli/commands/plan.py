@@ -1,4 +1,4 @@
-"""The `geartrain plan` command. Slow imports are deferred to keep `--help` fast."""
+"""The `geartrain plan` command."""
 
 from __future__ import annotations
 
@@ -7,11 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from geartrain.cli.commands.predict import ComputeModelFlag, FrameworkFlag, TaskFlag
+from geartrain.cli.flags import ComputeModelFlag, DetailsFlag, FrameworkFlag, JsonFlag, OverwriteFlag, TaskFlag
 from geartrain.cli.output import (
-    DetailsFlag,
-    JsonFlag,
-    OverwriteFlag,
     print_json,
     print_notes,
     stdout_console,
@@ -28,10 +25,10 @@ _COMMON_SEQ_LEN = 2048  # of fine-tuning data, which is usually shorter than the
 
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain plan --workload llama3-8b --gpu h100 --ranks 64 --tokens 100B\n\n"
+    "geartrain plan --workload llama3-8b --gpu h100 --workers 64 --tokens 100B\n\n"
     "geartrain plan --workload llama3-8b:tuning=lora,seq_len=2048 --tokens 50M --emit accelerate\n\n"
-    "geartrain plan --workload qwen3-32b --gpu h100,b200 --ranks 32,64 --price h100=2.5\n\n"
-    "geartrain plan --workload resnet50 --cluster ethernet-10g --ranks 16 --details"
+    "geartrain plan --workload qwen3-32b --gpu h100,b200 --workers 32,64 --price h100=2.5\n\n"
+    "geartrain plan --workload resnet50 --cluster ethernet-10g --workers 16 --details"
 )
 
 
@@ -59,7 +56,7 @@ def plan(
             "ethernet-10g)",
         ),
     ] = None,
-    ranks: Annotated[
+    workers: Annotated[
         str | None,
         typer.Option(
             metavar="LIST",
@@ -128,12 +125,12 @@ def plan(
     if len(workload or ()) > 1 or completed_steps is not None:
         if not workload or task or cluster or max_time or price or emit or min_efficiency or statistics or details:
             raise ConfigurationError(
-                "a schedule of trials needs --workload, and takes only --gpu, --ranks, --batch, --tokens, "
+                "a schedule of trials needs --workload, and takes only --gpu, --workers, --batch, --tokens, "
                 "--completed-steps, --framework, --compute, --out and --json"
             )
         options = {"gpu": gpu, "batch": batch, "tokens": tokens, "framework": framework, "compute": compute}
         steps = None if completed_steps is None else parse_int_list("--completed-steps", completed_steps, "900,0")
-        _print_trial_schedule(workload, ranks, {**options, "completed_steps": steps}, out, overwrite, as_json)
+        _print_trial_schedule(workload, workers, {**options, "completed_steps": steps}, out, overwrite, as_json)
         return
     if out is None and emit in EMIT_TARGETS:
         out = Path(f"plan-{emit}")
@@ -143,7 +140,7 @@ def plan(
             task=task,
             gpu=gpu,
             cluster=cluster,
-            workers=None if ranks is None else parse_worker_counts(ranks),
+            workers=None if workers is None else parse_worker_counts(workers),
             batch=batch,
             tokens=tokens,
             max_time=max_time,
@@ -160,8 +157,8 @@ def plan(
             print_display_items(stdout_console(), result.display_items(details))
             if out is None and not details:
                 print_notes("\n--details says why, --out DIR writes a page, --emit NAME a config file")
-            if result.plan.request.gpu and tokens and not (ranks or max_time):
-                print_notes("to finish sooner on more GPUs, give --max-time or --ranks")
+            if result.plan.request.gpu and tokens and not (workers or max_time):
+                print_notes("to finish sooner on more GPUs, give --max-time or --workers")
             recipe = result.plan.request.workload.recipe
             if (
                 workload
@@ -184,7 +181,7 @@ def _print_trial_schedule(
 
     counts = parse_worker_counts(ranks) if ranks else ()
     if len(counts) != 1 or not options["gpu"]:
-        raise ConfigurationError("several workloads share one set of GPUs; give it like --gpu a100 --ranks 8")
+        raise ConfigurationError("several workloads share one set of GPUs; give it like --gpu a100 --workers 8")
     with output_folder(out, PLAN_FILES, overwrite=overwrite):
         result = plan_many(workloads, workers=counts[0], **options)
         if as_json:

@@ -1,4 +1,4 @@
-"""The `geartrain predict` command. Slow imports are deferred to keep `--help` fast."""
+"""The `geartrain predict` command."""
 
 from __future__ import annotations
 
@@ -8,9 +8,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from geartrain.cli.output import (
+from geartrain.cli.flags import (
+    BatchFlag,
+    BatchPerWorkerFlag,
+    BatchSplitFlag,
+    ComputeModelFlag,
     DetailsFlag,
+    FrameworkFlag,
     JsonFlag,
+    SimulateFlag,
+    TaskFlag,
+    WorkloadFlag,
+)
+from geartrain.cli.output import (
     print_json,
     print_notes,
     print_warnings_plainly,
@@ -26,61 +36,12 @@ if TYPE_CHECKING:
 
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain predict --workload llama3-8b --gpu h100 --ranks 8 --batch 8 --strategies fsdp\n\n"
-    "geartrain predict --workload bert-large --cluster ethernet-10g --ranks 1,2,8,16\n\n"
-    "geartrain predict --workload resnet50 --cluster ethernet-10g,ethernet-100g --ranks 16 "
+    "geartrain predict --workload llama3-8b --gpu h100 --workers 8 --batch 8 --strategies fsdp\n\n"
+    "geartrain predict --workload bert-large --cluster ethernet-10g --workers 1,2,8,16\n\n"
+    "geartrain predict --workload resnet50 --cluster ethernet-10g,ethernet-100g --workers 16 "
     "--strategies ddp,dear,parameter_server:servers=4 --json\n\n"
-    "geartrain predict --task digits --ranks 2,4 --simulate"
+    "geartrain predict --task digits --workers 2,4 --simulate"
 )
-
-WorkloadFlag = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME",
-        help="A built-in model (geartrain workloads), NAME:tuning=lora,seq_len=2048,dtype=bf16, "
-        "hf:ID or FILE.py:FUNCTION.",
-        show_default=False,
-    ),
-]
-TaskFlag = Annotated[
-    str | None, typer.Option(metavar="NAME", help="The model of a task (geartrain tasks, or FILE.py:NAME).")
-]
-BatchFlag = Annotated[
-    int | None, typer.Option(metavar="N", help="Global batch size, over all workers; the same in all runs.")
-]
-BatchPerWorkerFlag = Annotated[
-    int | None,
-    typer.Option(metavar="N", help="Batch size per worker. (default: 32; in predict, fewer for long sequences)"),
-]
-ComputeModelFlag = Annotated[
-    str | None,
-    typer.Option(
-        metavar="MODEL",
-        help='How compute time is estimated: fitted, roofline[:efficiency=0.5], "constant:10 us" a kernel, table:FILE, '
-        "profile:FILE, measured (of a task, on this machine). "
-        "(default: measured for a task on cluster local, fitted otherwise)",
-    ),
-]
-BatchSplitFlag = Annotated[
-    str | None,
-    typer.Option(
-        metavar="equal|speed",
-        help="Give every worker an equal share of the batch, or one in proportion to the speed of its device. "
-        "(default: as the cluster file says, else equal)",
-        show_default=False,
-    ),
-]
-FrameworkFlag = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME",
-        help="Training framework to predict for: transformers, deepspeed, torchtitan:compile=true, megatron, nemo, "
-        "another built-in profile, or FILE.toml. (default: eager PyTorch, as geartrain trains)",
-    ),
-]
-SimulateFlag = Annotated[
-    bool, typer.Option("--simulate", help="Simulate a few steps instead of using analytical models.")
-]
 
 
 def predict(
@@ -102,7 +63,7 @@ def predict(
             "(default: ddp; one worker alone: single)",
         ),
     ] = None,
-    ranks: Annotated[
+    workers: Annotated[
         str | None, typer.Option(metavar="LIST", help="Numbers of workers; servers are extra. (default: 1,2,4,8)")
     ] = None,
     batch: BatchFlag = None,
@@ -132,7 +93,7 @@ def predict(
 
     import_torch_with_gc_paused()
     if runs is not None:
-        from geartrain.cli.commands.predict_runs import predict_run_table
+        from geartrain.cli.predict_runs import predict_run_table
 
         _reject_flags_besides_runs(ctx)
         raise typer.Exit(predict_run_table(runs, as_json))
@@ -147,7 +108,7 @@ def predict(
             cluster=cluster,
             gpu=gpu,
             strategies=strategies,
-            workers=None if ranks is None else parse_worker_counts(ranks),
+            workers=None if workers is None else parse_worker_counts(workers),
             batch=batch,
             batch_per_worker=batch_per_worker,
             compute=compute,

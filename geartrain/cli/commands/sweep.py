@@ -1,4 +1,4 @@
-"""The `geartrain sweep` command. Slow imports are deferred to keep `--help` fast."""
+"""The `geartrain sweep` command."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from geartrain.cli.commands.predict import (
+from geartrain.cli.flags import (
     BatchFlag,
     BatchPerWorkerFlag,
     BatchSplitFlag,
     ComputeModelFlag,
+    DetailsFlag,
     FrameworkFlag,
+    JsonFlag,
+    OverwriteFlag,
     SimulateFlag,
     TaskFlag,
     WorkloadFlag,
 )
 from geartrain.cli.output import (
-    DetailsFlag,
-    JsonFlag,
-    OverwriteFlag,
     print_json,
     print_notes,
     stderr_console,
@@ -41,10 +41,10 @@ _OUTPUT_FILES = ("index.html", "curves.svg", "map.svg", "sweep.json", "sweep.csv
 HELP_EPILOG = (
     "Examples:\n\n"
     "geartrain sweep --workload vgg16 --strategies ddp,parameter_server:servers=4,dear "
-    "--vary links.bandwidth=1Gbit/s..100Gbit/s --ranks 16 --out runs/vgg16\n\n"
+    "--vary links.bandwidth=1Gbit/s..100Gbit/s --workers 16 --out runs/vgg16\n\n"
     "geartrain sweep --workload resnet50 --strategies ddp,dear --vary links.bandwidth=1Gbit/s..100Gbit/s:12 "
     "--vary ranks=2..256\n\n"
-    "geartrain sweep --workload resnet50 --vary strategy.bucket_size=1MiB..64MiB --ranks 8 --json"
+    "geartrain sweep --workload resnet50 --vary strategy.bucket_size=1MiB..64MiB --workers 8 --json"
 )
 
 
@@ -67,7 +67,7 @@ def sweep(
     strategies: Annotated[
         str, typer.Option(metavar="LIST", help="Strategies, comma-separated.")
     ] = "ddp,parameter_server,dear",
-    ranks: Annotated[
+    workers: Annotated[
         int, typer.Option(metavar="N", help="Number of workers, unless --vary ranks; servers are extra.")
     ] = 8,
     batch: BatchFlag = None,
@@ -96,7 +96,7 @@ def sweep(
         task=task,
         cluster=cluster,
         strategies=strategies,
-        workers=ranks,
+        workers=workers,
         batch=batch,
         batch_per_worker=batch_per_worker,
         compute=compute,

@@ -15,8 +15,8 @@ from geartrain.common.errors import ConfigurationError
 
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain train --task digits --ranks 2 --steps 200 --out runs/digits\n\n"
-    "geartrain train --task causal-lm:model=distilbert/distilgpt2,text=book.txt --strategy fsdp --ranks 2 --batch 8 "
+    "geartrain train --task digits --workers 2 --steps 200 --out runs/digits\n\n"
+    "geartrain train --task causal-lm:model=distilbert/distilgpt2,text=book.txt --strategy fsdp --workers 2 --batch 8 "
     "--steps 500 --out runs/book\n\n"
     "To continue an interrupted run, repeat its command with --resume."
 )
@@ -34,7 +34,7 @@ def train(
     steps: Annotated[int, _typer_option("N", "Total number of training steps.")],
     out: Annotated[Path | None, _typer_option("DIR", "Folder for the checkpoints and the final model.")] = None,
     strategy: Annotated[str | None, _typer_option("NAME", "A strategy (geartrain strategies). (default: ddp)")] = None,
-    ranks: Annotated[
+    workers: Annotated[
         int | None,
         _typer_option("N", "Number of workers. (default: the launcher's processes, else one per GPU, else 1)"),
     ] = None,
@@ -85,7 +85,7 @@ def train(
             result = _select_train_or_train_many(task, layer_groups, max_restarts)(
                 steps=steps,
                 strategy=strategy,
-                workers=ranks,
+                workers=workers,
                 batch=batch,
                 seed=seed,
                 evaluate=evaluate,

@@ -71,7 +71,7 @@ def count_nodes(job: JobEstimate) -> int:
     if job.plan.request.cluster.name.startswith(("gb200", "gb300")):
         node_size = 4  # the cluster's "node" is an NVLink rack, but each tray of four GPUs is a host
     if ranks > node_size and ranks % node_size:
-        raise ConfigurationError(f"--emit needs whole nodes of {node_size} devices; give a multiple as --ranks")
+        raise ConfigurationError(f"--emit needs whole nodes of {node_size} devices; give a multiple as --workers")
     return math.ceil(ranks / node_size)
 
 

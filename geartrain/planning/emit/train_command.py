@@ -24,7 +24,7 @@ def _render_train_script(job: JobEstimate, names: ModelAndClusterNames) -> dict[
     if names.kind == "workload" and workload.has_master_weights and hasattr(strategy, "param_dtype"):
         strategy = with_options(strategy, {"param_dtype": workload.dtype})
     command = [*torchrun_command(job), "-m geartrain train"] if count_nodes(job) > 1 else ["geartrain train"]
-    command += [f"--strategy {shlex.quote(str(strategy))}", f"--ranks {best.ranks} --batch {best.batch}"]
+    command += [f"--strategy {shlex.quote(str(strategy))}", f"--workers {best.ranks} --batch {best.batch}"]
     missing = ["--out DIR"]
     if names.kind == "task":
         command.append(f"--task {shlex.quote(names.model_name)}")

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.compute.models import ComputeModel
@@ -31,6 +32,7 @@ MAX_POINTS = 20_000
 _SWEEP_KEY_BY_ARGUMENT = {"workers": "ranks"}
 
 
+@accepts_ranks
 def sweep(
     vary: str | Mapping[str, str | Iterable[AxisValue]],
     *,

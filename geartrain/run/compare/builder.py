@@ -215,7 +215,7 @@ def _validate_and_estimate_model_bytes(
         if workers <= batch:  # the grid rejects the other case
             task.batches(0, workers, batch, options.seeds[0])
     return (
-        check_models_fit_in_ram(task, max(batches), "take fewer --ranks, or a smaller model", options.seeds[0])
+        check_models_fit_in_ram(task, max(batches), "take fewer --workers, or a smaller model", options.seeds[0])
         if run.task
         else 0
     )

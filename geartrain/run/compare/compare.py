@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.compute.models import ComputeModel
@@ -19,6 +20,7 @@ DEFAULT_STRATEGIES = ("parameter_server", "peer_to_peer", "ddp")
 """The strategies that `compare` runs by default, unless the task is specialized and has its own."""
 
 
+@accepts_ranks
 def compare(
     *,
     task: TaskLike | None = None,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
@@ -24,6 +25,7 @@ _NUM_REFERENCE_MODEL_COPIES = 2
 
 
 @use_argument_names_in_errors()
+@accepts_ranks
 def check(
     task: TaskLike = "digits",
     *,

@@ -9,6 +9,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster import typical_cluster
@@ -28,6 +29,7 @@ _MAX_SHORT_SEQ_LEN = 1024
 _DEFAULT_TOKENS_PER_WORKER = 8192
 
 
+@accepts_ranks
 def predict(
     *,
     workload: WorkloadLike | None = None,

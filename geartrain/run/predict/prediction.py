@@ -308,7 +308,7 @@ def _describe_memory_remedy(prediction: Prediction) -> Iterator[Paragraph]:
     if remedy is not None:
         flags = [f"--strategies {remedy.strategy}"]
         if remedy.ranks != spec.ranks:
-            flags.append(f"--ranks {remedy.ranks} --batch {remedy.batch}")
+            flags.append(f"--workers {remedy.ranks} --batch {remedy.batch}")
         if spec.framework is None and remedy.framework != "eager" and "framework=" not in remedy.strategy:
             flags.append(f"--framework {remedy.framework}")
         result = f"needs {format_memory(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"

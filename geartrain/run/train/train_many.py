@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import remove_outputs, write_files_atomically
@@ -82,6 +83,7 @@ class TrainManyResult:
 
 
 @use_argument_names_in_errors()
+@accepts_ranks
 def train_many(
     tasks: Mapping[str, TaskLike],
     *,
@@ -126,7 +128,7 @@ def train_many(
     _check_task_names(tasks)
     if not isinstance(out, str | Path | None):
         raise argument_type_error("out", out, "the path of a folder")
-    for flag, value, minimum in (("--ranks", workers, 1), ("--layer-groups", layer_groups, 2)):
+    for flag, value, minimum in (("--workers", workers, 1), ("--layer-groups", layer_groups, 2)):
         if value is not None:
             check_int_range(flag, require_int(flag, value), minimum=minimum)
     if layer_groups and strategy is not None:
@@ -225,7 +227,7 @@ def _single_machine_cluster(cluster: Cluster, workers: int) -> Cluster:
     if len(set(Placement(cluster, workers).nodes)) > 1 or (leader and leader.topology.num_machines > 1):
         raise ConfigurationError(
             f"--layer-groups shares the memory of one machine, but the {workers} devices are on several.\n"
-            "  give fewer --ranks, or leave out --layer-groups"
+            "  give fewer --workers, or leave out --layer-groups"
         )
     return cluster
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.usercode.main_module import MainModule
@@ -28,6 +29,7 @@ _DEFAULT_CLUSTER = "dgx-h100"
 
 
 @use_argument_names_in_errors()
+@accepts_ranks
 def check_script(
     script: str | Path,
     args: Sequence[object] = (),
@@ -66,7 +68,7 @@ def check_script(
     Example:
         >>> check_script("train.py", ["--epochs", 2], workers=4).findings  # doctest: +SKIP
     """
-    check_int_range("--ranks", arguments.require_int("workers", workers), minimum=2)
+    check_int_range("--workers", arguments.require_int("workers", workers), minimum=2)
     check_int_range("--seed", arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
     if steps is not None:
         check_int_range("--steps", arguments.require_int("steps", steps), minimum=2)

@@ -101,7 +101,7 @@ def test_compare_runs_once_across_two_torchrun_nodes(tmp_path):
         "real",
         "--task",
         "digits",
-        "--ranks",
+        "--workers",
         "2",
         "--steps",
         "3",

@@ -115,7 +115,7 @@ def test_distilgpt2_is_fine_tuned_across_a_kill(strategy, text):
         pytest.skip(f"{model} is not installed and cannot be downloaded")
     with tempfile.TemporaryDirectory() as folder:  # unlike tmp_path, this frees the gigabytes of checkpoints at once
         out, task = Path(folder), f"causal-lm:model={model},text={text},seq_len={SEQ_LEN}"
-        flags = ["--strategy", strategy, "--ranks", "2", "--batch", "2", "--steps", "2", "--out", folder, "--json"]
+        flags = ["--strategy", strategy, "--workers", "2", "--batch", "2", "--steps", "2", "--out", folder, "--json"]
         command = [sys.executable, "-m", "geartrain", "train", "--task", task, *flags]
         kill_when_exists([*command, "--checkpoint-every", "1"], out / "checkpoints" / "step-00000001")
         assert not (out / "model").exists()

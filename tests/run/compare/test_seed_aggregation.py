@@ -67,7 +67,7 @@ def test_plot_is_saved_in_each_format(search, tmp_path, name, magic):
 
 @pytest.mark.extended
 def test_command_line_repeats_runs_and_plots(tmp_path, capsys):
-    command = "compare --task digits --strategies ddp --ranks 2 --cluster ethernet-1g --steps 3 --jobs 1 --json"
+    command = "compare --task digits --strategies ddp --workers 2 --cluster ethernet-1g --steps 3 --jobs 1 --json"
     with pytest.raises(SystemExit, match=r"^0$"):
         main([*command.split(), "--seeds", "3,4", "--lr-scales", "2", "--plot", str(tmp_path / "a.svg")])
     rows = json.loads(capsys.readouterr().out)

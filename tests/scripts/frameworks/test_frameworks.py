@@ -23,7 +23,7 @@ def simulate_in(folder, *arguments):
     write_assets(folder)
     path = os.pathsep.join(map(str, (HERE, HERE.parents[2])))
     env = {**os.environ, "PYTHONPATH": path, "HF_HOME": str(folder / "hf"), "HF_HUB_OFFLINE": "1"}
-    command = [sys.executable, "-m", "geartrain", "simulate", "--cluster", "dgx-h100", "--ranks", "2", *arguments]
+    command = [sys.executable, "-m", "geartrain", "simulate", "--cluster", "dgx-h100", "--workers", "2", *arguments]
     done = subprocess.run(command, cwd=folder, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     assert done.returncode == 0, done.stdout[-3000:]
     return done.stdout

@@ -150,9 +150,9 @@ class WorkerLauncher:
             first = 0 if count == self._world_size else self._rank - self._local_rank
             return range(first, first + count)
         if count == torch.cuda.device_count() > self._local_size:
-            raise TooManyGpusError(f"the script starts {count} workers, one per GPU; use --ranks {count}")
+            raise TooManyGpusError(f"the script starts {count} workers, one per GPU; use --workers {count}")
         problem = f"the script starts {count} workers, but the simulation has {self._world_size} ranks"
-        _raise_launch_error(problem, f"use --ranks {count}")
+        _raise_launch_error(problem, f"use --workers {count}")
 
     def _receive_and_run_spawn_target(self) -> bool:
         """Wait for this rank's next worker and run it. Return False if the parent has ended instead."""
@@ -190,7 +190,7 @@ class WorkerLauncher:
         if (rank, size) != (self._rank, self._world_size):
             _raise_launch_error(
                 f"the worker on rank {self._rank} of {self._world_size} joins as rank {rank} of {size}",
-                "make --ranks equal to the world size; on several nodes, read the node's rank from GROUP_RANK",
+                "make --workers equal to the world size; on several nodes, read the node's rank from GROUP_RANK",
             )
 
 

@@ -17,7 +17,7 @@ _MAX_NAME_WIDTH = 24
 
 def strategy_rows() -> list[TableRow]:
     """Return one row per strategy, with its effect on training and its behavior when a worker is lost."""
-    from geartrain.cli.commands.show_strategy import LOST_WORKER_DESCRIPTIONS
+    from geartrain.cli.show_strategy import LOST_WORKER_DESCRIPTIONS
     from geartrain.strategies import STRATEGY_REGISTRY
 
     return [

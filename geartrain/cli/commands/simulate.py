@@ -1,0 +1,110 @@
+"""The `geartrain simulate` command."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from geartrain.cli.flags import (
+    DetailsFlag,
+    JsonFlag,
+    ModuleFlag,
+    OverwriteFlag,
+    ScriptArguments,
+    ScriptPathArgument,
+    TraceFileFlag,
+)
+
+HELP_EPILOG = (
+    "Examples:\n\n"
+    "geartrain simulate --cluster ethernet-10g --workers 8 train.py --epochs 2\n\n"
+    "geartrain simulate --shapes-only --gpu h100 --workers 128 train.py\n\n"
+    "geartrain simulate --workers 4 --trace run.json.gz train.py"
+)
+
+
+def simulate(
+    script: ScriptPathArgument,
+    args: ScriptArguments = None,
+    cluster: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME|FILE", help="A preset (geartrain clusters), TOML or nccl-tests file. (default: local)"
+        ),
+    ] = None,
+    gpu: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Instead of --cluster: typical servers of this GPU, like h100.")
+    ] = None,
+    workers: Annotated[int, typer.Option(metavar="N", help="Number of ranks.")] = 4,
+    shapes_only: Annotated[
+        bool, typer.Option("--shapes-only", help="Full size: large tensors hold no data. Runs 3 steps by default.")
+    ] = False,
+    share_ranks: Annotated[
+        bool,
+        typer.Option(
+            "--share-ranks/--no-share-ranks",
+            help="With --shapes-only, equivalent ranks share a process.",
+            show_default=False,
+        ),
+    ] = True,
+    steps: Annotated[int | None, typer.Option(metavar="N", help="Stop the script after N optimizer steps.")] = None,
+    trace: TraceFileFlag = None,
+    overwrite: OverwriteFlag = False,
+    compute: Annotated[
+        str,
+        typer.Option(
+            metavar="MODEL",
+            help='How compute time is estimated: fitted, roofline, "constant:10 us", table:FILE, profile:FILE.',
+        ),
+    ] = "fitted",
+    real_clock: Annotated[
+        bool, typer.Option("--real-clock", help="Keep time.time() and sleep() real in the script.")
+    ] = False,
+    seed: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Random seed. (default: a new one each time)"),
+    ] = None,
+    repeatable: Annotated[
+        bool, typer.Option("--repeatable", help="Give the same times in every run: measure no host work, fix the seed.")
+    ] = False,
+    module: ModuleFlag = False,
+    fake_cuda: Annotated[
+        bool,
+        typer.Option(
+            "--fake-cuda/--no-fake-cuda",
+            help="Give the script the cluster's GPUs, computed on the CPU. The host's GPUs are never used.",
+            show_default=False,
+        ),
+    ] = True,
+    details: DetailsFlag = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Run a torchrun script on a simulated cluster, and show where its time goes.
+
+    Training is real; only time is simulated. Options go before SCRIPT.
+    """
+    from geartrain.cli import run_script
+
+    raise typer.Exit(
+        run_script.simulate(
+            script,
+            args or [],
+            cluster=cluster,
+            ranks=workers,
+            compute=compute,
+            real_clock=real_clock,
+            repeatable=repeatable,
+            seed=seed,
+            module=module,
+            fake_cuda=fake_cuda,
+            shapes_only=shapes_only,
+            share_ranks=share_ranks,
+            gpu=gpu,
+            steps=steps,
+            trace=trace,
+            overwrite=overwrite,
+            as_json=as_json,
+            details=details,
+        )
+    )

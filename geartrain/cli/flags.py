@@ -1,0 +1,100 @@
+"""The flags and arguments that several commands share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+DetailsFlag = Annotated[bool, typer.Option("--details", help="Show all columns, notes and sources.")]
+JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
+OverwriteFlag = Annotated[bool, typer.Option("--overwrite", help="Replace earlier results.")]
+TrustFlag = Annotated[
+    bool,
+    typer.Option("--trust", help="Allow DIR's files to run the Python code that they name. Only for files you trust."),
+]
+TraceFileFlag = Annotated[
+    Path | None,
+    typer.Option("--trace", metavar="FILE", help="Write a Chrome trace (.json or .json.gz) for ui.perfetto.dev."),
+]
+TimeoutFlag = Annotated[
+    str | None,
+    typer.Option(
+        metavar="TIME",
+        help='End a run that makes no progress for this long, e.g. "5 min". Computing and receiving count as progress. '
+        '(default: "8 s")',
+        show_default=False,
+    ),
+]
+MaxRestartsFlag = Annotated[
+    int,
+    typer.Option(
+        metavar="N",
+        help="Restart all processes up to N times when one fails; training resumes from its last checkpoint.",
+    ),
+]
+ScriptPathArgument = Annotated[
+    str, typer.Argument(metavar="SCRIPT", help="A Python file written for torchrun.", show_default=False)
+]
+ModuleFlag = Annotated[
+    bool, typer.Option("-m", "--module", help="SCRIPT is the name of a module, as after python -m.", show_default=False)
+]
+ScriptArguments = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="[ARGS]...", help="Arguments of the script.", show_default=False),
+]
+WorkloadFlag = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="A built-in model (geartrain workloads), NAME:tuning=lora,seq_len=2048,dtype=bf16, "
+        "hf:ID or FILE.py:FUNCTION.",
+        show_default=False,
+    ),
+]
+TaskFlag = Annotated[
+    str | None, typer.Option(metavar="NAME", help="The model of a task (geartrain tasks, or FILE.py:NAME).")
+]
+BatchFlag = Annotated[
+    int | None, typer.Option(metavar="N", help="Global batch size, over all workers; the same in all runs.")
+]
+BatchPerWorkerFlag = Annotated[
+    int | None,
+    typer.Option(metavar="N", help="Batch size per worker. (default: 32; in predict, fewer for long sequences)"),
+]
+ComputeModelFlag = Annotated[
+    str | None,
+    typer.Option(
+        metavar="MODEL",
+        help='How compute time is estimated: fitted, roofline[:efficiency=0.5], "constant:10 us" a kernel, table:FILE, '
+        "profile:FILE, measured (of a task, on this machine). "
+        "(default: measured for a task on cluster local, fitted otherwise)",
+    ),
+]
+BatchSplitFlag = Annotated[
+    str | None,
+    typer.Option(
+        metavar="equal|speed",
+        help="Give every worker an equal share of the batch, or one in proportion to the speed of its device. "
+        "(default: as the cluster file says, else equal)",
+        show_default=False,
+    ),
+]
+FrameworkFlag = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME",
+        help="Training framework to predict for: transformers, deepspeed, torchtitan:compile=true, megatron, nemo, "
+        "another built-in profile, or FILE.toml. (default: eager PyTorch, as geartrain trains)",
+    ),
+]
+SimulateFlag = Annotated[
+    bool, typer.Option("--simulate", help="Simulate a few steps instead of using analytical models.")
+]
+
+
+def given_parameters(context: typer.Context) -> frozenset[str]:
+    """Return the names of the parameters given explicitly on the command line."""
+    sources = {name: context.get_parameter_source(name) for name in context.params}
+    return frozenset(name for name, source in sources.items() if source and source.name == "COMMANDLINE")
