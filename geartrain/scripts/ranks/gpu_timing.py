@@ -31,7 +31,7 @@ from geartrain.perf.compute.async_launch import KernelLaunch
 from geartrain.perf.compute.host_work import host_device_copy_cost
 from geartrain.perf.compute.models import OpCost
 from geartrain.perf.trace.script_events import TimeCategory
-from geartrain.scripts.fake_cuda import FakeCudaReport, FakeGpuSpec, as_cpu_view, installation
+from geartrain.scripts.fake_cuda import FakeCudaReport, FakeGpuSpec, as_cpu_view, install
 from geartrain.scripts.fake_cuda.fallbacks.attention_cost import masked_attention_cost
 from geartrain.scripts.fake_cuda.graphs.capture import (
     capturable,
@@ -104,7 +104,7 @@ class SimulatedGpu:
 
     def install(self, memory_profile: GpuMemoryProfile) -> None:
         """Install the fake CUDA device in this process, before the script starts."""
-        self.report = installation(self.devices, self.streams, self.on_op, self._on_first_use)
+        self.report = install(self.devices, self.streams, self.on_op, self._on_first_use)
         self.memory_profile = self.report.memory.observer = memory_profile
         memory_profile.install_hooks()
         self.fusion = KernelFusionEstimator(self.report.memory, self.add_op_time)

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from geartrain.scripts.cuda_streams import GpuTimeline
-from geartrain.scripts.fake_cuda import FakeGpuSpec, installation
+from geartrain.scripts.fake_cuda import FakeGpuSpec, install
 
 A100 = FakeGpuSpec("NVIDIA A100-SXM4-80GB", count=2)
 
@@ -65,5 +65,5 @@ def _install_fake_cuda(devices: FakeGpuSpec) -> FakeCudaRank:
     torch.set_num_threads(1)  # renews PyTorch's threads after a fork, which the threads of a backward would race for
     seen: list[str] = []
     streams = GpuTimeline(SimpleNamespace(now=0.0))
-    report = installation(devices, streams, lambda op, *_: seen.append(op._schema.name.removeprefix("aten::")))
+    report = install(devices, streams, lambda op, *_: seen.append(op._schema.name.removeprefix("aten::")))
     return FakeCudaRank(streams=streams, seen=seen, report=report)
