@@ -18,7 +18,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from types import ModuleType
@@ -28,6 +28,7 @@ import cloudpickle
 
 from geartrain.common.os_features import IS_LINUX, IS_POSIX, require_posix
 from geartrain.engines.launch import linux_syscalls
+from geartrain.engines.launch.signals import termination_signals
 
 KILL_GRACE_SECONDS = 5
 """Seconds that a child gets to exit before it is killed (heuristic)."""
@@ -81,13 +82,17 @@ class ChildProcess:
         self, method: Literal["fork", "forkserver", "spawn"], target: Callable[..., object], *connections: Connection
     ) -> None:
         require_posix("starting worker processes")
-        if method != "fork":
+        if method == "fork":
+            target = partial(_call_with_default_signals, target)
+            start_context = _block_termination_signals()
+        else:
             target = partial(_call_pickled, cloudpickle.dumps(target))
+            start_context = configure_child_interpreters()
         context: Any = multiprocessing.get_context(method)
         parent_pipe, self._lifeline = multiprocessing.Pipe(duplex=False)
         _parent_alive_pipes.add(self._lifeline)
         self._process = context.Process(target=_start_with_parent_pipe, args=(parent_pipe, target, *connections))
-        with warnings.catch_warnings(), nullcontext() if method == "fork" else configure_child_interpreters():
+        with warnings.catch_warnings(), start_context:
             warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
             self._process.start()
         for connection in (parent_pipe, *connections):
@@ -221,6 +226,28 @@ def _exit_with_parent() -> None:
         subprocess.run(
             ["/bin/sh", "-c", _KILL_GROUP_ON_EOF_SCRIPT], stdin=parent.sentinel, stdout=null, stderr=null, check=True
         )
+
+
+@contextmanager
+def _block_termination_signals() -> Iterator[None]:
+    """Defer termination signals in this thread, and in children that it forks until they unblock them."""
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, termination_signals())
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+
+
+def _call_with_default_signals(target: Callable[..., object], *connections: Connection) -> None:
+    """Call `target` in a forked child, without the parent's handlers for termination signals.
+
+    Those handlers raise exceptions, so a child that is stopped while it starts would print a traceback.
+    """
+    for signum in termination_signals():
+        if callable(signal.getsignal(signum)):
+            signal.signal(signum, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, termination_signals())
+    target(*connections)
 
 
 def _call_pickled(target: bytes, *connections: Connection) -> None:

@@ -13,6 +13,11 @@ class SignalReceived(BaseException):
     """Raised on a termination signal. Its message is the signal's name, such as "SIGTERM"."""
 
 
+def termination_signals() -> tuple[signal.Signals, ...]:
+    """Return the signals that ask a process to end. Not a constant, because Windows lacks two of them."""
+    return (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+
+
 @contextmanager
 def raise_on_signals() -> Iterator[None]:
     """Raise `SignalReceived` on SIGTERM, SIGHUP or SIGQUIT, so that the partial record is kept. Main thread only."""
@@ -23,9 +28,7 @@ def raise_on_signals() -> Iterator[None]:
     def on_signal(signum: int, frame: Any) -> None:
         raise SignalReceived(signal.Signals(signum).name)
 
-    previous_handlers = {
-        signum: signal.signal(signum, on_signal) for signum in (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-    }
+    previous_handlers = {signum: signal.signal(signum, on_signal) for signum in termination_signals()}
     try:
         yield
     finally:

@@ -15,6 +15,7 @@ from geartrain.engines.launch.child_processes import ChildProcess, stop_processe
 from geartrain.engines.launch.cleanup import ProcessIdentity
 from geartrain.engines.launch.local_launcher import launch, start_fork_server
 from geartrain.engines.launch.restart_tracker import exited_for_restart
+from geartrain.engines.launch.signals import raise_on_signals
 from geartrain.engines.real.engine import launch_script
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.report.rendering import render_svg
@@ -118,3 +119,17 @@ def test_forked_child_renders_a_chart_after_its_parent_did(workdir):
     expected = render_svg(chart)
     assert ChildProcess("fork", lambda: Path("chart.svg").write_text(render_svg(chart))).wait(60) == 0
     assert Path("chart.svg").read_text() == expected
+
+
+@pytest.mark.parametrize("while_starting", [True, False])
+def test_forked_child_does_not_run_the_signal_handlers_of_its_parent(while_starting, monkeypatch, capfd):
+    def terminate_self():
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(0.1)
+
+    if while_starting:
+        monkeypatch.setattr(child_processes, "_exit_with_parent", terminate_self)
+    with raise_on_signals():
+        child = ChildProcess("fork", int if while_starting else terminate_self)
+        assert child.wait(30) == -signal.SIGTERM
+    assert capfd.readouterr().err == ""
