@@ -12,16 +12,29 @@ import os
 import platform
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from geartrain.common.errors import OutputError, TaskError
+from geartrain.common.options import Option
 from geartrain.common.units import format_size
+from geartrain.common.written_files import (
+    RECORD_FILE,
+    belongs_to_user,
+    drop_empty_record,
+    record_file,
+    record_folder,
+    remove_written_files,
+    start_record,
+    written_files,
+)
 
 LOCK_FILE = ".in-use"
 """Name of an output folder's lock file. The OS lock on it excludes other runs; its mere existence does not."""
 
+_OVERWRITE = Option("overwrite", True)
+_RESUME = Option("resume", True)
 _LOCK_HOLDER_FILE = ".in-use-by"
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
 _LOCK_UNSUPPORTED_ERRNOS = {errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
@@ -45,6 +58,7 @@ def write_files_atomically(contents: Mapping[Path, bytes]) -> None:
                 set_default_permissions(Path(name))
         for target, temp_path in temporary.items():
             with wrap_write_errors(target):
+                record_file(target)  # first, so that a killed process leaves no file unrecorded
                 temp_path.replace(target)
     finally:
         for leftover in temporary.values():
@@ -104,8 +118,10 @@ def make_folder(path: Path) -> None:
     except (OSError, ValueError) as error:  # ValueError: a zero byte in the path
         reason = _os_error_message(error) if isinstance(error, OSError) else str(error)
         raise TaskError(
-            f"cannot write to the output folder {str(path)!r}: {reason}\n"
-            "  set --out to a writable folder, or to one that can be created"
+            "cannot write to the output folder {!r}: {}\n  set {} to a writable folder, or to one that can be created",
+            str(path),
+            reason,
+            Option("out"),
         ) from error
 
 
@@ -117,11 +133,14 @@ def check_writable(path: str | Path) -> None:
 
 
 def check_output_files(paths: Iterable[Path], overwrite: bool) -> None:
-    """Raise `TaskError` if a file cannot be written, or if it exists and `overwrite` is not set."""
+    """Raise `TaskError` if a file cannot be written, or if it exists and `overwrite` is not set.
+
+    This is for files that the user named. Files whose names we choose belong in an `output_folder`.
+    """
     for path in paths:
         check_writable(path)
         if os.path.lexists(path) and not overwrite:
-            raise TaskError(f"{str(path)!r} already exists; pass --overwrite to replace it, or choose another name")
+            raise TaskError("{!r} already exists; pass {} to replace it, or choose another name", str(path), _OVERWRITE)
 
 
 @contextmanager
@@ -130,7 +149,7 @@ def output_folder(
 ) -> Iterator[None]:
     """Create and lock an output folder, and check that no earlier results would be overwritten by accident.
 
-    This function itself deletes nothing.
+    This function itself deletes nothing. Files that `write_files_atomically` writes under the folder are recorded.
 
     Args:
         folder: The folder that the user gave, which may itself be a symbolic link. None if nothing is saved.
@@ -140,28 +159,53 @@ def output_folder(
 
     Raises:
         TaskError: If the folder is not writable or is in use, if one of `names` exists without `overwrite` or
-            `resume`, or if one of them is or contains a symbolic link.
+            `resume`, if one of them belongs to the user, or if one of them is or contains a symbolic link.
     """
     if resume and overwrite:
-        raise TaskError("--resume keeps the earlier results and --overwrite replaces them: give only one")
+        raise TaskError("{} keeps the earlier results and {} replaces them: give only one", _RESUME, _OVERWRITE)
     if folder is None:
         if overwrite:
-            raise TaskError("--overwrite has no effect without --out")
+            raise TaskError("{} has no effect without {}", _OVERWRITE, Option("out"))
         yield
         return
     make_folder(folder)
     with lock_folder(folder):
         existing = [name for name in dict.fromkeys(names) if os.path.lexists(folder / name)]
-        if existing and not (resume or overwrite):
-            listed = ", ".join(existing[:3]) + (", ..." if existing[3:] else "")
-            resume_hint = "" if resume is None else "--resume to continue, "
-            raise TaskError(
-                f"{str(folder)!r} already contains results ({listed})\n"
-                f"  give {resume_hint}--overwrite to replace them, or another folder"
-            )
         for name in existing:
             check_no_symlinks(folder / name)
-        yield
+        check_not_user_files(folder, existing)
+        results = [name for name in existing if written_files(folder, name)]
+        if results and not (resume or overwrite):
+            message = "{!r} already contains results ({})\n  give "
+            choices = [_OVERWRITE]
+            if resume is not None:
+                message += "{} to continue, "
+                choices.insert(0, _RESUME)
+            message += "{} to replace them, or another folder"
+            raise TaskError(message, str(folder), _format_names(results), *choices)
+        with wrap_write_errors(folder):
+            start_record(folder)
+        try:
+            yield
+        finally:
+            with contextlib.suppress(OSError):
+                drop_empty_record(folder)
+
+
+def check_not_user_files(folder: Path, names: Iterable[str]) -> None:
+    """Raise `TaskError` if the user has a file or subfolder of their own in `folder` under one of `names`."""
+    taken = [name for name in names if belongs_to_user(folder, name)]
+    if taken:
+        raise TaskError(
+            f"{str(folder)!r} has files that geartrain did not write, where it would write its own "
+            f"({_format_names(taken)})\n  give another folder, or move them"
+        )
+
+
+def _format_names(names: Sequence[str]) -> str:
+    if len(names) > 3:
+        return ", ".join([*names[:3], "..."])
+    return ", ".join(names)
 
 
 def check_no_symlinks(path: Path) -> None:
@@ -177,14 +221,44 @@ def check_no_symlinks(path: Path) -> None:
 
 
 def remove_outputs(folder: Path, names: Iterable[str]) -> None:
-    """Delete the entries of `folder` that are among `names`, without following symbolic links."""
-    selected = set(names)
-    for path in [path for path in folder.iterdir() if path.name in selected]:
-        with wrap_write_errors(path):
-            if path.is_dir() and not path.is_symlink():
-                shutil.rmtree(path)
-            else:
-                path.unlink()
+    """Delete what geartrain wrote in the entries `names` of `folder`. Files that the user added there stay."""
+    for name in names:
+        with wrap_write_errors(folder / name):
+            remove_written_files(folder, name)
+    if (folder / RECORD_FILE).is_file():
+        with wrap_write_errors(folder):
+            start_record(folder)
+
+
+def publish_folder(finished: Path, target: Path) -> None:
+    """Record the files of a folder that was written under a temporary name, and let it replace `target`.
+
+    Files that the user added to `target` stay in it.
+
+    Raises:
+        OutputError: If one of those has the name of a new file. Then nothing is replaced, and `finished` is kept.
+    """
+    with wrap_write_errors(target):
+        record_folder(finished, target.name)
+        new_files = written_files(finished.parent, finished.name)
+        replaceable = set(written_files(target.parent, target.name))
+        for path in new_files:
+            destination = target / path.relative_to(finished)
+            if os.path.lexists(destination) and destination not in replaceable:
+                raise OutputError(
+                    f"cannot write {str(destination)!r}: geartrain did not write the file that is there\n"
+                    f"  the new files are in {str(finished)!r}; move them before the next run"
+                )
+        remove_written_files(target.parent, target.name)
+        if not target.exists():
+            finished.rename(target)
+            return
+        # The record moves first, so that a killed process leaves no file unrecorded.
+        for path in [finished / RECORD_FILE, *new_files]:
+            destination = target / path.relative_to(finished)
+            destination.parent.mkdir(parents=True, exist_ok=True)
+            path.rename(destination)
+        shutil.rmtree(finished)
 
 
 @contextmanager

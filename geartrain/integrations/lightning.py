@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Literal
@@ -15,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.written_files import remove_written_files
 from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoopAdapter
 from geartrain.training.core.strategy import Strategy
 
@@ -129,7 +129,9 @@ class GeartrainStrategy(DDPStrategy):
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
         if self.local_rank == 0:
-            shutil.rmtree(_strategy_state_folder(filepath), ignore_errors=True)
+            folder = _strategy_state_folder(filepath)
+            with suppress(OSError):  # nodes that share a file system delete the same folder
+                remove_written_files(folder.parent, folder.name)
 
 
 class GeartrainFabricStrategy(FabricDDPStrategy):

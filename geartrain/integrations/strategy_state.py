@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-import shutil
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,8 @@ from torch import nn
 
 from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.common.input_files import validate_data
-from geartrain.common.output_files import check_no_symlinks, write_files_atomically
+from geartrain.common.output_files import check_no_symlinks, wrap_write_errors, write_files_atomically
+from geartrain.common.written_files import record_folder, remove_written_files
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.training.checkpoint.files import Checksums, file_checksum, folder_checksums
 from geartrain.training.checkpoint.resharding import LazyWorkerStates
@@ -66,12 +67,15 @@ class StrategyStateStore:
         self._count_workers_where(True)  # no worker is still looking at the old files
         for (rank, num_workers), old in self._saved_worker_folders().items():
             if rank == ctx.rank or (ctx.rank == 0 and num_workers != ctx.num_workers):
-                shutil.rmtree(old, ignore_errors=True)
+                with suppress(OSError):  # two ranks may delete the same folder
+                    remove_written_files(old.parent, old.name)
         if state is not None:
             folder = self._folder / f"worker-{ctx.rank}-of-{ctx.num_workers}"
             write_state(folder, state)
             manifest = _StateManifest(str(self._strategy), self._model_digest, folder_checksums(folder, folder))
             write_files_atomically({folder / _MANIFEST_FILE: checksummed_json(asdict(manifest))})
+            with wrap_write_errors(folder):
+                record_folder(folder, folder.name)
         self._count_workers_where(True)  # the library may move or load the checkpoint next
 
     def read(self) -> dict[str, Any] | None:

@@ -24,6 +24,7 @@ from pydantic import Field, NonNegativeFloat, NonNegativeInt
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import validate_data
 from geartrain.common.output_files import check_no_symlinks
+from geartrain.common.written_files import remove_written_files, written_files
 from geartrain.perf.trace.incremental_logs import LogSegment, load_log_segment, merge_log_segments
 from geartrain.perf.trace.rank_log import RankLog, RunRecord
 from geartrain.perf.trace.run_files import read_checksummed_json
@@ -35,6 +36,8 @@ FORMAT_VERSION = 3
 METADATA_FILE = "checkpoint.json"
 LOG_DIR = "log"
 STAGING_DIR = "staging"
+_TRASH_PREFIX = ".gone-"
+_STEP_GLOB = "[0-9]" * 8
 
 Checksums = Mapping[
     Annotated[str, Field(pattern=r"^([\w-]+/)?\.?\w[\w.-]*$")], Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
@@ -275,20 +278,33 @@ def log_segment_path(logs: Path, steps: int, rank: int) -> Path:
 
 
 def remove_checkpoint(checkpoint: Path) -> None:
-    """Delete a checkpoint, renaming it first so that a partly deleted one is never loaded."""
-    trash_path = checkpoint.with_name(f".gone-{checkpoint.name}")
+    """Delete a checkpoint. Files that the user added to it stay, and so does a folder that geartrain did not write."""
+    if not written_files(checkpoint.parent, checkpoint.name):
+        return
+    # Renamed first, so that a partly deleted checkpoint is never loaded.
+    trash_path = checkpoint.with_name(f"{_TRASH_PREFIX}{checkpoint.name}")
     checkpoint.rename(trash_path)
-    shutil.rmtree(trash_path)
+    _empty_trash(trash_path)
+
+
+def _empty_trash(trash_path: Path) -> None:
+    remove_written_files(trash_path.parent, trash_path.name)
+    if trash_path.exists() and not any(trash_path.iterdir()):
+        trash_path.rmdir()
+    if trash_path.exists():
+        trash_path.rename(trash_path.with_name(trash_path.name.removeprefix(_TRASH_PREFIX)))
 
 
 def remove_checkpoints_after(folder: Path, steps: int) -> None:
     """Delete checkpoints and logs later than `steps`, and all incomplete checkpoints."""
-    for path in [*folder.glob(".step-*"), *folder.glob(".gone-*")]:
+    for path in folder.glob(f".step-{_STEP_GLOB}"):
         shutil.rmtree(path)
+    for path in folder.glob(f"{_TRASH_PREFIX}step-{_STEP_GLOB}"):
+        _empty_trash(path)
     for path in list_checkpoints(folder):
         if int(path.name.removeprefix("step-")) > steps:
             remove_checkpoint(path)
-    for path in (folder / LOG_DIR).glob("*.json"):
+    for path in written_files(folder, LOG_DIR):
         step = path.name.partition("-")[0]
         if step.isdecimal() and int(step) > steps:
             path.unlink()

@@ -18,7 +18,7 @@ from geartrain.common.errors import RunError
 from geartrain.common.output_files import (
     check_no_symlinks,
     make_folder,
-    remove_outputs,
+    publish_folder,
     set_default_permissions,
     wrap_write_errors,
 )
@@ -138,6 +138,4 @@ def atomic_output_folder(target: Path) -> Iterator[Path]:
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
-    with wrap_write_errors(target):
-        remove_outputs(target.parent, [target.name])
-        folder.rename(target)
+    publish_folder(folder, target)

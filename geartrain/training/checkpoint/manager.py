@@ -23,9 +23,11 @@ from geartrain.common.output_files import (
     check_no_symlinks,
     lock_folder,
     make_folder,
+    publish_folder,
     wrap_write_errors,
     write_files_atomically,
 )
+from geartrain.common.written_files import start_record
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.trace.incremental_logs import LogSegmenter, dump_log_segment
 from geartrain.perf.trace.run_files import checksummed_json
@@ -125,6 +127,7 @@ class CheckpointManager:
             make_folder(config.folder)
             self._folder_lock.enter_context(lock_folder(config.folder))
             with wrap_write_errors(config.folder):
+                start_record(config.folder)
                 remove_checkpoints_after(config.folder, self._resumed_from.step if self._resumed_from else 0)
 
     def close(self) -> None:
@@ -279,8 +282,8 @@ class CheckpointManager:
             "log": self._log_checksums,
         }
         write_files_atomically({checkpoint / METADATA_FILE: checksummed_json(info)})
+        publish_folder(checkpoint, checkpoint_path(folder, steps))
         with wrap_write_errors(checkpoint_path(folder, steps)):
-            checkpoint.rename(checkpoint_path(folder, steps))
             for old in list_checkpoints(folder)[:-NUM_CHECKPOINTS_KEPT]:
                 remove_checkpoint(old)
 
