@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 import geartrain as gt
 from geartrain.cli.app import app
 from geartrain.common.errors import ConfigurationError, OutputError, TaskError
+from geartrain.common.options import Option
 from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter
 
 COMPARE = "compare --task digits --cluster ethernet-1g --workers 2 --strategies ddp --jobs 1"
@@ -58,8 +59,11 @@ def test_results_are_not_replaced_by_default(out, command):
     for name in ("plan.toml", "index.html", "validation.json", "steps.csv"):
         (out / name).write_text("earlier")
     before = contents(out)
-    with pytest.raises(TaskError, match="--overwrite"):
+    with pytest.raises(TaskError) as error:
         run(command)
+    # The files above are not ours, so only a command that was given their name may offer to replace them.
+    is_ours_or_named = not command.startswith(("plan", "sweep", "validate"))
+    assert (Option("overwrite", True) in error.value.options) == is_ours_or_named
     assert contents(out) == before
 
 
@@ -161,5 +165,6 @@ def test_resume_takes_a_folder_or_uses_out(command):
             run(f"{command} {flags}")
     run(f"{command} --out new --resume")
     assert run(f"{command} --resume --out=new") == run(f"{command} --resume new")
-    with pytest.raises(ConfigurationError, match="--overwrite"):
+    with pytest.raises(ConfigurationError) as error:
         run(f"{command} --out new")
+    assert Option("overwrite", True) in error.value.options

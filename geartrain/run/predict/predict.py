@@ -20,8 +20,8 @@ from geartrain.run.predict.prediction_list import Predictions, predict_all
 from geartrain.run.predict.rescaling import rescale_to_measurement
 from geartrain.run.predict.run_spec import RunSpec
 from geartrain.run.run import LOCAL_CLUSTER_NAME, expand_run_grid, to_run_specs
-from geartrain.strategies import FRAMEWORK_CONFIG_SUFFIXES
 from geartrain.strategies.model_parallel.framework_config import ParsedFrameworkConfig, read_framework_config
+from geartrain.strategies.registry import FRAMEWORK_CONFIG_SUFFIXES
 from geartrain.training.core.strategy_parser import split_strategy_list
 
 _DEFAULT_WORKER_COUNTS = (1, 2, 4, 8)
