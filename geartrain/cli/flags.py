@@ -9,6 +9,9 @@ import typer
 
 DetailsFlag = Annotated[bool, typer.Option("--details", help="Show all columns, notes and sources.")]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
+VerboseFlag = Annotated[
+    bool, typer.Option("--verbose", help="Show the log on stderr: restarts, watchdog, checkpoints and cache use.")
+]
 OverwriteFlag = Annotated[bool, typer.Option("--overwrite", help="Replace earlier results.")]
 TrustFlag = Annotated[
     bool,

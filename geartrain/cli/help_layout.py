@@ -50,7 +50,7 @@ _OPTION_GROUPS = {
     "Evaluation": "evaluate evaluate-every charge-evaluation",
     "Timing": "compute simulate measured-step-time real-clock repeatable shapes-only share-ranks fake-cuda",
     "Resuming and failures": "checkpoint-every resume trust max-restarts timeout",
-    "Output": "out to emit plot keep-models profile trace overwrite details json",
+    "Output": "out to emit plot keep-models profile trace overwrite details json verbose",
     _UNGROUPED: "",
 }
 _GROUP_BY_FLAG = {f"--{name}": group for group, names in _OPTION_GROUPS.items() for name in names.split()}

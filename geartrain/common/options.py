@@ -6,10 +6,13 @@ import os
 import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from dataclasses import dataclass
 
-_on_command_line: ContextVar[bool] = ContextVar("on_command_line", default=False)
+# In the environment, because the threads and worker processes of a command write messages too.
+_COMMAND_LINE_VARIABLE = "GEARTRAIN_COMMAND_LINE"
+
+RESULT_METHODS = {"details": "details()", "json": "as_json()"}
+"""The flags that choose how a result is printed. In Python, they are methods of the result."""
 
 
 @dataclass(frozen=True)
@@ -40,6 +43,8 @@ class Option:
 
     def as_argument(self) -> str:
         """Return the option as it is written in a Python call."""
+        if self.name in RESULT_METHODS:
+            return RESULT_METHODS[self.name]
         if self.value is None:
             return self.name
         if isinstance(self.value, Placeholder):
@@ -72,14 +77,17 @@ class Option:
 
 def on_command_line() -> bool:
     """Return whether messages are written for a user of the command line."""
-    return _on_command_line.get()
+    return _COMMAND_LINE_VARIABLE in os.environ
 
 
 @contextmanager
 def options_as_flags() -> Iterator[None]:
     """Write every `Option` as a flag inside this block. Only the command line uses this."""
-    token = _on_command_line.set(True)
+    if on_command_line():
+        yield
+        return
+    os.environ[_COMMAND_LINE_VARIABLE] = "1"
     try:
         yield
     finally:
-        _on_command_line.reset(token)
+        os.environ.pop(_COMMAND_LINE_VARIABLE, None)

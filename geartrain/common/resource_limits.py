@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.common.units import format_memory
 
 MAX_INT_OPTION = 2**31 - 1
@@ -29,10 +30,14 @@ _THREADS_PER_PROCESS = 6  # measured
 _MEMORY_MAPS_PER_THREAD = 3  # memory mappings; measured: 22,397 threads with a `max_map_count` of 65,530
 
 
-def check_int_range(label: str, value: int, minimum: int = 1, maximum: int = MAX_INT_OPTION) -> None:
-    """Raise `ConfigurationError` unless `minimum <= value <= maximum`. `label` names it, e.g. "--steps"."""
-    if not minimum <= value <= maximum:
-        raise ConfigurationError(f"{label} {value}: give an integer from {minimum:,} to {maximum:,}")
+def check_int_range(label: str | Option, value: int, minimum: int = 1, maximum: int = MAX_INT_OPTION) -> None:
+    """Raise `ConfigurationError` unless `minimum <= value <= maximum`. `label` names the value in the message."""
+    if minimum <= value <= maximum:
+        return
+    given: str | Option = f"{label} {value}"
+    if isinstance(label, Option):
+        given = Option(label.name, value)
+    raise ConfigurationError("{}: give an integer from {:,} to {:,}", given, minimum, maximum)
 
 
 def check_memory(required_bytes: float, label: str, advice: str) -> None:
@@ -53,7 +58,7 @@ def check_memory(required_bytes: float, label: str, advice: str) -> None:
 
 def check_can_start_ranks(count: int, *, simulated: bool) -> None:
     """Raise `ConfigurationError` if this machine cannot start `count` ranks as threads (simulated) or processes."""
-    check_int_range("ranks", count, maximum=MAX_RANKS)
+    check_int_range(Option("workers"), count, maximum=MAX_RANKS)
     label = f"{count:,} ranks"
     advice = "take fewer ranks" if simulated else "use fewer ranks, or simulate them"
     threads = count * (1 if simulated else _THREADS_PER_PROCESS)

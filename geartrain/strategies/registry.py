@@ -151,6 +151,10 @@ STRATEGY_REGISTRY = PluginRegistry(
 """All runnable strategies by name, including those of installed plugins."""
 
 
+STRATEGY_ALIASES = {"ring": "ddp:exchange=ring", "ps": "parameter_server", "fedavg": "local_sgd"}
+"""Familiar names, and the strategies that they stand for. Results show the strategy, not the alias."""
+
+
 def general_strategies() -> dict[str, StrategyEntry]:
     """Return the registered strategies that are not limited to one kind of task, such as graphs."""
     return {name: entry for name, entry in STRATEGY_REGISTRY.items() if entry.kind.task_kind is None}
@@ -175,7 +179,7 @@ def parse(text: str) -> Strategy:
 
     The name may also be the path of a TOML file. The file holds the table that `from_table` reads, either at the top
     level or under `[strategy]`, as `geartrain plan` writes it. Options after the path override those in the file.
-    A JSON or YAML file is read as a DeepSpeed or Accelerate config.
+    A JSON or YAML file is read as a DeepSpeed or Accelerate config. The names in `STRATEGY_ALIASES` work too.
 
     Raises:
         UnknownNameError: If the strategy or an option does not exist.
@@ -195,11 +199,9 @@ def parse(text: str) -> Strategy:
         )
 
         return strategy_from_framework_config(Path(name), options)
-    return (
-        _strategy_from_toml_file(Path(name), options)
-        if name.endswith(".toml")
-        else build_strategy(_lookup_strategy_class(name), options)
-    )
+    if name.endswith(".toml"):
+        return _strategy_from_toml_file(Path(name), options)
+    return _build_named_strategy(name, options)
 
 
 def parse_list(text: str) -> list[Strategy]:
@@ -223,7 +225,7 @@ def from_table(table: Mapping[str, Any]) -> Strategy:
     name = options.pop("name", None)
     if not isinstance(name, str):
         raise StrategyError(f'a strategy table needs a name, like name = "ddp"; got the keys {sorted(table)}')
-    return build_strategy(_lookup_strategy_class(name), options)
+    return _build_named_strategy(name, options)
 
 
 def _strategy_from_toml_file(path: Path, options: Mapping[str, str]) -> Strategy:
@@ -241,16 +243,31 @@ def _strategy_from_toml_file(path: Path, options: Mapping[str, str]) -> Strategy
         raise StrategyError(f"{path} describes no strategy: {error}") from error
 
 
-def _lookup_strategy_class(name: str) -> type[Strategy]:
-    if name not in STRATEGY_REGISTRY:
-        raise UnknownNameError("strategy", name, STRATEGY_REGISTRY)
-    return STRATEGY_REGISTRY[name].kind
+def _build_named_strategy(name: str, options: Mapping[str, Any]) -> Strategy:
+    if name in STRATEGY_REGISTRY:
+        return build_strategy(STRATEGY_REGISTRY[name].kind, options)
+    if name in STRATEGY_ALIASES:
+        return _build_alias(name, options)
+    if name.lower() == "deepspeed":
+        raise StrategyError(
+            f"{name!r} is a framework with several strategies\n"
+            "  give its ZeRO stage: zero1, zero2 or zero3; or the path of its config file, like ds_config.json"
+        )
+    raise UnknownNameError("strategy", name, [*STRATEGY_REGISTRY, *STRATEGY_ALIASES])
+
+
+def _build_alias(alias: str, options: Mapping[str, Any]) -> Strategy:
+    name, fixed_options = split_name_and_options(STRATEGY_ALIASES[alias])
+    for key, value in fixed_options.items():
+        if options.get(key, value) != value:
+            raise StrategyError(f"{alias} means {STRATEGY_ALIASES[alias]}; write {name}:{key}={options[key]} instead")
+    return _build_named_strategy(name, {**fixed_options, **options})
 
 
 def _load_user_strategy(path: Path, text: str) -> Strategy:
     class_name, options = split_name_and_options(text)
     strategy_class = load_user_class(path, class_name, Strategy, "strategy", StrategyError)
-    if strategy_class.name in STRATEGY_REGISTRY:
+    if strategy_class.name in STRATEGY_REGISTRY or strategy_class.name in STRATEGY_ALIASES:
         raise StrategyError(
             f"{class_name} in {str(path)!r} has the name {strategy_class.name!r}, "
             "which a built-in strategy already uses; rename it"

@@ -223,7 +223,10 @@ FLAGS = {
 
 def flags(command):
     return sorted(
-        flag for param in command.params for flag in param.opts if flag.startswith("-") and flag not in ("-h", "--help")
+        flag
+        for param in command.params
+        for flag in param.opts
+        if flag.startswith("-") and flag not in ("-h", "--help", "--verbose")
     )
 
 

@@ -11,7 +11,7 @@ from geartrain.strategies import from_table, parse
 
 COMMANDS = get_command(app).commands
 
-CLI_ONLY = {"details", "json", "out", "overwrite", "plot", "runs", "trace", "trust"}
+CLI_ONLY = {"details", "json", "out", "overwrite", "plot", "runs", "trace", "trust", "verbose"}
 """Flags that need no Python parameter: results have methods for output, and callers pass their own code."""
 
 

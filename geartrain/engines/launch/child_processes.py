@@ -26,6 +26,7 @@ from typing import Any, Literal, Protocol
 
 import cloudpickle
 
+from geartrain.common.logs import inherit_verbose_logging
 from geartrain.common.os_features import IS_LINUX, IS_POSIX, require_posix
 from geartrain.engines.launch import linux_syscalls
 from geartrain.engines.launch.signals import termination_signals
@@ -251,4 +252,5 @@ def _call_with_default_signals(target: Callable[..., object], *connections: Conn
 
 
 def _call_pickled(target: bytes, *connections: Connection) -> None:
+    inherit_verbose_logging()
     pickle.loads(target)(*connections)

@@ -32,6 +32,7 @@ import torch
 
 from geartrain.common.errors import GeartrainError, RunError
 from geartrain.common.lazy_pickle import use_lazy_pickle_folder
+from geartrain.common.logs import inherit_verbose_logging
 from geartrain.engines.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter
@@ -119,6 +120,7 @@ def run_rank(job: RankJob) -> None:
     launcher_env = {name: value for name, value in os.environ.items() if _is_launcher_var(name)}
     os.environ.clear()
     os.environ.update({**job.environ, **launcher_env, INSIDE_RANK_ENV_VAR: "1"})
+    inherit_verbose_logging()
     torch.set_num_threads(1)
     retain_freed_heap_memory()
     for stream in (sys.stdout, sys.stderr):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import sys
+import logging
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
@@ -11,7 +11,6 @@ from math import inf
 from pathlib import Path
 
 from geartrain.common.errors import RunError
-from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     TIME_ORIGIN_FILE,
@@ -27,6 +26,8 @@ from geartrain.perf.trace.rank_log import RankLog, Restart, RunRecord
 from geartrain.perf.trace.restarts import RestartGeneration, merge_elastic_run_records
 from geartrain.training.checkpoint.files import LOG_DIR
 from geartrain.training.trainer import WorkerResult
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -90,10 +91,7 @@ class RestartTracker:
                 _recover_killed_logs(record, start, outcome), start, end_time, last_save_time, exited_cleanly, reason
             )
         )
-        print(
-            wrap_text(f"{reason}; all ranks restart ({self.num_restarts} of at most {self.max_restarts})"),
-            file=sys.stderr,
-        )
+        logger.warning("%s; all ranks restart (%d of at most %d)", reason, self.num_restarts, self.max_restarts)
         outcome.reset()
         for path in (*folder.glob("rank-*"), folder / ATTEMPT_START_FILE, folder / LAST_SAVE_FILE):
             path.unlink(missing_ok=True)
@@ -164,7 +162,7 @@ def _summarize_attempt(outcome: LaunchOutcome) -> tuple[RunRecord, str]:
     try:
         record = outcome.to_run_record()
     except RunError as error:
-        assert isinstance(error.record, RunRecord), "an outcome keeps it"
+        assert isinstance(error.record, RunRecord), "the errors of `to_run_record` carry the record"
         return error.record, str(error).splitlines()[0]
     return record, ", ".join(f"worker {worker} {cause}" for worker, cause in record.lost.items())
 

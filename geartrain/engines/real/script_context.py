@@ -5,8 +5,8 @@ from __future__ import annotations
 import atexit
 import gc
 import hashlib
+import logging
 import os
-import sys
 import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.terminal_text import wrap_text
 from geartrain.common.torch_compat import make_local_store, make_prefix_store
 from geartrain.engines.launch.host_discovery import configure_network_interfaces, local_host_info, rendezvous_processes
 from geartrain.engines.launch.launcher_env import detect_launcher
@@ -25,6 +24,8 @@ from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.launch.rank_process import RankProcess
 from geartrain.engines.real.context import RankConfig, RealContext
 from geartrain.perf.trace.rank_log import RankLog
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass
@@ -91,7 +92,7 @@ def _init_default_group() -> None:
     store, topology = rendezvous_processes(launch_env)
     configure_network_interfaces(topology)
     if launch_env.rank == 0 and _script_state.process is None:
-        print(wrap_text(f"geartrain: {topology}"), file=sys.stderr)
+        logger.info("%s", topology)
     device = topology.cuda_index_by_rank[launch_env.rank] if topology.all_on_cuda else None
     if device is not None:
         torch.cuda.set_device(device)

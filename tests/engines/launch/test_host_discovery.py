@@ -97,8 +97,10 @@ def test_ipv4_interfaces_include_loopback():
 
 
 SCRIPT = """
-import os, torch, torch.distributed as dist, geartrain
+import logging, os, torch, torch.distributed as dist, geartrain
 
+logging.getLogger("geartrain").setLevel(logging.INFO)
+logging.getLogger("geartrain").addHandler(logging.StreamHandler())
 ctx = geartrain.init()
 total = torch.tensor([ctx.rank + 1.0])
 dist.all_reduce(total)
@@ -115,5 +117,5 @@ def test_srun_tasks_join_one_process_group(tmp_path):
     started = srun([sys.executable, "train.py"], tmp_path, tasks=2, port=free_port())
     outputs = [task.communicate(timeout=100) for task in started]
     assert [out for out, _ in outputs] == ["0 2 (0, 0) 3.0 0\n", "1 2 (0, 0) 3.0 1\n"], outputs
-    assert "geartrain: 2 processes on" in outputs[0][1] and "started by srun" in unwrapped(outputs[0][1])
+    assert "2 processes on" in outputs[0][1] and "started by srun" in unwrapped(outputs[0][1])
     assert outputs[1][1] == ""

@@ -47,13 +47,13 @@ def test_replacement_worker_receives_peer_state(tmp_path):
 
 
 @pytest.mark.multi
-def test_script_restarts_up_to_max_restarts(tmp_path, capfd):
+def test_script_restarts_up_to_max_restarts(tmp_path, capfd, caplog):
     record = launch_script(SCRIPT, [str(tmp_path / "state.pt"), "3"], ranks=2, timeout=60, max_restarts=2)
     assert [restart.why for restart in record.restarts] == ["rank 1 (worker) was killed by SIGKILL"] * 2
     assert all(restart.lost_work > 0 for restart in record.restarts)
-    out, err = capfd.readouterr()
+    out = capfd.readouterr().out
     assert [f"[0] attempt {number} begins with step {number}" in out for number in range(3)] == [True] * 3
-    assert "rank 1 (worker) was killed by SIGKILL; all ranks restart (2 of at most 2)" in err
+    assert "rank 1 (worker) was killed by SIGKILL; all ranks restart (2 of at most 2)" in caplog.messages
     with pytest.raises(RankFailed, match="was killed by SIGKILL") as caught:
         launch_script(SCRIPT, [str(tmp_path / "other.pt"), "3"], ranks=2, timeout=60, max_restarts=1)
     assert len(caught.value.record.restarts) == 1

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import itertools
 import json
+import logging
 import os
 import secrets
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -18,7 +18,6 @@ from pydantic import Field
 
 from geartrain.common.errors import RunError
 from geartrain.common.os_features import require_posix
-from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.launch.authentication import (
     SignedConnection,
     accept_rank_connections,
@@ -39,6 +38,8 @@ from geartrain.engines.launch.multinode.coordinator import Coordinator
 from geartrain.engines.launch.multinode.messages import CommandResult
 from geartrain.engines.launch.multinode.rank_spawner import RankSpawner
 from geartrain.engines.launch.rank_process import INSIDE_RANK_ENV_VAR
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _Port = Annotated[int, Field(gt=0, lt=65536)]
@@ -89,7 +90,7 @@ def run_multinode_command(command: Callable[[], T]) -> T:
             raise RunError(result.error)
         value: T = result.value
         return value
-    print(wrap_text(f"geartrain: {topology}"), file=sys.stderr)
+    logger.info("%s", topology)
     with _start_coordinator(topology, secret, lambda port, salt: store.set(key, json.dumps([port, salt]))) as leader:
         try:
             value = command()

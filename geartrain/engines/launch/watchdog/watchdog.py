@@ -10,15 +10,14 @@ worker is killed.
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from geartrain.common.terminal_text import wrap_text
 from geartrain.engines.launch.child_processes import is_stopped
 from geartrain.engines.launch.watchdog.hang_diagnosis import (
     HangDiagnosis,
@@ -30,6 +29,8 @@ from geartrain.engines.launch.watchdog.hang_diagnosis import (
 )
 from geartrain.engines.launch.watchdog.heartbeat import HEARTBEAT_INTERVAL, Heartbeat, read_heartbeats
 from geartrain.engines.launch.watchdog.tcp_counters import reverse_connection_key
+
+logger = logging.getLogger(__name__)
 
 _STALE_HEARTBEAT_AGE = 4 * HEARTBEAT_INTERVAL  # Seconds until the process status is checked; chosen.
 _SUSPENDED_GAP_SECONDS = (
@@ -106,6 +107,7 @@ class Watchdog:
             now = time.monotonic()
             with self._lock:
                 if now - last_check > _SUSPENDED_GAP_SECONDS:
+                    logger.info("this process was suspended for %.0f s; the timeout starts again", now - last_check)
                     self._last_progress = [now] * len(self._roles)
                 if self.verdict is None:
                     self._check_ranks(now)
@@ -185,10 +187,14 @@ class Watchdog:
             and self._can_lose(verdict.rank)
         ):
             self.removed[verdict.rank] = describe_fault(observations[verdict.rank])
+            logger.info(
+                "killing %s, which %s; the others continue", self._rank_label(verdict.rank), self.removed[verdict.rank]
+            )
             self._signal_rank(verdict.rank, observations[verdict.rank], signal.SIGKILL)
             self._last_progress = [time.monotonic()] * len(self._roles)
             return
         self.verdict = verdict
+        logger.info("ending the run after %g s without progress", self._timeout)
         for rank, observation in enumerate(observations):
             self._signal_rank(
                 rank, observation, signal.SIGKILL if observation.condition == "stopped" else signal.SIGTERM
@@ -199,11 +205,13 @@ class Watchdog:
             self._signal(rank, observation.heartbeat, signum)
 
     def _warn_once(self, text: str, observation: RankHeartbeatStatus) -> None:
-        """Print at most one warning per run, for behavior that may or may not be a hang."""
+        """Log at most one warning per run, for behavior that may or may not be a hang."""
         if not self._warned:
             self._warned = True
             where = truncate_source_line(observation.heartbeat.source_location)
-            print(wrap_text(f"{text}{f' at {where}' if where else ''}; the run continues"), file=sys.stderr)
+            if where:
+                text = f"{text} at {where}"
+            logger.warning("%s; the run continues", text)
 
 
 def _inter_rank_bytes(beats: Sequence[Heartbeat | None]) -> dict[str, int]:

@@ -110,9 +110,9 @@ def test_a_server_that_hangs_is_blamed(how, says):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("how", ["computes", "sleeps"])
-def test_a_rank_that_is_slow_is_waited_for(how, capfd):
+def test_a_rank_that_is_slow_is_waited_for(how, caplog):
     assert run(programs.SlowRankProgram(how, 2.5 * TIMEOUT)).results == [2.0, 2.0]
-    assert "all other ranks have waited for rank 1 (worker)" in capfd.readouterr().err
+    assert "all other ranks have waited for rank 1 (worker)" in caplog.text
 
 
 @pytest.mark.extended

@@ -9,7 +9,6 @@ import pytest
 
 from geartrain.engines.launch.watchdog.heartbeat import Heartbeat, HeartbeatFile, mark_rank_lost, read_heartbeats
 from geartrain.engines.launch.watchdog.watchdog import Watchdog
-from tests.printed_text import unwrapped
 
 TIMEOUT = 1.0
 HEALTHY_WATCH_SECONDS = 2.5
@@ -62,15 +61,15 @@ def test_traffic_to_external_peers_is_not_progress(tmp_path):
     assert run_watchdog(tmp_path, lambda n: [waiting(tcp_bytes={"a>x": 100 * n}), waiting()]).verdict is not None
 
 
-def test_computing_rank_causes_one_warning_and_no_abort(tmp_path, capfd):
+def test_computing_rank_causes_one_warning_and_no_abort(tmp_path, caplog):
     assert (
         run_watchdog(
             tmp_path, lambda n: [waiting(), {"state": "running", "source_location": "file.py:3"}], HEALTHY_WATCH_SECONDS
         ).verdict
         is None
     )
-    told = unwrapped(capfd.readouterr().err)
-    assert told.count("all other ranks have waited for rank 1 (worker) for 1 s; it computes at file.py:3") == 1
+    logged = caplog.text
+    assert logged.count("all other ranks have waited for rank 1 (worker) for 1 s; it computes at file.py:3") == 1
 
 
 @pytest.mark.parametrize("loops", [False, True])
@@ -82,11 +81,11 @@ def test_a_rank_that_hangs_is_blamed(tmp_path, loops):
     assert ("in a loop without progress" if loops else "has made no progress for") in verdict.message
 
 
-def test_ranks_that_idle_while_no_rank_needs_them_are_left_alone(tmp_path, capfd):
+def test_ranks_that_idle_while_no_rank_needs_them_are_left_alone(tmp_path, caplog):
     idle = {"state": "running", "source_location": "file.py:3"}
     assert run_watchdog(tmp_path, lambda n: [{**idle, "idle": 0.1 * n}] * 2, HEALTHY_WATCH_SECONDS).verdict is None
-    told = unwrapped(capfd.readouterr().err)
-    assert told.count("no rank has made progress for 1 s; rank 0 (worker) waits at file.py:3; the run continues") == 1
+    logged = caplog.text
+    assert logged.count("no rank has made progress for 1 s; rank 0 (worker) waits at file.py:3; the run continues") == 1
 
 
 def test_ranks_that_all_spin_are_ended(tmp_path):
