@@ -19,7 +19,7 @@ from .run.compare.compare import compare as compare
 from .run.compare.runner import Comparison as Comparison
 from .run.conformance.check import check as check
 from .run.conformance.report import CheckReport as CheckReport
-from .run.predict.predict import predict as predict
+from .run.predictions import predict as predict
 from .run.run import Run as Run
 from .run.train.result import TrainResult as TrainResult
 from .run.train.train import train as train

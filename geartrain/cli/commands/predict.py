@@ -98,8 +98,8 @@ def predict(
         _reject_flags_besides_runs(ctx)
         raise typer.Exit(predict_run_table(runs, as_json))
     from geartrain.cli.world_sizes import parse_worker_counts
-    from geartrain.run.predict.predict import build_prediction_specs
     from geartrain.run.predict.rescaling import rescale_to_measurement
+    from geartrain.run.predictions import build_prediction_specs
 
     with print_warnings_plainly():
         unscaled = build_prediction_specs(
