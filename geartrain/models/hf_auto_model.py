@@ -27,6 +27,9 @@ _OPTION_NAMES = {
     "num_attention_heads": "num_heads",
     "num_key_value_heads": "num_kv_heads",
     "tie_word_embeddings": "tie_embeddings",
+    "n_layer": "num_layers",
+    "n_head": "num_heads",
+    "n_embd": "hidden_size",
 }
 """Configuration keys whose workload option has another name."""
 
@@ -36,11 +39,17 @@ def language_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset
 
     Every integer and boolean in the configuration is an option.
     """
-    keys = {_OPTION_NAMES.get(key, key): key for key, value in values.items() if isinstance(value, int)}
+    keys = {}
+    options: dict[str, Any] = {}
+    for key, value in values.items():
+        if isinstance(value, int):
+            option = _OPTION_NAMES.get(key, key)
+            keys[option] = key
+            options[option] = value
     seq_len = min(values.get("max_position_embeddings") or MAX_DEFAULT_SEQ_LEN, MAX_DEFAULT_SEQ_LEN)
 
-    def model(seq_len: int = seq_len, attention: str = "fused", **options: int) -> nn.Module:
-        changes = {keys.get(option, option): value for option, value in options.items()}
+    def model(seq_len: int = seq_len, attention: str = "fused", **overrides: int) -> nn.Module:
+        changes = {keys.get(option, option): value for option, value in overrides.items()}
         return _build_model(_override_config(values, changes), source, attention)
 
     return ModelPreset(
@@ -50,9 +59,10 @@ def language_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset
         source=source,
         loss=language_model_loss,
         optimizer=adamw,
-        options={**{option: values[key] for option, key in keys.items()}, "seq_len": seq_len, **TEXT_MODEL_OPTIONS},
+        options={**options, "seq_len": seq_len, **TEXT_MODEL_OPTIONS},
         is_transformer=True,
         repeat_blocks=True,
+        model_type=values["model_type"],
     )
 
 
@@ -80,9 +90,16 @@ def auto_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset:
         del options["seq_len"]
         options.setdefault("image_size", 224)
         return replace(preset, example_input=_example_image, options=options, repeat_blocks=False)
-    context = next(filter(None, (getattr(config, key, 0) for key in _CONTEXT_LENGTH_KEYS)), 0)
-    options["seq_len"] = min(context, MAX_DEFAULT_SEQ_LEN) if context > 0 else _SEQ_LEN_WITHOUT_CONTEXT_LIMIT
+    options["seq_len"] = _default_seq_len(config)
     return replace(preset, options=options, repeat_blocks=not config.is_encoder_decoder)
+
+
+def _default_seq_len(config: Any) -> int:
+    for key in _CONTEXT_LENGTH_KEYS:
+        context_length: int | None = getattr(config, key, None)
+        if context_length and context_length > 0:  # -1 means no limit
+            return min(context_length, MAX_DEFAULT_SEQ_LEN)
+    return _SEQ_LEN_WITHOUT_CONTEXT_LIMIT
 
 
 def import_transformers(model_name: str) -> Any:
@@ -92,7 +109,8 @@ def import_transformers(model_name: str) -> Any:
     except ImportError as error:
         raise ConfigurationError(
             f"{model_name} needs the package transformers, which is not installed\n"
-            "  install it (pip install geartrain[transformers]), or give a Llama, GPT, BERT or T5 preset"
+            "  install it (pip install geartrain[transformers]), or give a preset such as llama3-8b, gpt2,"
+            " bert-base or t5-base"
         ) from error
 
 
@@ -126,7 +144,8 @@ def _build_model(values: Mapping[str, Any], source: str, attention: str) -> nn.M
             f"the model's input is {module.main_input_name!r}, but only text and images are supported; "
             "write a function that returns the model with its inputs, and give path/file.py:function"
         )
-    if values.get("tie_word_embeddings") is False and (head := module.get_output_embeddings()) is not None:
+    head = module.get_output_embeddings()
+    if values.get("tie_word_embeddings") is False and head is not None:
         head.weight = nn.Parameter(torch.empty_like(head.weight))  # T5 unties it only when it loads a checkpoint
     if attention == "fused" and auto_class is transformers.AutoModelForCausalLM and module.is_backend_compatible():
         use_flash_attention(module)

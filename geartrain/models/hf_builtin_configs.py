@@ -122,7 +122,10 @@ def find_builtin_hf_config(hub_name: str) -> HFConfig | None:
     """Return the built-in Hugging Face configuration for a Hub name, or None. Instruct variants use the base's."""
     owner, _, short = hub_name.rpartition("/")
     base_name = strip_finetune_suffix(short if owner in _OPTIONAL_ORG_PREFIXES else hub_name)
-    return next((known for name, known in KNOWN_CONFIGS.items() if strip_finetune_suffix(name) == base_name), None)
+    for name, known in KNOWN_CONFIGS.items():
+        if strip_finetune_suffix(name) == base_name:
+            return known
+    return None
 
 
 def strip_finetune_suffix(model_name: str) -> str:

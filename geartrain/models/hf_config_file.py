@@ -34,40 +34,21 @@ _AllowedKernelImplementation = Literal["eager", "sdpa", "grouped_mm", "batched_m
 _PositiveInt = Annotated[int, Field(ge=1, le=MAX_INT_OPTION)]
 _NumLayers = Annotated[int, Field(ge=1, le=MAX_LAYERS)]
 
-_SIZE_KEYS = ("hidden_size", "intermediate_size", "num_attention_heads", "num_key_value_heads", "vocab_size")
 _RopeTheta = Annotated[float, Field(gt=0, strict=True, allow_inf_nan=False)] | None
+
+_SCHEMA_BY_KEY: Mapping[str, Any] = {
+    **dict.fromkeys(("hidden_size", "n_embd", "d_model", "intermediate_size", "d_ff", "vocab_size"), _PositiveInt),
+    **dict.fromkeys(("num_attention_heads", "num_key_value_heads", "n_head", "d_kv"), _PositiveInt),
+    **dict.fromkeys(("num_hidden_layers", "n_layer"), _NumLayers),
+    "rope_theta": _RopeTheta,
+    "tie_word_embeddings": bool,
+}
 
 
 @with_config(ConfigDict(extra="allow"))
 class _BaseHFConfigSchema(TypedDict):
     model_type: str
     architectures: Annotated[list[str] | None, Field(default=None)]
-
-
-class _BuiltinArchitectureSchema(_BaseHFConfigSchema, total=False):
-    """Schema of the `config.json` keys read by the built-in GPT-2, Llama, BERT and T5 implementations."""
-
-    n_layer: _NumLayers
-    num_layers: _NumLayers
-    num_hidden_layers: _NumLayers
-    num_decoder_layers: _NumLayers
-    d_ff: _PositiveInt
-    d_kv: _PositiveInt
-    d_model: _PositiveInt
-    hidden_size: _PositiveInt
-    intermediate_size: _PositiveInt
-    max_position_embeddings: _PositiveInt
-    n_embd: _PositiveInt
-    n_head: _PositiveInt
-    n_inner: _PositiveInt | None
-    n_positions: _PositiveInt
-    num_attention_heads: _PositiveInt
-    num_heads: _PositiveInt
-    num_key_value_heads: _PositiveInt | None
-    relative_attention_num_buckets: _PositiveInt
-    vocab_size: _PositiveInt
-    attn_pdrop: Annotated[float, Field(ge=0, le=1)]
-    tie_word_embeddings: bool
 
 
 def read_hf_config(path: Path) -> Mapping[str, Any]:
@@ -89,15 +70,8 @@ def _check_hf_config_values(value: Any, source: str, key: str = "") -> None:
     elif isinstance(value, list):
         for item in value:
             _check_hf_config_values(item, source, key)
-    elif name == "rope_theta":
-        _validate_against_schema(_RopeTheta, value, source, key)
-    elif name in _SIZE_KEYS and value is not None:
-        _validate_against_schema(_PositiveInt, value, source, key)
-
-
-def validate_builtin_architecture_config(config: Mapping[str, Any], source: str) -> None:
-    """Raise `TaskError` if a GPT-2, Llama, BERT or T5 configuration has a value of the wrong type or out of range."""
-    validate_data(_BuiltinArchitectureSchema, config, repr(source), _FILE_LABEL_IN_ERRORS, TaskError)
+    elif name in _SCHEMA_BY_KEY and value is not None:
+        _validate_against_schema(_SCHEMA_BY_KEY[name], value, source, key)
 
 
 def load_transformers_config(path: Path) -> Any:
@@ -152,11 +126,11 @@ def _strip_code_references(value: Any, source: str, key: str = "") -> Any:
             return None
         return _validate_against_schema(_AllowedKernelImplementation, value, source, key)
     if isinstance(value, Mapping):
-        return {
-            child: _strip_code_references(item, source, f"{key}.{child}".lstrip("."))
-            for child, item in value.items()
-            if child not in ("auto_map", "configuration_files", "__dict__")
-        }
+        stripped = {}
+        for child, item in value.items():
+            if child not in ("auto_map", "configuration_files", "__dict__"):
+                stripped[child] = _strip_code_references(item, source, f"{key}.{child}".lstrip("."))
+        return stripped
     if name == "model_type" and str(value).startswith("timm_"):
         raise TaskError(f"{source}: {key}: timm would load the files and URLs that it names\n  {_CUSTOM_MODEL_HINT}")
     for pattern, limit in _MAX_VALUE_BY_KEY_PATTERN.items():

@@ -7,8 +7,8 @@ folder may be deleted at any time. An entry is a line with a checksum, followed 
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
+import logging
 import os
 import sys
 import time
@@ -26,6 +26,8 @@ from geartrain.common.input_files import read_text
 from geartrain.common.output_files import write_files_atomically
 from geartrain.perf.workload.spec import Kernel, Workload
 
+logger = logging.getLogger(__name__)
+
 MIN_TRACE_SECONDS = 0.2
 """By default, only traces that take at least this many seconds are cached."""
 
@@ -41,10 +43,15 @@ def cached_workload(text: str, trace: Callable[[], Workload], min_seconds: float
     path = _cache_dir() / f"{_digest(text, _source_digest())}.trace"
     workload = _read(path)
     if workload is not None:
+        logger.info("Loaded the trace of %s from %s", workload.name, path)
         return workload
-    begin = time.perf_counter()
+    start = time.perf_counter()
     workload = trace()
-    if time.perf_counter() - begin >= (MIN_TRACE_SECONDS if min_seconds is None else min_seconds):
+    seconds = time.perf_counter() - start
+    logger.info("Traced %s in %.2f s", workload.name, seconds)
+    if min_seconds is None:
+        min_seconds = MIN_TRACE_SECONDS
+    if seconds >= min_seconds:
         _write(path, workload)
     return workload
 
@@ -62,12 +69,13 @@ def _digest(*texts: str) -> str:
 def _source_digest() -> str:
     """Return a digest of the sources that affect tracing and of the versions of the libraries."""
     package = Path(str(resources.files("geartrain")))
-    paths = (path for subpackage in _HASHED_SUBPACKAGES for path in (package / subpackage).rglob("*"))
-    files = sorted(
-        path for path in paths if path.suffix in (".py", ".toml") and package / "models/tasks" not in path.parents
-    )
+    files = []
+    for subpackage in _HASHED_SUBPACKAGES:
+        for path in (package / subpackage).rglob("*"):
+            if path.suffix in (".py", ".toml") and package / "models/tasks" not in path.parents:
+                files.append(path)
     content = hashlib.blake2b(digest_size=16)
-    for path in files:
+    for path in sorted(files):
         content.update(path.read_bytes())
     transformers_versions = [distribution.version for distribution in metadata.distributions(name="transformers")]
     return _digest(content.hexdigest(), torch.__version__, sys.version, *transformers_versions)
@@ -84,20 +92,20 @@ class _PackedWorkload:
 
 def _pack(workload: Workload) -> _PackedWorkload:
     table = dict[tuple[tuple[Kernel, ...], tuple[Kernel, ...]], int]()
-    indices = [
-        table.setdefault((layer.forward_kernels, layer.backward_kernels), len(table)) for layer in workload.layers
-    ]
+    indices = []
+    for layer in workload.layers:
+        kernels = (layer.forward_kernels, layer.backward_kernels)
+        indices.append(table.setdefault(kernels, len(table)))
     layers = tuple(replace(layer, forward_kernels=(), backward_kernels=()) for layer in workload.layers)
     return _PackedWorkload(replace(workload, layers=layers), list(table), indices)
 
 
 def _unpack(packed: _PackedWorkload) -> Workload:
-    kernel_lists = (packed.kernel_lists[index] for index in packed.list_indices)
-    layers = tuple(
-        replace(layer, forward_kernels=forward, backward_kernels=backward)
-        for layer, (forward, backward) in zip(packed.workload.layers, kernel_lists, strict=True)
-    )
-    return replace(packed.workload, layers=layers)
+    layers = []
+    for layer, index in zip(packed.workload.layers, packed.list_indices, strict=True):
+        forward, backward = packed.kernel_lists[index]
+        layers.append(replace(layer, forward_kernels=forward, backward_kernels=backward))
+    return replace(packed.workload, layers=tuple(layers))
 
 
 @cache
@@ -108,18 +116,24 @@ def _workload_schema() -> TypeAdapter[_PackedWorkload]:
 def _read(path: Path) -> Workload | None:
     try:
         checksum, _, text = read_text(path, "cached trace", ConfigurationError, max_bytes=2**30).partition("\n")
-        workload = _unpack(_workload_schema().validate_json(text)) if checksum == _digest(text) else None
-        path.touch()
+        if checksum != _digest(text):
+            logger.info("Ignoring the damaged cache entry %s", path)
+            return None
+        workload = _unpack(_workload_schema().validate_json(text))
+        path.touch()  # entries expire by their last use
     except (OSError, ValueError, ConfigurationError):
         return None
     return workload
 
 
 def _write(path: Path, workload: Workload) -> None:
-    with contextlib.suppress(OSError, ValueError, OutputError):
+    try:
         path.parent.mkdir(parents=True, exist_ok=True)
         text = _workload_schema().dump_json(_pack(workload), exclude_defaults=True, warnings=False).decode()
         write_files_atomically({path: f"{_digest(text)}\n{text}".encode()})
+        logger.info("Saved the trace of %s to %s", workload.name, path)
         for old in path.parent.glob("*.trace"):
             if time.time() - old.stat().st_mtime > _MAX_AGE_SECONDS:
                 old.unlink(missing_ok=True)
+    except (OSError, ValueError, OutputError) as error:
+        logger.info("Cannot update the trace cache in %s: %s", path.parent, error)

@@ -76,5 +76,10 @@ def _mean_loss(output: Any) -> Tensor:
 def _float_tensors(value: Any) -> Sequence[Tensor]:
     if isinstance(value, Tensor):
         return [value] if value.is_floating_point() else []
-    items = value.values() if hasattr(value, "values") else value if isinstance(value, list | tuple) else ()
-    return [tensor for item in items for tensor in _float_tensors(item)]
+    if hasattr(value, "values"):
+        value = list(value.values())
+    tensors: list[Tensor] = []
+    if isinstance(value, list | tuple):
+        for item in value:
+            tensors.extend(_float_tensors(item))
+    return tensors

@@ -8,9 +8,10 @@ from functools import cache, partial
 from pathlib import Path
 
 from geartrain.common.errors import UnknownNameError
+from geartrain.models.hf_auto_model import language_model_preset
 from geartrain.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config, strip_finetune_suffix
 from geartrain.models.hf_config_file import read_hf_config
-from geartrain.models.hf_workloads import builtin_config_preset, find_config_file, hf_workload
+from geartrain.models.hf_workloads import find_config_file, hf_workload
 from geartrain.models.trace_cache import cached_workload
 from geartrain.models.tracing.model_preset import ModelPreset
 from geartrain.models.user_model import user_workload
@@ -23,6 +24,17 @@ from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, inception
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.workload.spec import Workload
 
+
+def _transformers_presets() -> dict[str, ModelPreset]:
+    """Return the presets that Transformers builds. It is imported only when one of them is traced."""
+    presets = {}
+    for name, known in NAMED_CONFIGS.items():
+        if name not in llama.PRESETS:  # those must work without Transformers
+            preset = language_model_preset(known.config, f"dimensions of {known.hub_names[0]}; AdamW")
+            presets[name] = replace(preset, num_parameters=known.num_parameters)
+    return presets
+
+
 PRESETS: Mapping[str, ModelPreset] = {
     **alexnet.PRESETS,
     **vgg.PRESETS,
@@ -33,10 +45,7 @@ PRESETS: Mapping[str, ModelPreset] = {
     **gpt2.PRESETS,
     **gpt2.GPT3_PRESETS,
     **llama.PRESETS,
-    **{
-        name: builtin_config_preset(known, f"dimensions of {known.hub_names[0]}; AdamW")
-        for name, known in NAMED_CONFIGS.items()
-    },
+    **_transformers_presets(),
     **t5.PRESETS,
     **dlrm.PRESETS,
 }
@@ -78,9 +87,17 @@ def get_workload(text: str, *devices: Device) -> Workload:
 
 def find_preset(name: str) -> ModelPreset | None:
     """Return the preset called `name`, or None. Case and punctuation are ignored, and "llama3.1-8b" is llama3-8b."""
-    aliases = {hub.rpartition("/")[2]: PRESETS[key] for key, known in NAMED_CONFIGS.items() for hub in known.hub_names}
-    presets = {_normalize_name(key): preset for key, preset in {**aliases, **PRESETS}.items()}
-    return PRESETS.get(name) or presets.get(_normalize_name(name))
+    if name in PRESETS:
+        return PRESETS[name]
+    normalized = _normalize_name(name)
+    for preset_name, preset in PRESETS.items():
+        if _normalize_name(preset_name) == normalized:
+            return preset
+    for preset_name, known in NAMED_CONFIGS.items():
+        for hub_name in known.hub_names:
+            if _normalize_name(hub_name.rpartition("/")[2]) == normalized:
+                return PRESETS[preset_name]
+    return None
 
 
 def _is_unprefixed_hf_name(name: str) -> bool:
@@ -97,10 +114,15 @@ def _normalize_name(name: str) -> str:
 
 def _source_mtime(name: str) -> int:
     """Return the mtime in ns of the model file that a name such as "model.py:build" refers to, or 0 without a file."""
-    path = Path(name.removeprefix(HF_PREFIX) if name.startswith(HF_PREFIX) else name.rpartition(":")[0])
-    if name.startswith(HF_PREFIX) and os.path.isdir(path):  # Path.is_dir raises for long names
-        path /= "config.json"
-    return path.stat().st_mtime_ns if path.suffix in (".py", ".json") and path.is_file() else 0
+    if name.startswith(HF_PREFIX):
+        path = Path(name.removeprefix(HF_PREFIX))
+        if os.path.isdir(path):  # Path.is_dir raises for long names
+            path /= "config.json"
+    else:
+        path = Path(name.rpartition(":")[0])
+    if path.suffix in (".py", ".json") and path.is_file():
+        return path.stat().st_mtime_ns
+    return 0
 
 
 @cache

@@ -50,6 +50,14 @@ def test_second_request_hits_cache(folder):
         cached_workload("w:dtype=bf16", fail_if_traced)
 
 
+def test_cache_use_is_logged_with_the_file(folder, caplog):
+    cached_workload("w", lambda: WORKLOAD)
+    caplog.clear()
+    with caplog.at_level("INFO", logger=module.__name__):
+        cached_workload("w", fail_if_traced)
+    assert [record.args for record in caplog.records] == [("w", *folder.iterdir())]
+
+
 def test_source_change_invalidates_cache(folder, monkeypatch):
     cached_workload("w", lambda: WORKLOAD)
     monkeypatch.setattr(module, "_source_digest", lambda: "others")

@@ -47,8 +47,8 @@ def test_attention_matches_torch_sdpa(length):
     q, k, v = (
         part(x).unflatten(-1, (2, 4)).transpose(1, 2) for part in (attention.query, attention.key, attention.value)
     )
-    seen = F.scaled_dot_product_attention(q, k, v, is_causal=length is not None)
-    expected = attention.out(seen.transpose(1, 2).flatten(2))
+    attended = F.scaled_dot_product_attention(q, k, v, is_causal=length is not None)
+    expected = attention.out(attended.transpose(1, 2).flatten(2))
     torch.testing.assert_close(attention(x), expected)
 
 
@@ -132,14 +132,14 @@ def test_bert_sees_all_tokens():
 
 
 def test_rope_scores_depend_only_on_relative_position():
-    turn = RotaryEmbedding(4, 9)
+    rotary = RotaryEmbedding(4, 9)
     q, k = (torch.randn(4).expand(9, 4) for _ in range(2))
-    products = turn(q) @ turn(k).T
+    products = rotary(q) @ rotary(k).T
     for distance in (-3, 0, 2):
         diagonal = products.diagonal(distance)
         torch.testing.assert_close(diagonal, diagonal[:1].expand_as(diagonal))
-    torch.testing.assert_close(turn(q).norm(dim=-1), q.norm(dim=-1))
-    assert torch.equal(turn(q)[0], q[0])
+    torch.testing.assert_close(rotary(q).norm(dim=-1), q.norm(dim=-1))
+    assert torch.equal(rotary(q)[0], q[0])
 
 
 def test_a_tied_head_is_the_embedding():
@@ -172,14 +172,14 @@ def test_t5_decoder_is_causal_and_encoder_is_bidirectional():
 
 
 def test_t5_attention_matches_unscaled_sdpa():
-    attention, x, seen = T5Attention(T5_SIZE), torch.randn(3, 5, 8), torch.randn(3, 6, 8)
+    attention, x, context = T5Attention(T5_SIZE), torch.randn(3, 5, 8), torch.randn(3, 6, 8)
     bias = torch.randn(2, 5, 6)
     q, k, v = (
         part(of).unflatten(-1, (2, 4)).transpose(1, 2)
-        for part, of in ((attention.query, x), (attention.key, seen), (attention.value, seen))
+        for part, of in ((attention.query, x), (attention.key, context), (attention.value, context))
     )
     expected = F.scaled_dot_product_attention(q, k, v, attn_mask=bias, scale=1.0)
-    torch.testing.assert_close(attention(x, seen, bias), attention.out(expected.transpose(1, 2).flatten(2)))
+    torch.testing.assert_close(attention(x, context, bias), attention.out(expected.transpose(1, 2).flatten(2)))
 
 
 def test_t5_relative_position_buckets_match_formula():

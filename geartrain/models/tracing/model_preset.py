@@ -38,6 +38,7 @@ class ModelPreset:
             `EMBEDDING_SKEW_OPTION` are passed to `model` and `example_input` as keywords.
         is_transformer: Whether the model defaults to mixed precision and fused attention where the device has them.
         repeat_blocks: Whether nothing runs between its blocks, so that identical ones need to be traced only once.
+        model_type: See `TrainingRecipe`.
     """
 
     model: Callable[..., nn.Module]
@@ -49,6 +50,7 @@ class ModelPreset:
     options: Mapping[str, Any] = field(default_factory=dict)
     is_transformer: bool = False
     repeat_blocks: bool = False
+    model_type: str = ""
 
     def workload(self, name: str, options: WorkloadOptions | None = None) -> Workload:
         """Trace one training step as workload `name`. This takes under ten seconds and no tensor memory."""
@@ -66,7 +68,9 @@ class ModelPreset:
         model = Model(module=module, inputs=inputs, loss=self.loss, optimizer=self.optimizer)
         with FusedDropoutMode() if self.is_transformer else nullcontext():
             workload = trace_model(model, options, name=name, source=self.source, repeat_blocks=self.repeat_blocks)
-        workload = replace(workload, recipe=replace(workload.recipe, model_options=model_options))
+        workload = replace(
+            workload, recipe=replace(workload.recipe, model_type=self.model_type, model_options=model_options)
+        )
         if self.num_parameters is not None and not options.model_options and options.tuning == "full":
             # A mismatch is a bug in the model definition, not a user error.
             count = workload.num_parameters

@@ -64,30 +64,36 @@ class SelfAttention(nn.Module):
         self.num_kv_heads = num_kv_heads or num_heads
         self.head_dim = hidden_size // num_heads
         self.dropout = dropout
-        self.turn = rotary
+        self.rotary = rotary
         self.fused = fused
         self.causal = seq_len is not None
-        intermediate_size = hidden_size // num_heads * self.num_kv_heads
+        kv_size = self.head_dim * self.num_kv_heads
         self.query = nn.Linear(hidden_size, hidden_size, bias=bias)
-        self.key = nn.Linear(hidden_size, intermediate_size, bias=bias)
-        self.value = nn.Linear(hidden_size, intermediate_size, bias=bias)
+        self.key = nn.Linear(hidden_size, kv_size, bias=bias)
+        self.value = nn.Linear(hidden_size, kv_size, bias=bias)
         self.out = nn.Linear(hidden_size, hidden_size, bias=bias)
-        causal_mask = None if seq_len is None or fused else torch.ones(seq_len, seq_len, dtype=torch.bool).triu(1)
+        causal_mask = None
+        if seq_len is not None and not fused:
+            causal_mask = torch.ones(seq_len, seq_len, dtype=torch.bool).triu(1)
         self.register_buffer("mask", causal_mask, persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
         # Split by head size, not head count: under tensor parallelism a rank has only some heads.
-        q, k, v = (_split_heads(part(x), self.head_dim) for part in (self.query, self.key, self.value))
-        if self.turn is not None:
-            q = self.turn(q)
-            k = self.turn(k)
-        if self.num_kv_heads != self.num_heads:
-            k, v = (part.repeat_interleave(self.num_heads // self.num_kv_heads, dim=1) for part in (k, v))
+        q = _split_heads(self.query(x), self.head_dim)
+        k = _split_heads(self.key(x), self.head_dim)
+        v = _split_heads(self.value(x), self.head_dim)
+        if self.rotary is not None:
+            q = self.rotary(q)
+            k = self.rotary(k)
         attended = self._fused_attention(q, k, v) if self.fused else self._unfused_attention(q, k, v)
         out: Tensor = self.out(attended.transpose(1, 2).flatten(2))
         return out
 
     def _unfused_attention(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        if self.num_kv_heads != self.num_heads:
+            group_size = self.num_heads // self.num_kv_heads
+            k = k.repeat_interleave(group_size, dim=1)
+            v = v.repeat_interleave(group_size, dim=1)
         scores = (q * (1 / math.sqrt(q.shape[-1]))) @ k.transpose(-2, -1)
         if self.mask is not None:
             seq_len = q.shape[-2]
@@ -96,7 +102,11 @@ class SelfAttention(nn.Module):
 
     def _fused_attention(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         dropout = self.dropout if self.training else 0.0
-        attended: Tensor = F.scaled_dot_product_attention(q, k, v, dropout_p=dropout, is_causal=self.causal)
+        # FlashAttention reads shared keys and values in place. Repeating them would keep the copies until backward.
+        is_grouped = self.num_kv_heads != self.num_heads
+        attended: Tensor = F.scaled_dot_product_attention(
+            q, k, v, dropout_p=dropout, is_causal=self.causal, enable_gqa=is_grouped
+        )
         return attended
 
 
@@ -108,6 +118,6 @@ def share_buffers(blocks: Sequence[nn.Module]) -> None:
             setattr(block.get_submodule(owner), attribute, buffer)
 
 
-def _split_heads(x: Tensor, hidden_size: int) -> Tensor:
-    heads: Tensor = x.unflatten(-1, (-1, hidden_size)).transpose(1, 2)
+def _split_heads(x: Tensor, head_dim: int) -> Tensor:
+    heads: Tensor = x.unflatten(-1, (-1, head_dim)).transpose(1, 2)
     return heads

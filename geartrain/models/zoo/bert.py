@@ -32,14 +32,14 @@ class BertEmbedding(nn.Module):
     def __init__(self, hidden_size: int, vocab_size: int, seq_len: int) -> None:
         super().__init__()
         self.word = nn.Embedding(vocab_size, hidden_size)
-        self.place = nn.Embedding(seq_len, hidden_size)
+        self.position = nn.Embedding(seq_len, hidden_size)
         self.segment = nn.Embedding(2, hidden_size)
         self.norm = nn.LayerNorm(hidden_size, eps=_LAYER_NORM_EPS)
         self.dropout = nn.Dropout(_DROPOUT)
 
     def forward(self, tokens: Tensor) -> Tensor:
         positions = torch.arange(tokens.shape[1], device=tokens.device)
-        embedded = self.word(tokens) + self.place(positions) + self.segment(torch.zeros_like(tokens))
+        embedded = self.word(tokens) + self.position(positions) + self.segment(torch.zeros_like(tokens))
         out: Tensor = self.dropout(self.norm(embedded))
         return out
 
@@ -51,15 +51,15 @@ class BertBlock(nn.Module):
         super().__init__()
         self.attention = SelfAttention(hidden_size, num_heads, dropout=_DROPOUT, fused=fused)
         self.norm1 = nn.LayerNorm(hidden_size, eps=_LAYER_NORM_EPS)
-        self.widen = nn.Linear(hidden_size, 4 * hidden_size)
+        self.up_proj = nn.Linear(hidden_size, 4 * hidden_size)
         self.gelu = nn.GELU()
-        self.narrow = nn.Linear(4 * hidden_size, hidden_size)
+        self.down_proj = nn.Linear(4 * hidden_size, hidden_size)
         self.norm2 = nn.LayerNorm(hidden_size, eps=_LAYER_NORM_EPS)
         self.dropout = nn.Dropout(_DROPOUT)
 
     def forward(self, x: Tensor) -> Tensor:
         x = self.norm1(x + self.dropout(self.attention(x)))
-        out: Tensor = self.norm2(x + self.dropout(self.narrow(self.gelu(self.widen(x)))))
+        out: Tensor = self.norm2(x + self.dropout(self.down_proj(self.gelu(self.up_proj(x)))))
         return out
 
 
@@ -91,18 +91,10 @@ def bert(
     )
 
 
-def bert_preset(
-    hidden_size: int,
-    num_layers: int,
-    num_heads: int,
-    num_parameters: int | None,
-    source: str,
-    *,
-    vocab_size: int = 30_522,
-    seq_len: int,
-) -> ModelPreset:
+def _preset(hidden_size: int, num_layers: int, num_heads: int, num_parameters: int, seq_len: int) -> ModelPreset:
     """Return a BERT preset with AdamW. Sequences over 512 tokens extend the position embeddings."""
-    defaults = {"hidden_size": hidden_size, "num_layers": num_layers, "num_heads": num_heads, "vocab_size": vocab_size}
+    source = f"Devlin et al. 2018, arXiv 1810.04805; uncased, with pooler; fine-tuning, {seq_len} tokens, AdamW"
+    defaults = {"hidden_size": hidden_size, "num_layers": num_layers, "num_heads": num_heads, "vocab_size": 30_522}
 
     def model(seq_len: int = seq_len, attention: str = "fused", **dimensions: int) -> nn.Sequential:
         return bert(**(defaults | dimensions), seq_len=max(seq_len, 512), fused=attention == "fused")
@@ -118,11 +110,6 @@ def bert_preset(
         is_transformer=True,
         repeat_blocks=True,
     )
-
-
-def _preset(hidden_size: int, num_layers: int, num_heads: int, num_parameters: int, seq_len: int) -> ModelPreset:
-    source = f"Devlin et al. 2018, arXiv 1810.04805; uncased, with pooler; fine-tuning, {seq_len} tokens, AdamW"
-    return bert_preset(hidden_size, num_layers, num_heads, num_parameters, source, seq_len=seq_len)
 
 
 PRESETS = {

@@ -56,12 +56,12 @@ class GPT2Embedding(nn.Module):
     def __init__(self, size: GPT2Size) -> None:
         super().__init__()
         self.token = nn.Embedding(size.vocab_size, size.hidden_size)
-        self.place = nn.Embedding(size.seq_len, size.hidden_size)
+        self.position = nn.Embedding(size.seq_len, size.hidden_size)
         self.dropout = nn.Dropout(size.dropout)
 
     def forward(self, tokens: Tensor) -> Tensor:
         positions = torch.arange(tokens.shape[1], device=tokens.device)
-        out: Tensor = self.dropout(self.token(tokens) + self.place(positions))
+        out: Tensor = self.dropout(self.token(tokens) + self.position(positions))
         return out
 
 
@@ -77,14 +77,14 @@ class GPT2Block(nn.Module):
             hidden_size, size.num_heads, seq_len=size.seq_len, dropout=size.dropout, fused=size.fused
         )
         self.norm2 = nn.LayerNorm(hidden_size)
-        self.widen = nn.Linear(hidden_size, intermediate_size)
+        self.up_proj = nn.Linear(hidden_size, intermediate_size)
         self.gelu = nn.GELU(approximate="tanh")
-        self.narrow = nn.Linear(intermediate_size, hidden_size)
+        self.down_proj = nn.Linear(intermediate_size, hidden_size)
         self.dropout = nn.Dropout(size.dropout)
 
     def forward(self, x: Tensor) -> Tensor:
         x = x + self.dropout(self.attention(self.norm1(x)))
-        out: Tensor = x + self.dropout(self.narrow(self.gelu(self.widen(self.norm2(x)))))
+        out: Tensor = x + self.dropout(self.down_proj(self.gelu(self.up_proj(self.norm2(x)))))
         return out
 
 
@@ -109,12 +109,14 @@ def gpt2(size: GPT2Size) -> nn.Sequential:
         if name.endswith("bias"):
             nn.init.zeros_(parameter)
         elif parameter.dim() == 2:
-            is_residual_projection = name.endswith(("narrow.weight", "attention.out.weight"))
-            nn.init.normal_(parameter, std=0.02 / (2 * size.num_layers) ** 0.5 if is_residual_projection else 0.02)
+            std = 0.02
+            if name.endswith(("down_proj.weight", "attention.out.weight")):
+                std /= (2 * size.num_layers) ** 0.5  # each block adds two terms to the residual stream
+            nn.init.normal_(parameter, std=std)
     return model
 
 
-def gpt_preset(size: GPT2Size, num_parameters: int | None, source: str) -> ModelPreset:
+def _gpt_preset(size: GPT2Size, num_parameters: int, source: str) -> ModelPreset:
     """Return a GPT-style preset with AdamW. Longer sequences extend the position embeddings."""
     dimensions = asdict(replace(size, dropout=float(size.dropout)))
     del dimensions["fused"]
@@ -136,7 +138,9 @@ def gpt_preset(size: GPT2Size, num_parameters: int | None, source: str) -> Model
 
 
 def _preset(size: GPT2Size, num_parameters: int, variant: str) -> ModelPreset:
-    return gpt_preset(size, num_parameters, f"Radford et al. 2019, table 2 ({variant}); 1,024 tokens, tied head, AdamW")
+    return _gpt_preset(
+        size, num_parameters, f"Radford et al. 2019, table 2 ({variant}); 1,024 tokens, tied head, AdamW"
+    )
 
 
 PRESETS = {
@@ -151,7 +155,7 @@ def _gpt3_preset(variant: str, hidden_size: int, num_layers: int, num_heads: int
     source = (
         f"Brown et al. 2020, arXiv 2005.14165, table 2.1 ({variant}); dense attention, 2,048 tokens, tied head, AdamW"
     )
-    return gpt_preset(size, num_parameters, source)
+    return _gpt_preset(size, num_parameters, source)
 
 
 GPT3_PRESETS = {

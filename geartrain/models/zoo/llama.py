@@ -58,6 +58,23 @@ class LlamaSize:
     fused: bool = False
 
 
+class RMSNorm(nn.Module):
+    """RMSNorm as in the released Llama: it normalizes in fp32, and applies the weight in the input's dtype.
+
+    On the meta device `nn.RMSNorm` applies the weight in fp32, and so saves a second fp32 copy of its input. Neither
+    Transformers nor PyTorch's CUDA kernel does that.
+    """
+
+    def __init__(self, hidden_size: int) -> None:
+        super().__init__()
+        self.weight = nn.Parameter(torch.ones(hidden_size))
+
+    def forward(self, x: Tensor) -> Tensor:
+        upcast = x.to(torch.promote_types(x.dtype, torch.float32))
+        scale = torch.rsqrt(upcast.pow(2).mean(-1, keepdim=True) + _RMS_NORM_EPS)
+        return self.weight * (upcast * scale).to(x.dtype)
+
+
 class RotaryEmbedding(nn.Module):
     """Rotary position embedding (RoPE) for tensors of shape `(..., seq_len, head_dim)`."""
 
@@ -82,12 +99,12 @@ class GatedMLP(nn.Module):
 
     def __init__(self, hidden_size: int, intermediate_size: int) -> None:
         super().__init__()
-        self.gate = nn.Linear(hidden_size, intermediate_size, bias=False)
-        self.widen = nn.Linear(hidden_size, intermediate_size, bias=False)
-        self.narrow = nn.Linear(intermediate_size, hidden_size, bias=False)
+        self.gate_proj = nn.Linear(hidden_size, intermediate_size, bias=False)
+        self.up_proj = nn.Linear(hidden_size, intermediate_size, bias=False)
+        self.down_proj = nn.Linear(intermediate_size, hidden_size, bias=False)
 
     def forward(self, x: Tensor) -> Tensor:
-        out: Tensor = self.narrow(F.silu(self.gate(x)) * self.widen(x))
+        out: Tensor = self.down_proj(F.silu(self.gate_proj(x)) * self.up_proj(x))
         return out
 
 
@@ -97,7 +114,7 @@ class LlamaBlock(nn.Module):
     def __init__(self, size: LlamaSize) -> None:
         super().__init__()
         hidden_size = size.hidden_size
-        self.norm1 = nn.RMSNorm(hidden_size, eps=_RMS_NORM_EPS)
+        self.norm1 = RMSNorm(hidden_size)
         self.attention = SelfAttention(
             hidden_size,
             size.num_heads,
@@ -107,12 +124,12 @@ class LlamaBlock(nn.Module):
             num_kv_heads=size.num_kv_heads,
             fused=size.fused,
         )
-        self.norm2 = nn.RMSNorm(hidden_size, eps=_RMS_NORM_EPS)
-        self.gated = GatedMLP(hidden_size, size.intermediate_size)
+        self.norm2 = RMSNorm(hidden_size)
+        self.mlp = GatedMLP(hidden_size, size.intermediate_size)
 
     def forward(self, x: Tensor) -> Tensor:
         x = x + self.attention(self.norm1(x))
-        out: Tensor = x + self.gated(self.norm2(x))
+        out: Tensor = x + self.mlp(self.norm2(x))
         return out
 
 
@@ -132,7 +149,7 @@ def llama(size: LlamaSize) -> nn.Sequential:
         OrderedDict(
             embedding=embedding,
             **blocks,
-            norm=nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS),
+            norm=RMSNorm(size.hidden_size),
             head=head,
         )
     )
@@ -156,6 +173,7 @@ def llama_preset(size: LlamaSize, num_parameters: int | None, source: str) -> Mo
         options={**dimensions, **TEXT_MODEL_OPTIONS},
         is_transformer=True,
         repeat_blocks=True,
+        model_type="llama",
     )
 
 
@@ -164,8 +182,17 @@ def _llama2_preset(size: LlamaSize, num_parameters: int, variant: str) -> ModelP
     return llama_preset(replace(size, seq_len=4096), num_parameters, source)
 
 
+def _llama3_preset(size: LlamaSize, num_parameters: int, hub_name: str) -> ModelPreset:
+    size = replace(size, vocab_size=128_256, seq_len=8192, num_kv_heads=8)
+    return llama_preset(size, num_parameters, f"dimensions of meta-llama/{hub_name}; AdamW")
+
+
+_SIZE_1B = LlamaSize(hidden_size=2048, num_layers=16, num_heads=32, intermediate_size=8192, tie_embeddings=True)
+_SIZE_3B = LlamaSize(hidden_size=3072, num_layers=28, num_heads=24, intermediate_size=8192, tie_embeddings=True)
+_SIZE_8B = LlamaSize(intermediate_size=14_336)
 _SIZE_13B = LlamaSize(hidden_size=5120, num_layers=40, num_heads=40, intermediate_size=13_824)
 _SIZE_70B = LlamaSize(hidden_size=8192, num_layers=80, num_heads=64, intermediate_size=28_672, num_kv_heads=8)
+_SIZE_405B = LlamaSize(hidden_size=16_384, num_layers=126, num_heads=128, intermediate_size=53_248)
 
 PRESETS = {
     "llama-7b": llama_preset(
@@ -174,4 +201,9 @@ PRESETS = {
     "llama2-7b": _llama2_preset(LlamaSize(), 6_738_415_616, "7B"),
     "llama2-13b": _llama2_preset(_SIZE_13B, 13_015_864_320, "13B"),
     "llama2-70b": _llama2_preset(_SIZE_70B, 68_976_648_192, "70B"),
+    "llama3-8b": _llama3_preset(_SIZE_8B, 8_030_261_248, "Meta-Llama-3-8B"),
+    "llama3-70b": _llama3_preset(_SIZE_70B, 70_553_706_496, "Meta-Llama-3-70B"),
+    "llama3-405b": _llama3_preset(_SIZE_405B, 405_853_388_800, "Llama-3.1-405B"),
+    "llama3.2-1b": _llama3_preset(_SIZE_1B, 1_235_814_400, "Llama-3.2-1B"),
+    "llama3.2-3b": _llama3_preset(_SIZE_3B, 3_212_749_824, "Llama-3.2-3B"),
 }

@@ -46,7 +46,7 @@ class RelativePositionBias(nn.Module):
     """Attention bias `(heads, seq_len, seq_len)` by relative position. Far distances share buckets."""
 
     buckets: Tensor
-    later: Tensor | None
+    causal_mask: Tensor | None
 
     def __init__(self, size: T5Size, bidirectional: bool) -> None:
         super().__init__()
@@ -54,12 +54,16 @@ class RelativePositionBias(nn.Module):
         positions = torch.arange(size.seq_len)
         buckets = _relative_position_buckets(positions[None, :] - positions[:, None], size.num_buckets, bidirectional)
         self.register_buffer("buckets", buckets, persistent=False)
-        causal_mask = None if bidirectional else torch.ones(size.seq_len, size.seq_len, dtype=torch.bool).triu(1)
-        self.register_buffer("later", causal_mask, persistent=False)
+        causal_mask = None
+        if not bidirectional:
+            causal_mask = torch.ones(size.seq_len, size.seq_len, dtype=torch.bool).triu(1)
+        self.register_buffer("causal_mask", causal_mask, persistent=False)
 
     def forward(self, seq_len: int) -> Tensor:
         bias: Tensor = self.table(self.buckets[:seq_len, :seq_len]).permute(2, 0, 1)
-        return bias if self.later is None else bias.masked_fill(self.later[:seq_len, :seq_len], -math.inf)
+        if self.causal_mask is None:
+            return bias
+        return bias.masked_fill(self.causal_mask[:seq_len, :seq_len], -math.inf)
 
 
 def _relative_position_buckets(distance: Tensor, count: int, bidirectional: bool) -> Tensor:
@@ -90,15 +94,18 @@ class T5Attention(nn.Module):
         self.out = nn.Linear(intermediate_size, size.hidden_size, bias=False)
 
     def forward(self, x: Tensor, context: Tensor, bias: Tensor | None) -> Tensor:
-        q, k, v = (
-            projection(states).unflatten(-1, (self.num_heads, -1)).transpose(1, 2)
-            for projection, states in ((self.query, x), (self.key, context), (self.value, context))
-        )
+        q = self._split_heads(self.query(x))
+        k = self._split_heads(self.key(context))
+        v = self._split_heads(self.value(context))
         scores = q @ k.transpose(-2, -1)
         if bias is not None:
             scores = scores + bias
         out: Tensor = self.out((scores.softmax(-1) @ v).transpose(1, 2).flatten(2))
         return out
+
+    def _split_heads(self, x: Tensor) -> Tensor:
+        heads: Tensor = x.unflatten(-1, (self.num_heads, -1)).transpose(1, 2)
+        return heads
 
 
 class T5Block(nn.Module):
@@ -109,18 +116,18 @@ class T5Block(nn.Module):
         self.norm1 = nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS)
         self.attention = T5Attention(size)
         self.norm2 = nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS) if is_decoder else None
-        self.across = T5Attention(size) if is_decoder else None
+        self.cross_attention = T5Attention(size) if is_decoder else None
         self.norm3 = nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS)
-        self.widen = nn.Linear(size.hidden_size, size.intermediate_size, bias=False)
+        self.up_proj = nn.Linear(size.hidden_size, size.intermediate_size, bias=False)
         self.relu = nn.ReLU()
-        self.narrow = nn.Linear(size.intermediate_size, size.hidden_size, bias=False)
+        self.down_proj = nn.Linear(size.intermediate_size, size.hidden_size, bias=False)
 
     def forward(self, x: Tensor, bias: Tensor, encoded: Tensor | None) -> Tensor:
         y = self.norm1(x)
         x = x + self.attention(y, y, bias)
-        if self.norm2 is not None and self.across is not None and encoded is not None:
-            x = x + self.across(self.norm2(x), encoded, None)
-        out: Tensor = x + self.narrow(self.relu(self.widen(self.norm3(x))))
+        if self.norm2 is not None and self.cross_attention is not None and encoded is not None:
+            x = x + self.cross_attention(self.norm2(x), encoded, None)
+        out: Tensor = x + self.down_proj(self.relu(self.up_proj(self.norm3(x))))
         return out
 
 
@@ -142,9 +149,7 @@ class T5Stack(nn.Module):
 
 
 class T5(nn.Module):
-    """T5 model that feeds the same token ids to encoder and decoder and returns logits `(batch, seq_len,
-    vocab_size)`.
-    """
+    """Feeds the same token ids to encoder and decoder, and returns logits `(batch, seq_len, vocab_size)`."""
 
     def __init__(self, size: T5Size) -> None:
         super().__init__()
@@ -162,8 +167,8 @@ class T5(nn.Module):
         return logits
 
 
-def t5_preset(size: T5Size, num_parameters: int | None, source: str) -> ModelPreset:
-    """Return a T5 preset of the given size, trained with AdamW."""
+def _preset(variant: str, size: T5Size, num_parameters: int) -> ModelPreset:
+    source = f"Raffel et al. 2019, arXiv 1910.10683, section 3.7 ({variant}); 512 tokens in and out, AdamW"
     return ModelPreset(
         model=lambda seq_len: T5(replace(size, seq_len=seq_len)),
         example_input=example_tokens,
@@ -174,11 +179,6 @@ def t5_preset(size: T5Size, num_parameters: int | None, source: str) -> ModelPre
         options={"seq_len": size.seq_len},
         is_transformer=True,
     )
-
-
-def _preset(variant: str, size: T5Size, num_parameters: int) -> ModelPreset:
-    source = f"Raffel et al. 2019, arXiv 1910.10683, section 3.7 ({variant}); 512 tokens in and out, AdamW"
-    return t5_preset(size, num_parameters, source)
 
 
 PRESETS = {

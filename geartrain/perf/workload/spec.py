@@ -243,6 +243,7 @@ class TrainingRecipe:
         optimizer: "sgd", "momentum", or the lower-case class name, e.g. "adamw".
         tuning: "full", "lora" or "qlora".
         lora_rank: Rank of the LoRA adapters; 0 without them.
+        model_type: The architecture as Transformers calls it, e.g. "llama"; empty if it is not recorded.
         model_options: All options of a preset or Hugging Face configuration, e.g. `num_layers` and `hidden_size`.
         omitted_part: The part of a Hugging Face model that was not traced, e.g. its vision encoder; empty if none.
     """
@@ -253,6 +254,7 @@ class TrainingRecipe:
     optimizer: str = "momentum"
     tuning: str = "full"
     lora_rank: int = 0
+    model_type: str = ""
     model_options: Mapping[str, bool | int | float | str] = field(default_factory=dict, hash=False)
     omitted_part: str = ""
 

@@ -36,6 +36,7 @@ _HF_KEY_BY_MODEL_OPTION = {
     "tie_embeddings": "tie_word_embeddings",
 }
 _LLAMA_LIKE_MODEL_TYPES = ("llama", "mixtral", "qwen3", "qwen3_moe")
+_REQUIRED_CONFIG_KEYS = {"num_hidden_layers", "hidden_size", "num_attention_heads", "num_key_value_heads", "vocab_size"}
 
 
 def _supported_layouts(workload: Workload) -> LayoutSearchSpace:
@@ -109,10 +110,15 @@ def _find_llama_like_config(workload: Workload) -> Mapping[str, Any] | None:
     for known in NAMED_CONFIGS.values():
         if known.num_parameters == workload.num_parameters:
             return known.config if known.config["model_type"] in _LLAMA_LIKE_MODEL_TYPES else None
-    options = workload.recipe.model_options
-    if not options.keys() >= _HF_KEY_BY_MODEL_OPTION.keys():  # only geartrain's own Llama has all these options
+    recipe = workload.recipe
+    config: dict[str, Any] = {"model_type": "llama" if recipe.model_type == "mistral" else recipe.model_type}
+    for option, value in recipe.model_options.items():
+        config[_HF_KEY_BY_MODEL_OPTION.get(option, option)] = value
+    if config["model_type"] not in _LLAMA_LIKE_MODEL_TYPES or not config.keys() >= _REQUIRED_CONFIG_KEYS:
         return None
-    return {"model_type": "llama"} | {_HF_KEY_BY_MODEL_OPTION.get(key, key): value for key, value in options.items()}
+    if config.get("attention_bias") or config.get("mlp_bias") or config.get("sliding_window"):
+        return None  # the flags would describe another model than the one that was planned
+    return config
 
 
 def _architecture_flags(workload: Workload) -> dict[str, Any]:

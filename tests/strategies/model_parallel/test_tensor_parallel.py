@@ -55,7 +55,7 @@ def test_attention_is_sharded_by_heads_and_mlp_by_features(name):
     attention, maps = trace_workload(model(name)).tp_pairs[:2]
     assert attention.columns == tuple(f"block0.attention.{part}" for part in ("query", "key", "value"))
     assert (attention.rows, attention.num_slices) == (("block0.attention.out",), 4)
-    assert maps.rows[0].endswith("narrow") and maps.num_slices == {"gpt2": 256, "llama": 160}[name]
+    assert maps.rows[0].endswith("down_proj") and maps.num_slices == {"gpt2": 256, "llama": 160}[name]
 
 
 class Residual(nn.Module):
