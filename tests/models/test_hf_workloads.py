@@ -6,6 +6,7 @@ import geartrain as gt
 from geartrain.common.errors import TaskError
 from geartrain.models.hf_auto_model import auto_model_preset, language_model_preset
 from geartrain.models.hf_builtin_configs import KNOWN_CONFIGS, NAMED_CONFIGS
+from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.workloads import get_workload
 from geartrain.models.zoo import llama
 
@@ -47,7 +48,9 @@ def _block_activation_bytes(workload):
 )
 def test_own_definition_costs_the_same_as_that_of_transformers(preset, hub_name, config_changes):
     own = get_workload(preset)
-    reference = auto_model_preset({**KNOWN_CONFIGS[hub_name].config, **config_changes}, hub_name).workload(hub_name)
+    config = {**KNOWN_CONFIGS[hub_name].config, **config_changes}
+    options = WorkloadOptions(model_options={"attention": own.recipe.attention})
+    reference = auto_model_preset(config, hub_name).workload(hub_name, options)
     assert own.num_parameters == reference.num_parameters
     assert own.model_flop == pytest.approx(reference.model_flop, rel=0.002)
     assert _block_activation_bytes(own) == pytest.approx(_block_activation_bytes(reference), rel=0.002)
