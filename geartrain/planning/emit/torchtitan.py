@@ -60,7 +60,7 @@ def _render_recipe_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[
 
     preset = _find_preset_name(job.plan.request.workload)
     model, flavor = _MODEL_AND_FLAVOR_BY_PRESET[preset]
-    template = resources.files(__package__).joinpath("torchtitan_recipe.py.jinja").read_text("utf-8")
+    template = resources.files(__package__).joinpath("torchtitan.py.jinja").read_text("utf-8")
     recipe = jinja2.Template(template, trim_blocks=True, keep_trailing_newline=True).render(
         model=model,
         flavor=flavor,
