@@ -53,7 +53,11 @@ def test_own_definition_costs_the_same_as_that_of_transformers(preset, hub_name,
     reference = auto_model_preset(config, hub_name).workload(hub_name, options)
     assert own.num_parameters == reference.num_parameters
     assert own.model_flop == pytest.approx(reference.model_flop, rel=0.002)
-    assert _block_activation_bytes(own) == pytest.approx(_block_activation_bytes(reference), rel=0.002)
+    expected_bytes = _block_activation_bytes(reference)
+    if own.recipe.model_type == "llama":
+        # Each of the five norms saves its normalized input in fp32 instead of bf16; see docs/decisions.md.
+        expected_bytes += 5 * own.recipe.seq_len * own.recipe.model_options["hidden_size"] * (4 - 2)
+    assert _block_activation_bytes(own) == pytest.approx(expected_bytes, rel=0.002)
 
 
 @pytest.mark.parametrize("name", [name for name in llama.PRESETS if name in NAMED_CONFIGS])

@@ -58,23 +58,6 @@ class LlamaSize:
     fused: bool = False
 
 
-class RMSNorm(nn.Module):
-    """RMSNorm as in the released Llama: it normalizes in fp32, and applies the weight in the input's dtype.
-
-    On the meta device `nn.RMSNorm` applies the weight in fp32, and so saves a second fp32 copy of its input. Neither
-    Transformers nor PyTorch's CUDA kernel does that.
-    """
-
-    def __init__(self, hidden_size: int) -> None:
-        super().__init__()
-        self.weight = nn.Parameter(torch.ones(hidden_size))
-
-    def forward(self, x: Tensor) -> Tensor:
-        upcast = x.to(torch.promote_types(x.dtype, torch.float32))
-        scale = torch.rsqrt(upcast.pow(2).mean(-1, keepdim=True) + _RMS_NORM_EPS)
-        return self.weight * (upcast * scale).to(x.dtype)
-
-
 class RotaryEmbedding(nn.Module):
     """Rotary position embedding (RoPE) for tensors of shape `(..., seq_len, head_dim)`."""
 
@@ -114,7 +97,9 @@ class LlamaBlock(nn.Module):
     def __init__(self, size: LlamaSize) -> None:
         super().__init__()
         hidden_size = size.hidden_size
-        self.norm1 = RMSNorm(hidden_size)
+        # Traced on the meta device, this norm saves two bytes more per element than that of Transformers. The memory
+        # model was fitted with it; see docs/decisions.md before changing it.
+        self.norm1 = nn.RMSNorm(hidden_size, eps=_RMS_NORM_EPS)
         self.attention = SelfAttention(
             hidden_size,
             size.num_heads,
@@ -124,7 +109,7 @@ class LlamaBlock(nn.Module):
             num_kv_heads=size.num_kv_heads,
             fused=size.fused,
         )
-        self.norm2 = RMSNorm(hidden_size)
+        self.norm2 = nn.RMSNorm(hidden_size, eps=_RMS_NORM_EPS)
         self.mlp = GatedMLP(hidden_size, size.intermediate_size)
 
     def forward(self, x: Tensor) -> Tensor:
@@ -149,7 +134,7 @@ def llama(size: LlamaSize) -> nn.Sequential:
         OrderedDict(
             embedding=embedding,
             **blocks,
-            norm=RMSNorm(size.hidden_size),
+            norm=nn.RMSNorm(size.hidden_size, eps=_RMS_NORM_EPS),
             head=head,
         )
     )
