@@ -48,12 +48,13 @@ help:
 
 .venv/.dev: .venv/.base
 	@echo "installing the test tools, Transformers and Lightning"
-	@$(BIN)/python $(INSTALL) -e '.[dev,docs,graphs,lightning,linear,pandas,transformers]' '$(TORCH)'
+	@$(BIN)/python $(INSTALL) 'pip>=25.1'  # for dependency groups
+	@$(BIN)/python $(INSTALL) --group dev -e '.[graphs,lightning,linear,pandas,transformers]' '$(TORCH)'
 	@touch $@
 
 .venv/.all: .venv/.dev
 	@echo "installing experiment trackers and other frameworks"
-	@$(BIN)/python $(INSTALL) -e '.[libraries,trackers]' '$(TORCH)'
+	@$(BIN)/python $(INSTALL) --group libraries -e '.[trackers]' '$(TORCH)'
 	@touch $@
 
 .venv-cuda/.all: $(REQUIREMENTS)

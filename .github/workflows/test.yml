@@ -22,8 +22,7 @@ jobs:
       matrix:
         include:
           - { name: all tests, os: ubuntu-latest, torch: 2.13.0, target: test-all }
-          # Most tests use the simulator, which needs 2.10. Types are checked against the pinned release only.
-          - { name: oldest PyTorch, os: ubuntu-latest, torch: 2.10.0, target: test-quick }
+          # Types are checked against the pinned release only.
           - { name: newest PyTorch, os: ubuntu-latest, torch: 2.14.1, target: test-quick }
           - { name: macOS, os: macos-latest, torch: 2.13.0, target: test-quick }
     steps:

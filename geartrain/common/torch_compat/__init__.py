@@ -1,4 +1,4 @@
-"""Wrappers around private PyTorch APIs, checked against PyTorch 2.10 to 2.15.
+"""Wrappers around private PyTorch APIs, checked against PyTorch 2.13 to 2.15.
 
 If one of these APIs changes, `tests/common/torch_compat/test_private_api.py` fails first.
 
@@ -6,7 +6,8 @@ If one of these APIs changes, `tests/common/torch_compat/test_private_api.py` fa
 * `process_group_registry`: per-rank group tables for simulated ranks, and groups outside the user's default world.
 * `autograd_dispatch`: autograd internals, dispatch modes, flash attention on meta tensors, DTensor and FSDP state.
 * `compiler`: hooks into `torch.compile`.
-* `fsdp_and_module_internals`: module calls, operator schemas and FSDP units.
+* `modules`: module calls, operator schemas and FSDP units.
+* `introspection`: read-only access to the private state of operators, tensors and modules.
 """
 
 from torch._C._distributed_c10d import Store as Store
