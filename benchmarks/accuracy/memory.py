@@ -14,7 +14,6 @@ from geartrain.common.units import format_size
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.perf.capture.memory_tracker import measure_peak_bytes
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
@@ -23,6 +22,7 @@ from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
+from tests.peak_memory import measure_peak_bytes
 
 CLUSTER = load_cluster("local")
 

@@ -11,14 +11,13 @@ from __future__ import annotations
 import copy
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import accumulate
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from geartrain.common.torch_compat import DispatchMode, in_backward, record_cpu_allocations
+from geartrain.common.torch_compat import DispatchMode, in_backward
 from geartrain.perf.workload.spec import LinearInBatchSize, PeakMemory, StepMemory
 
 
@@ -50,14 +49,6 @@ def fit_peak_memory(small_bytes: Sequence[int], large_bytes: Sequence[int], batc
     return upper_envelope(
         [_fit_bytes_to_batch_size(*pair, batches) for pair in set(zip(small_bytes, large_bytes, strict=True))]
     )
-
-
-def measure_peak_bytes(run: Callable[[], object]) -> int:
-    """Return the peak bytes of CPU tensors allocated during `run`.
-
-    Only new allocations on the calling thread count, including kernel workspace from the tensor allocator.
-    """
-    return max(accumulate(record_cpu_allocations(run)), default=0)
 
 
 class AllocationTracker(DispatchMode):

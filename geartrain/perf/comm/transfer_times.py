@@ -388,23 +388,6 @@ def _uniform_network_cost(
     return collective_overhead_seconds(placement, kind, len(ranks), nbytes, planned, busy) + busy, sent
 
 
-def concurrent_collectives_time(
-    placement: Placement, kind: str, nbytes: int, groups: Iterable[Sequence[int]], element_size: int = 1
-) -> float:
-    """Return the seconds until several groups finish the same collective while sharing links.
-
-    This is exact if the groups load their busiest links equally. Otherwise, less contended groups finish earlier.
-
-    Args:
-        groups: Ranks of each group.
-        kind, nbytes, element_size: Each group's collective; see `geartrain.perf.comm.collectives`.
-    """
-    collectives = [
-        route_collective(placement, kind, tuple(ranks), nbytes, element_size=element_size) for ranks in groups
-    ]
-    return time_with_link_contention(placement, collectives)
-
-
 def time_with_link_contention(placement: Placement, collectives: Sequence[RoutedCollective]) -> float:
     """Return the seconds until collectives that start together and compete for network links have all finished."""
     loads: dict[int, int] = defaultdict(int)

@@ -9,8 +9,9 @@ from torch.nn import functional as F
 
 from geartrain.models.tracing.tracer import trace_step
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.perf.capture.memory_tracker import AllocationTracker, measure_peak_bytes, upper_envelope
+from geartrain.perf.capture.memory_tracker import AllocationTracker, upper_envelope
 from geartrain.perf.memory import peak_bytes_at_batch_size
+from tests.peak_memory import measure_peak_bytes
 
 
 def trace_memory(model, step, optimizer):

@@ -4,7 +4,8 @@ import pytest
 
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.perf.cluster import Placement, list_devices, load_device, resolve_gpu_name, typical_cluster
-from geartrain.perf.comm.transfer_times import concurrent_collectives_time, native_collective_cost
+from geartrain.perf.comm.transfer_times import native_collective_cost
+from tests.perf.comm.concurrent import concurrent_collectives_time
 
 
 @pytest.mark.parametrize("gpu", [device.name for device in list_devices()])

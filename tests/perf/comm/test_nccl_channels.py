@@ -21,11 +21,11 @@ from geartrain.perf.comm.nccl_channels import (
     build_channel_pattern,
 )
 from geartrain.perf.comm.transfer_times import (
-    concurrent_collectives_time,
     native_collective_cost,
     route_collective,
     transfer_time,
 )
+from tests.perf.comm.concurrent import concurrent_collectives_time
 
 ALL_ALGORITHMS = [(kind, name) for kind, names in CHANNEL_ALGORITHMS.items() for name in names]
 NODES = (0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 2, 2)  # three nodes of four ranks

@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 
 from geartrain.perf.cluster import Placement, load_cluster
-from geartrain.perf.comm.transfer_times import concurrent_collectives_time, native_collective_cost, transfer_time
+from geartrain.perf.comm.transfer_times import native_collective_cost, transfer_time
 from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
 from geartrain.perf.graph.nodes import MeshCollective, StageSend
 from geartrain.perf.layout import ParallelLayout
+from tests.perf.comm.concurrent import concurrent_collectives_time
 
 
 def small_racks(oversubscription):

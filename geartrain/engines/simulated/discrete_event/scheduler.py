@@ -327,15 +327,6 @@ class Scheduler:
         thread.calls += 1
         return thread
 
-    def advance_thread_clock(self, seconds: float) -> None:
-        """Advance the calling thread's clock by `seconds` of computation."""
-        if self.stopping:
-            raise SimulationStopped
-        thread = _current_thread.thread
-        if thread is not None:
-            thread.now += seconds
-            thread.polls = 0
-
     def run_earlier_events(self) -> SimThread:
         """Let the rest of the simulation catch up to the calling thread's virtual time, and return that thread."""
         if self.stopping:

@@ -10,13 +10,13 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.distributed.parallel.layout.deferred_init import DeferredInitModel
-from geartrain.perf.capture.memory_tracker import measure_peak_bytes
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.trainer import Trainer
 from tests.architectures import ARCHITECTURES
 from tests.conformance.cases import SIMULATED, real_engine
 from tests.conformance.harness import CLUSTER
 from tests.distributed.parallel.reference import mlp_recipe, residual_mlp
+from tests.peak_memory import measure_peak_bytes
 
 WIDTH = 72
 

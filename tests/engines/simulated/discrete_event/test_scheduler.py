@@ -60,13 +60,13 @@ def test_thread_clock_runs_ahead_until_sync():
     order: list[str] = []
 
     def far(kernel: Scheduler) -> None:
-        kernel.advance_thread_clock(5.0)
+        kernel.current_thread().now += 5.0
         order.append("far computed")  # no switch: no shared state was accessed
         kernel.run_earlier_events()
         order.append("far looks")
 
     def near(kernel: Scheduler) -> None:
-        kernel.advance_thread_clock(1.0)
+        kernel.current_thread().now += 1.0
         kernel.run_earlier_events()
         order.append("near looks")
 
@@ -79,7 +79,7 @@ def test_an_event_does_not_move_a_clock_back():
     event = SimEvent()
 
     def ahead(kernel: Scheduler) -> float:
-        kernel.advance_thread_clock(9.0)
+        kernel.current_thread().now += 9.0
         assert kernel.wait(event)
         return kernel.current_thread().now
 
@@ -97,7 +97,7 @@ def test_scheduler_time_never_decreases():
     def body(nap: float) -> Callable[[Scheduler], None]:
         def steps(kernel: Scheduler) -> None:
             for turn in range(20):
-                kernel.advance_thread_clock(nap * (turn % 3))
+                kernel.current_thread().now += nap * (turn % 3)
                 kernel.run_earlier_events()
                 seen.append(kernel.now)
                 sleep(kernel, nap)
@@ -135,7 +135,7 @@ def test_past_deadline_polls_without_blocking():
     event = SimEvent()
 
     def waits(kernel: Scheduler) -> Any:
-        kernel.advance_thread_clock(4.0)
+        kernel.current_thread().now += 4.0
         return kernel.wait(event, deadline=1.0), kernel.current_thread().now
 
     def fires(kernel: Scheduler) -> None:
