@@ -19,6 +19,7 @@ from geartrain.run import arguments
 from geartrain.scripts.init import init
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.protocols import DefersUpdates
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.user_loop.attach import attach, attached
 
@@ -101,7 +102,7 @@ class TrainingLoopAdapter:
                 "that it sees, and here those are not the same on all workers.\n"
                 "  use bfloat16 mixed precision, or a strategy that averages gradients, like ddp"
             )
-        if clips_gradients and step_hooks.defers_updates:
+        if clips_gradients and isinstance(step_hooks, DefersUpdates):
             return (
                 f"{name} has no gradients of all workers before the step, so clipping them would have no effect.\n"
                 "  turn off gradient clipping (Lightning: gradient_clip_val=None; Trainer: max_grad_norm=0), or use a "
@@ -197,7 +198,7 @@ class TrainingLoopAdapter:
             store = StrategyStateStore(folder, self._ctx, self.strategy, self._model)
             self._swap_local_and_synchronized_weights()
             try:
-                state: dict[str, Any] = {"attachment": attached(self.optimizer).state_dict()}
+                state: dict[str, Any] = {"hooks": attached(self.optimizer).state_dict()}
                 if self._replicas_can_differ:
                     state.update(model=self._model.state_dict(), optimizer=self.optimizer.state_dict())
                 store.write(state if any(state.values()) else None)
@@ -228,5 +229,5 @@ class TrainingLoopAdapter:
             if "model" in state:
                 self._model.load_state_dict(state["model"])
                 self.optimizer.load_state_dict(state["optimizer"])
-            if state["attachment"]:
-                step_hooks.load_state_dict(state["attachment"])
+            if state["hooks"]:
+                step_hooks.load_state_dict(state["hooks"])

@@ -22,6 +22,7 @@ from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointMa
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME
+from geartrain.training.core.protocols import EndsEarly, EvaluatesAcrossWorkers, PreparesData
 from geartrain.training.core.step_scope import StepRngAndSyncBatchNorm
 from geartrain.training.core.strategy import (
     OnLostWorker,
@@ -90,7 +91,7 @@ class Trainer:
     Args:
         strategy: The distributed training strategy.
         task: The task to train.
-        steps: Number of training steps; see also `Worker.has_completed_schedule`.
+        steps: Number of training steps; see also `EndsEarly`.
         batch: Global batch size, at least one sample per worker.
         seed: Seed for the data order. The weights are initialized from the run's seed.
         evaluate: Compute the metric on worker 0 at the end. Takes no virtual time.
@@ -250,9 +251,11 @@ class _WorkerLoop:
         self._checkpoint_manager = checkpoint_manager
         with uncharged():  # only the first rank in a process loads the dataset, so do not count that time
             self._batches = make_worker_batches(trainer, ctx)
-            worker.prepare_data(self._batches)
+            if isinstance(worker, PreparesData):
+                worker.prepare_data(self._batches)
         self._seeded_step_context = StepRngAndSyncBatchNorm(ctx, trainer.strategy, trainer.task)
         self._nonfinite_flag_param = worker.nonfinite_flag_param
+        self._early_ending_worker = worker if isinstance(worker, EndsEarly) else None
         self._losses: list[float | None] = []
         self._samples = 0
         self._paused_seconds = 0.0
@@ -279,7 +282,7 @@ class _WorkerLoop:
         for step in range(first_step, trainer.steps):
             if self._monitor and self._monitor.stop_step is not None and step > self._monitor.stop_step:
                 break
-            if self._worker.has_completed_schedule(trainer.steps):
+            if self._has_completed_schedule():
                 break
             begin = self._now()
             result = self._step(step)
@@ -289,7 +292,7 @@ class _WorkerLoop:
             self._report_step(step, result, begin)
             if trainer.on_step and ctx.rank == 0:
                 trainer.on_step(step + 1, result.loss, self._monitor.evaluations.get(step, {}) if self._monitor else {})
-            ends_early = self._worker.has_completed_schedule(trainer.steps)
+            ends_early = self._has_completed_schedule()
             if checkpoint_manager and (
                 self._exits_for_worker_count_change(step)
                 or (checkpoint_manager.is_due(step + 1, ends_early=ends_early) and not self._is_stop_step(step))
@@ -315,6 +318,10 @@ class _WorkerLoop:
             resize_step=resize_step,
         )
 
+    def _has_completed_schedule(self) -> bool:
+        worker = self._early_ending_worker
+        return worker is not None and worker.has_completed_schedule(self._trainer.steps)
+
     def _finish(self) -> dict[str, float]:
         """Complete the training, save the final model if requested, and return its metrics on the evaluating worker."""
         trainer = self._trainer
@@ -330,7 +337,7 @@ class _WorkerLoop:
         return {}
 
     def _compute_metrics(self, model: nn.Module) -> dict[str, float]:
-        if self._worker.distributed_metrics is not None:
+        if isinstance(self._worker, EvaluatesAcrossWorkers) and self._worker.distributed_metrics is not None:
             return self._worker.distributed_metrics
         return evaluate_metrics(self._trainer.task, model)
 
@@ -462,7 +469,7 @@ class _WorkerLoop:
         return {
             "worker": self._worker.state_dict(),
             "batches": self._batches.state_dict(),
-            "watch": self._monitor.state_dict() if self._monitor else None,
+            "early_stopping": self._monitor.state_dict() if self._monitor else None,
             "losses": self._losses,
             "samples": self._samples,
             "time": training_time,
@@ -479,8 +486,8 @@ class _WorkerLoop:
     def _load_state(self, checkpoint_manager: CheckpointManager, state: dict[str, Any]) -> None:
         self._worker.load_state_dict(state["worker"])
         self._batches.load_state_dict(state["batches"])
-        if self._monitor and state["watch"]:
-            self._monitor.load_state_dict(state["watch"])
+        if self._monitor and state["early_stopping"]:
+            self._monitor.load_state_dict(state["early_stopping"])
         if checkpoint_manager.has_same_layout:
             self._losses = [None if loss is None else float(loss) for loss in state["losses"]]
             self._samples = int(state["samples"])

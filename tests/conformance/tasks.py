@@ -176,20 +176,20 @@ class InfiniteLossTask(Task):
 
 class _ExplodingBatches:
     def __init__(self, samples: int, num_workers: int, step: int) -> None:
-        self._samples, self._num_workers, self._left = samples, num_workers, step
+        self._samples, self._num_workers, self._remaining = samples, num_workers, step
 
     def take(self, num_samples: int | None = None) -> Batch:
         targets = torch.zeros(self._samples, 2)
-        if self._left == 0:
+        if self._remaining == 0:
             targets = torch.full_like(targets, float("inf"))
-        self._left -= 1
+        self._remaining -= 1
         return Batch.pair(torch.ones(self._samples, 3), targets, 1 / self._num_workers)
 
     def state_dict(self) -> dict[str, int]:
-        return {"left": self._left}
+        return {"remaining": self._remaining}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        self._left = state["left"]
+        self._remaining = state["remaining"]
 
 
 @dataclass(frozen=True)

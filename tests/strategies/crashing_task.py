@@ -42,17 +42,17 @@ class CrashingTask(Task):
 
 class _CrashingBatches:
     def __init__(self, batches: Batches, step: int, number: int) -> None:
-        self._batches, self._left, self._number = batches, step, number
+        self._batches, self._remaining, self._number = batches, step, number
 
     def take(self, num_samples: int | None = None) -> Batch:
-        if self._left == 0:
+        if self._remaining == 0:
             os.kill(os.getpid(), self._number)
             signal.pause()
-        self._left -= 1
+        self._remaining -= 1
         return self._batches.take(num_samples)
 
     def state_dict(self) -> dict[str, int]:
-        return {"left": self._left}
+        return {"remaining": self._remaining}
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        self._left = state["left"]
+        self._remaining = state["remaining"]

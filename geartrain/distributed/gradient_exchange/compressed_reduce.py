@@ -141,13 +141,13 @@ class CompressedGradReducer(BucketExchange):
     def state_dict(self) -> dict[str, Any]:
         """Return each bucket's error-feedback state and the codec's RNG states. Call between steps."""
         generators = self._generators
-        return {"left": self._states, "own": generators.local.get_state(), "shared": generators.shared.get_state()}
+        return {"residuals": self._states, "local": generators.local.get_state(), "shared": generators.shared.get_state()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for target, saved in zip(self._states, state["left"], strict=True):
+        for target, saved in zip(self._states, state["residuals"], strict=True):
             load_codec_state(target, saved)
-        if state["own"] is not None:  # A newly joined worker keeps its fresh generator.
-            self._generators.local.set_state(state["own"])
+        if state["local"] is not None:  # A newly joined worker keeps its fresh generator.
+            self._generators.local.set_state(state["local"])
         self._generators.shared.set_state(state["shared"])
 
     def close(self) -> None:

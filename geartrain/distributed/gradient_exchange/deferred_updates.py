@@ -25,7 +25,7 @@ from geartrain.training.core.buckets import (
     trainable_parameters,
 )
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.hooks import StepHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.user_loop.parameter_order import (
     ForwardParameterUseTracker,
@@ -212,16 +212,15 @@ class DeferredUpdateHooks(StepHooks):
 
     owns_step = True
     sums_gradients = True
-    defers_updates = True
 
     def __init__(self, ctx: Context, loop: TrainingLoop, reducer: DeferredUpdateReducer) -> None:
         self._ctx = ctx
         self._loop = loop
         self._reducer = reducer
         self._open = self._exchanged = False
-        self._needs_all_gradients = loop.needs_all_gradients()
+        self._needs_all_gradients = isinstance(loop, TaskLoop) and loop.needs_all_gradients()
 
-    def after_forward(self, parameter: nn.Parameter) -> None:
+    def apply_update_to(self, parameter: nn.Parameter) -> None:
         if self._reducer.has_pending_update(parameter):
             self._reducer.update_unused_buckets()
 
@@ -243,7 +242,7 @@ class DeferredUpdateHooks(StepHooks):
             dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=self._ctx.workers)
             flags = zip(parameters, used_on_any_rank.tolist(), strict=True)
             self._reducer.unused = frozenset(parameter for parameter, flag in flags if not flag)
-        if self._loop.is_task_loop:
+        if isinstance(self._loop, TaskLoop):
             self._reducer.locally_unused = frozenset(p for p, flag in zip(parameters, used, strict=True) if not flag)
         self._reducer.wait_after_backward()
         for parameter in parameters:

@@ -89,7 +89,7 @@ class PowerSGD(Strategy):
     effect = "lossy"
     needs_dense_gradients = True
     requirements = Requirements(attachable=True)
-    on_resize = "own"
+    on_resize = "local"
 
     rank: Count = 2
     warm_start: bool = True
@@ -313,10 +313,10 @@ class LowRankExchange(BucketExchange):
         """Return the error-feedback residuals, the low-rank factors Q that start the next step, and the RNG state."""
         residuals = [bucket.residual for bucket in self.buckets]
         q = [bucket.q_buffer for bucket in self.buckets]
-        return {"left": residuals, "q": q, "shared": self._shared_rng.get_state()}
+        return {"residuals": residuals, "q": q, "shared": self._shared_rng.get_state()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for bucket, residual, q in zip(self.buckets, state["left"], state["q"], strict=True):
+        for bucket, residual, q in zip(self.buckets, state["residuals"], state["q"], strict=True):
             bucket.residual.copy_(residual)
             bucket.q_buffer.copy_(q)
         self._shared_rng.set_state(state["shared"])

@@ -97,7 +97,7 @@ class SASG(Strategy):
     effect = "lossy"
     needs_dense_gradients = True
     requirements = Requirements(data_dependent=True, attachable=True, closure=True)
-    on_resize = "own"
+    on_resize = "local"
 
     density: Proportion = 0.01
     delay: Count = 10
@@ -306,23 +306,23 @@ class _SASGHooks(GradientSyncHooks):
     def state_dict(self) -> dict[str, Any]:
         server = self._local_server.state_dict() if self._local_server else None
         return {
-            "left": self._residuals,
-            "own": {"age": self._age, "upload_weights": self._upload_weights, "server": server},
+            "residuals": self._residuals,
+            "local": {"age": self._age, "upload_weights": self._upload_weights, "server": server},
             "num_workers": self._ctx.num_workers,
             "squared_norms": list(self._squared_norms),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for residual, saved_residual in zip(self._residuals, state["left"], strict=True):
+        for residual, saved_residual in zip(self._residuals, state["residuals"], strict=True):
             load_codec_state(residual, saved_residual)
         if state["num_workers"] != self._ctx.num_workers:
             return  # every worker uploads in the next step, as in the first one
-        self._age = state["own"]["age"]
+        self._age = state["local"]["age"]
         self._squared_norms.extend(state["squared_norms"])
-        for weight, saved in zip(self._upload_weights, state["own"]["upload_weights"], strict=True):
+        for weight, saved in zip(self._upload_weights, state["local"]["upload_weights"], strict=True):
             weight.copy_(saved)
         if self._local_server:
-            self._local_server.load_state_dict(state["own"]["server"])
+            self._local_server.load_state_dict(state["local"]["server"])
 
     def close(self) -> None:
         if self._has_dedicated_server:

@@ -18,6 +18,8 @@ from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reduce
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.strategies.data_parallel.ddp import DDP, AllReduceAlgorithm
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
+from geartrain.training.core.hooks import TaskLoop
+from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
     Batches,
@@ -38,6 +40,8 @@ from geartrain.training.strategy_api import (
     TrainingLoop,
     Worker,
 )
+from geartrain.training.task.batch import Batch
+from geartrain.training.task.loss import BatchLoss
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,7 +112,7 @@ class AdaScale(Strategy):
         return DDP(exchange=self.exchange, bucket_size=self.bucket_size, overlap=self.overlap)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return _AdaScaleWorker(ctx, task, self.attach, num_microbatches=self.num_microbatches)
+        return _AdaScaleWorker(self, ctx, task)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         if task.build_scheduler(task.build_optimizer(task.build_model(0))) is None:
@@ -323,7 +327,7 @@ class _AdaScaleHooks(GradientSyncHooks):
         super().__init__(loop, layouts, exchange, ctx.workers, overlap=strategy.overlap)
         self._loop = loop
         self._num_microbatches = loop.num_microbatches
-        self._loss_is_averaged = loop.is_task_loop or strategy.accumulation == "mean"
+        self._loss_is_averaged = isinstance(loop, TaskLoop) or strategy.accumulation == "mean"
 
     @property
     def gain(self) -> float:
@@ -340,7 +344,7 @@ class _AdaScaleHooks(GradientSyncHooks):
         self._meter.rescale(factor)
 
     def after_backward(self) -> None:
-        if not self._loop.is_task_loop:
+        if not isinstance(self._loop, TaskLoop):
             self._meter.record_squared_grad_norm(self._num_microbatches**2 if self._loss_is_averaged else 1)
         self.start_all()
         self._meter.start()
@@ -370,20 +374,41 @@ class _AdaScaleHooks(GradientSyncHooks):
         super().close()
 
 
+class _ManuallyScheduledStep(OptimizerStep):
+    """An `OptimizerStep` whose learning rate schedule advances only on request."""
+
+    def advance_lr_schedule(self) -> None:
+        """Leave this to the next step: the last update overshoots the schedule's end, where `OneCycleLR` raises."""
+
+    def step_scheduler(self) -> None:
+        super().advance_lr_schedule()
+
+
 class _AdaScaleWorker(TaskWorker):
     """Advances the task's learning rate schedule by scale-invariant steps instead of optimizer steps."""
 
     step_hooks: _AdaScaleHooks
-    _scheduler_steps = 0
+    _optimizer: _ManuallyScheduledStep
+
+    def __init__(self, strategy: AdaScale, ctx: Context, task: Task) -> None:
+        model = task.build_model(ctx.seed).to(ctx.device)
+        optimizer = _ManuallyScheduledStep(task, model)
+        super().__init__(
+            ctx, task, strategy.attach, num_microbatches=strategy.num_microbatches, model=model, optimizer=optimizer
+        )
+        self._backward.on_rescale = self.step_hooks.on_gradients_rescaled
+        self._scheduler_steps = 0
 
     def step(self, batches: Batches) -> StepResult:
         while self._scheduler_steps < math.floor(self.step_hooks.progress):
-            self._optimizer.advance_lr_schedule()
+            self._optimizer.step_scheduler()
             self._scheduler_steps += 1
         return super().step(batches)
 
-    def _advance_lr_schedule(self) -> None:
-        """Leave this to the next step: the last update overshoots the schedule's end, where `OneCycleLR` raises."""
+    def _backward_microbatch(self, loss: BatchLoss, microbatch: Batch) -> float:
+        weight = super()._backward_microbatch(loss, microbatch)
+        self.step_hooks.after_microbatch(weight)
+        return weight
 
     def has_completed_schedule(self, total_steps: int) -> bool:
         return self._optimizer.scheduler is not None and self.step_hooks.progress >= total_steps

@@ -12,6 +12,7 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.model_average import FlatAllReduce
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
     Context,
@@ -148,7 +149,8 @@ class _PipeSGDHooks(StepHooks):
             self._sent.wait()
             self._set_grads_from_previous_step()
             self._in_flight = False
-            self._loop.clip_gradients()
+            if isinstance(self._loop, TaskLoop):
+                self._loop.clip_gradients()
             self._loop.optimizer.step()
 
     def state_dict(self) -> dict[str, Any]:

@@ -30,11 +30,11 @@ def reshard_exchange_state(states: Sequence[dict[str, Any]], rank: int, num_work
         states: Saved states of all workers in rank order; see `BucketExchange.state_dict`.
     """
     state = dict(states[0])
-    if exchange := state["attachment"]:
-        exchange_states = [saved["attachment"] for saved in states]
-        rng_state = exchange_states[rank].get("own") if rank < len(exchange_states) else None
-        residuals = reshard_residuals([saved["left"] for saved in exchange_states], rank, num_workers)
-        state["attachment"] = {**exchange, "left": residuals, "own": rng_state}
+    if exchange := state["hooks"]:
+        exchange_states = [saved["hooks"] for saved in states]
+        rng_state = exchange_states[rank].get("local") if rank < len(exchange_states) else None
+        residuals = reshard_residuals([saved["residuals"] for saved in exchange_states], rank, num_workers)
+        state["hooks"] = {**exchange, "residuals": residuals, "local": rng_state}
     return state
 
 

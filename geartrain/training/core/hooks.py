@@ -10,7 +10,7 @@ A strategy that synchronizes gradients overrides the first two, usually through 
 weights overrides `after_step`. One that decides which update to apply, and when, sets `owns_step` and overrides `step`;
 the loop then gets an `OptimizerWrapper`, because an optimizer hook cannot cancel a step.
 
-`HookDispatcher` calls the hooks in a user's loop, and `TaskWorker` calls them when training a `Task`.
+`HookedWorker.step` calls the hooks when training a `Task`, and `HookDispatcher` calls them in a user's loop.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -31,7 +31,7 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.state_dict_mixin import Stateful
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(frozen=True, eq=False, kw_only=True)
 class TrainingLoop:
     """Describes the training loop that a strategy is attached to.
 
@@ -40,34 +40,34 @@ class TrainingLoop:
         optimizer: The loop's optimizer. A strategy with `owns_step` may step it at any time; the loop itself then must
             not.
         num_microbatches: Backward passes per optimizer step.
-        last_backward: Returns whether the current backward pass is the last of its step. If None, `num_microbatches`
-            decides.
         batch_weight: Returns this worker's weight in the gradient average. Called once per step, during the last
             backward pass.
-        skip_unused: Whether parameters that no worker used keep `grad=None`.
-        is_task_loop: Whether a `TaskWorker` runs the loop, rather than user code.
-        static_graph: Whether every backward pass runs the same operations; see `Task.static_graph`.
+        skip_unused: Whether the strategy must leave `grad=None` on parameters that no worker used.
         recompute_gradients: Recomputes the gradients of this step's batch at the current weights and accumulates them
             into `.grad`. Call it after backward.
-        clip_gradients: Clips the gradients as the task specifies, for a strategy that steps `optimizer` itself.
-        needs_all_gradients: Returns whether no parameter may be updated before all gradients are reduced.
     """
 
     model: nn.Module
     optimizer: Optimizer
-    num_microbatches: int
+    num_microbatches: int = 1
     batch_weight: Callable[[], float]
-    skip_unused: bool
-    is_task_loop: bool = False
-    static_graph: bool = False
+    skip_unused: bool = False
     recompute_gradients: Callable[[], None] = lambda: None
-    last_backward: Callable[[], bool] | None = None
-    clip_gradients: Callable[[], None] = lambda: None
-    needs_all_gradients: Callable[[], bool] = lambda: False
 
-    def is_last_backward(self, backward_count: int) -> bool:
-        """Return whether the `backward_count`-th backward pass since the last sync is the last of its step."""
-        return backward_count >= self.num_microbatches if self.last_backward is None else self.last_backward()
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class TaskLoop(TrainingLoop):
+    """A `TrainingLoop` that geartrain runs for a `Task`, and so knows more about than a user's loop.
+
+    Attributes:
+        clip_gradients: Clips the gradients as the task specifies, for a strategy that steps `optimizer` itself.
+        needs_all_gradients: Returns whether no parameter may be updated before all gradients are reduced.
+        static_graph: Whether every backward pass runs the same operations; see `Task.static_graph`.
+    """
+
+    clip_gradients: Callable[[], None]
+    needs_all_gradients: Callable[[], bool]
+    static_graph: bool = False
 
 
 class StepHooks(Stateful):
@@ -80,12 +80,10 @@ class StepHooks(Stateful):
         owns_step: If True, the loop's `optimizer.step()` is redirected to `step`.
         sums_gradients: Whether all workers apply `sum_i weight_i * g_i`. `TaskWorker` then scales the loss by the batch
             weight, which saves a pass over the gradients, and `loop.batch_weight()` returns 1.
-        defers_updates: Whether an update may still be pending when a step begins, to be applied during forward.
     """
 
-    owns_step: ClassVar[bool] = False
-    sums_gradients: ClassVar[bool] = False
-    defers_updates: ClassVar[bool] = False
+    owns_step: bool = False
+    sums_gradients: bool = False
 
     @property
     def needs_grad_hooks(self) -> bool:
@@ -109,14 +107,7 @@ class StepHooks(Stateful):
         return
 
     def before_forward(self) -> None:
-        """Called at the start of a step, so that communication can overlap with forward. `TaskWorker` only."""
-        return
-
-    def after_forward(self, parameter: nn.Parameter) -> None:
-        """Apply any pending update to `parameter`, which `TaskWorker` is about to read.
-
-        Only called if `defers_updates` is set.
-        """
+        """Called at the start of a step, so that communication can overlap with forward. Not in a user's loop."""
         return
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
@@ -124,17 +115,6 @@ class StepHooks(Stateful):
 
         Args:
             last: Whether this is the last backward pass of the step.
-        """
-        return
-
-    def after_microbatch(self, weight: float) -> None:
-        """Called by `TaskWorker` after the backward pass of a micro-batch whose loss was scaled by `weight`."""
-        return
-
-    def on_gradients_rescaled(self, factor: float) -> None:
-        """Called after the gradients accumulated from earlier micro-batches were multiplied by `factor`.
-
-        `TaskWorker` makes this correction once it knows how many items, such as tokens, the step's loss averages over.
         """
         return
 
@@ -203,8 +183,8 @@ class BucketExchange:
     def state_dict(self) -> dict[str, Any]:
         """Return the state to checkpoint, such as the error feedback of gradient compression.
 
-        "left" holds this worker's gradient residuals and "own" its RNG state. All other entries must be identical on
-        all workers.
+        "residuals" holds this worker's gradient residuals and "local" its other state, such as its RNG. All other
+        entries must be identical on all workers.
         """
         return {}
 
@@ -237,7 +217,7 @@ def bucketed_hooks(
         overlap: Start each bucket as soon as it is ready, rather than at the end of backward.
     """
     is_single_worker = ctx.num_workers == 1
-    if is_single_worker and not loop.is_task_loop:
+    if is_single_worker and not isinstance(loop, TaskLoop):
         return NoOpHooks()
     layouts = bucket_layouts(trainable_parameters(loop.model), bucket_size)
     exchange = BucketExchange() if is_single_worker else make_exchange(layouts)
@@ -257,7 +237,7 @@ class GradientSyncHooks(StepHooks):
         overlap: Start each bucket as soon as it is ready.
     """
 
-    sums_gradients: ClassVar[bool] = True
+    sums_gradients = True
 
     def __init__(
         self,
@@ -270,7 +250,7 @@ class GradientSyncHooks(StepHooks):
     ) -> None:
         self._get_batch_weight = loop.batch_weight
         self._skip_unused = loop.skip_unused
-        self._static_graph = loop.static_graph
+        self._static_graph = isinstance(loop, TaskLoop) and loop.static_graph
         self.exchange = exchange
         self._workers = workers
         self._overlap = overlap

@@ -85,7 +85,8 @@ class LocalShardStepHooks(StepHooks):
         self._inner = inner
         self._shards = shards
         self._parameters = trainable_parameters(loop.model)
-        vars(self).update(owns_step=inner.owns_step, sums_gradients=inner.sums_gradients)
+        self.owns_step = inner.owns_step
+        self.sums_gradients = inner.sums_gradients
 
     def before_forward(self) -> None:
         self._inner.before_forward()

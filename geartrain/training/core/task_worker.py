@@ -1,15 +1,9 @@
-"""The default `Worker`, which trains a task by calling a strategy's `StepHooks`.
-
-Each step runs forward and backward, calling `on_grad_ready` for each gradient, and then calls `after_backward`,
-`before_step`, `step` and `after_step`.
-"""
+"""`TaskWorker`, the default `Worker`. It holds the whole model and runs the step in `training_step.py`."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import nullcontext
-from functools import partial
 from typing import Any
 
 import torch
@@ -17,22 +11,22 @@ from torch import Tensor, nn
 
 from geartrain.training.core.backward import (
     cache_op_costs_if_static_graph,
-    find_nonfinite_flag_param,
     is_nonfinite,
 )
-from geartrain.training.core.buckets import clear_unused_gradients, trainable_parameters
+from geartrain.training.core.buckets import find_nonfinite_flag_param, trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.hooks import StepHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep, reason_update_needs_all_gradients
+from geartrain.training.core.protocols import DefersUpdates
 from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.core.training_step import BackwardResult, HookedWorker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
 
 
-class TaskWorker(Worker):
+class TaskWorker(HookedWorker):
     """Builds a task's model and optimizer and trains them with a strategy's `StepHooks`.
 
     Args:
@@ -43,9 +37,6 @@ class TaskWorker(Worker):
         num_microbatches: Micro-batches per step, for strategies that sum gradients and inspect those of each
             micro-batch. None runs the batch in one pass.
         model, optimizer: An existing model and its optimizer to train, instead of new ones.
-
-    Attributes:
-        step_hooks: The hooks returned by `attach`.
     """
 
     def __init__(
@@ -63,103 +54,106 @@ class TaskWorker(Worker):
         self._task = task
         self._next_batch = next_batch
         self._num_microbatches = num_microbatches
-        self.model = task.build_model(ctx.seed).to(ctx.device) if model is None else model
-        self._nonfinite_flag_param, self._parameters = (
-            find_nonfinite_flag_param(self.model),
-            trainable_parameters(self.model),
-        )
-        self._optimizer = optimizer or OptimizerStep(task, self.model)
-        self._backward = TaskBackward(task, self.model, scaler=self._optimizer.scaler)
-        self._batch_weight = 1.0
+        if model is None:
+            model = task.build_model(ctx.seed).to(ctx.device)
+        self.model = model
+        self._parameters = trainable_parameters(model)
+        self._nonfinite_flag_param = find_nonfinite_flag_param(model)
+        self._optimizer = optimizer or OptimizerStep(task, model)
+        self._backward = TaskBackward(task, model, scaler=self._optimizer.scaler)
         self._batch: Batch | None = None  # the current step's batch
-        loop = TrainingLoop(
-            self.model,
-            self._optimizer.optimizer,
-            num_microbatches or 1,
-            lambda: self._batch_weight,
-            skip_unused=False,
-            is_task_loop=True,
-            static_graph=task.static_graph,
+        self._batch_weight = 1.0
+        self._in_last_microbatch = True
+
+        loop = TaskLoop(
+            model=model,
+            optimizer=self._optimizer.optimizer,
+            num_microbatches=num_microbatches or 1,
+            batch_weight=lambda: self._batch_weight,
             recompute_gradients=self._recompute_gradients,
+            static_graph=task.static_graph,
             clip_gradients=self._optimizer.clip,
             needs_all_gradients=lambda: reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None,
         )
-        self.step_hooks = attach(ctx, loop)
-        if not self.step_hooks.sums_gradients:  # replicas that may diverge must start out equal
-            check_same_weights(self.model, ctx)
-        self._backward.group = self.step_hooks.gradient_group(ctx)
-        self._backward.on_rescale = self.step_hooks.on_gradients_rescaled
-        self._in_last_microbatch = True
-        grad_hook: Any = (
-            partial(self.step_hooks.on_grad_ready, last=True) if num_microbatches is None else self._on_grad_ready
-        )
-        hooked_params = self._parameters if self.step_hooks.needs_grad_hooks else ()
-        self._hook_handles = [parameter.register_post_accumulate_grad_hook(grad_hook) for parameter in hooked_params]
+        hooks = attach(ctx, loop)
+        self.step_hooks = hooks
+        self._deferring_hooks = hooks if isinstance(hooks, DefersUpdates) else None
+        if not hooks.sums_gradients:  # replicas that may diverge must start out equal
+            check_same_weights(model, ctx)
+        self._backward.group = hooks.gradient_group(ctx)
 
-    def step(self, batches: Batches) -> StepResult:
-        batch = self._next_batch(batches).to(self._ctx.device)
-        step_hooks = self.step_hooks
+        self._hook_handles = []
+        if hooks.needs_grad_hooks:
+            for parameter in self._parameters:
+                self._hook_handles.append(parameter.register_post_accumulate_grad_hook(self._on_grad_ready))
+
+    def _take_batch(self, batches: Batches) -> Batch:
+        return self._next_batch(batches)
+
+    def _forward_backward(self, batch: Batch) -> BackwardResult | None:
         self._batch = batch
-        self._optimizer.zero_grad()
-        step_hooks.before_forward()
-        # A deferred update runs inside forward, so forward is not the same in every step.
-        with (
-            nullcontext()
-            if step_hooks.defers_updates
-            else cache_op_costs_if_static_graph(self._task, self.model, batch)
-        ):
-            loss = (
-                self._forward_backward(batch)
-                if self._num_microbatches is None
-                else self._accumulate_microbatches(batch, self._num_microbatches)
-            )
+        if self._deferring_hooks is None:
+            op_cost_cache = cache_op_costs_if_static_graph(self._task, self.model, batch)
+        else:
+            op_cost_cache = nullcontext()  # a deferred update runs inside forward, which then differs between steps
+        with op_cost_cache:
+            if self._num_microbatches is None:
+                loss = self._run_whole_batch(batch)
+            else:
+                loss = self._run_microbatches(batch, self._num_microbatches)
         if loss is None:
-            return StepResult(None, batch.num_samples, updates=0)
-        self._finish_step(loss.mean)
-        loss_value = None if self._ctx.uses_meta_tensors else loss.mean.item()
-        if loss_value is not None and not math.isfinite(loss_value):
-            step_hooks.apply_pending_updates()  # this worker is about to exit, and others may be waiting for it
-        values = {"loss_scale": self._optimizer.loss_scale} if self._optimizer.scaler else {}
-        return StepResult(
-            loss_value, batch.num_samples, items=loss.items, values={**values, **step_hooks.step_metrics()}
-        )
+            return None
+        unused = [parameter for parameter in self._parameters if parameter.grad is None]
+        return BackwardResult(replica_loss=loss.mean, worker_loss=loss.mean, items=loss.items, unused_parameters=unused)
 
-    def _finish_step(self, loss: Tensor) -> None:
-        step_hooks = self.step_hooks
-        locally_unused = [parameter for parameter in self._parameters if parameter.grad is None]
-        step_hooks.observe(loss)
-        step_hooks.after_backward()
-        self._backward.check_overflow(loss)  # not earlier: ranks may have dispatched different numbers of buckets
-        step_hooks.before_step()
-        step_hooks.step(partial(self._clip_and_step, locally_unused))
-        step_hooks.after_step()
-        self._advance_lr_schedule()
-
-    def _advance_lr_schedule(self) -> None:
-        self._optimizer.advance_lr_schedule()
-
-    def _clip_and_step(self, locally_unused: Sequence[Tensor]) -> None:
-        clear_unused_gradients(locally_unused)
-        self._optimizer.clip()
-        self._optimizer.update()
-
-    def _forward_backward(self, batch: Batch) -> BatchLoss | None:
+    def _run_whole_batch(self, batch: Batch) -> BatchLoss | None:
         """Compute the gradients and return the loss, or None if another worker's last loss was non-finite."""
         loss = self._task.compute_loss(self.model, batch)
-        step_hooks = self.step_hooks
-        if step_hooks.defers_updates:
-            step_hooks.after_forward(self._nonfinite_flag_param)
+        if self._deferring_hooks is not None:
+            # The previous step's NaN reaches the weights only now, after the trainer has looked for it.
+            self._deferring_hooks.apply_update_to(self._nonfinite_flag_param)
             if not self._ctx.uses_meta_tensors and is_nonfinite(self._nonfinite_flag_param):
                 return None
         detached = loss.detach()
-        if step_hooks.sums_gradients:
-            # loss - loss is 0, or NaN where the loss is not finite: all workers see it after the step (`is_nonfinite`).
-            step_hooks.signal_nonfinite_loss(self._nonfinite_flag_param, detached.mean - detached.mean)
+        if self.step_hooks.sums_gradients:
+            self._signal_nonfinite_loss(detached.mean)
+            loss_weight = batch.weight  # scaling the loss saves a pass over the gradients
         else:
-            self._batch_weight = batch.weight
+            self._batch_weight = batch.weight  # the strategy decides whether to apply it
+            loss_weight = 1.0
         self._backward.count_loss_items(loss, batch)
-        self._backward.backward(loss, batch, batch.weight if step_hooks.sums_gradients else 1.0)
+        self._backward.backward(loss, batch, loss_weight)
         return detached
+
+    def _run_microbatches(self, batch: Batch, num_microbatches: int) -> BatchLoss:
+        """Accumulate the gradients of all micro-batches and return their combined loss."""
+        losses = []
+        for index, microbatch in enumerate(batch.split(num_microbatches)):
+            self._in_last_microbatch = index == num_microbatches - 1
+            loss = self._task.compute_loss(self.model, microbatch)
+            losses.append(loss.detach())
+            if self._in_last_microbatch:
+                total = BatchLoss.combine(losses)
+                self._signal_nonfinite_loss(total.mean)
+            self._backward.count_loss_items(loss, microbatch, last=self._in_last_microbatch)
+            self._backward_microbatch(loss, microbatch)
+        return total
+
+    def _backward_microbatch(self, loss: BatchLoss, microbatch: Batch) -> float:
+        """Run the backward pass of one micro-batch, and return the factor by which its loss was scaled."""
+        return self._backward.backward(loss, microbatch, microbatch.weight)
+
+    def _signal_nonfinite_loss(self, loss: Tensor) -> None:
+        # `loss - loss` is 0, or NaN if the loss is not finite. It travels with the gradients into one weight of every
+        # worker, so all of them stop in the same step, without an extra message and without waiting for the device.
+        self.step_hooks.signal_nonfinite_loss(self._nonfinite_flag_param, loss - loss)
+
+    def _on_grad_ready(self, parameter: Any) -> None:
+        if self._in_last_microbatch:  # earlier micro-batches only accumulate
+            self.step_hooks.on_grad_ready(parameter, last=True)
+
+    def _check_overflow(self, loss: Tensor) -> None:
+        self._backward.check_overflow(loss)
 
     def _recompute_gradients(self) -> None:
         """Recompute the current batch's gradients at the current weights and accumulate them."""
@@ -168,37 +162,16 @@ class TaskWorker(Worker):
         with cache_op_costs_if_static_graph(self._task, self.model, batch, "again"), torch.enable_grad():
             self._backward.backward(self._task.compute_loss(self.model, batch), batch, batch.weight)
 
-    def _accumulate_microbatches(self, batch: Batch, num_microbatches: int) -> BatchLoss:
-        """Run forward and backward on each micro-batch and return their combined loss."""
-        losses = []
-        for index, microbatch in enumerate(batch.split(num_microbatches)):
-            self._in_last_microbatch = index == num_microbatches - 1
-            loss = self._task.compute_loss(self.model, microbatch)
-            losses.append(loss.detach())
-            if self._in_last_microbatch:
-                total = BatchLoss.combine(losses)
-                self.step_hooks.signal_nonfinite_loss(self._nonfinite_flag_param, total.mean - total.mean)
-            self._backward.count_loss_items(loss, microbatch, last=self._in_last_microbatch)
-            self.step_hooks.after_microbatch(self._backward.backward(loss, microbatch, microbatch.weight))
-        return total
-
-    def _on_grad_ready(self, parameter: Any) -> None:
-        if self._in_last_microbatch:
-            self.step_hooks.on_grad_ready(parameter, last=True)
-
-    def apply_pending_updates(self) -> None:
-        self.step_hooks.apply_pending_updates()
-
     def state_dict(self) -> dict[str, Any]:
         # Get the hooks' state first, because that waits for in-flight communication.
         hooks_state = self.step_hooks.state_dict()
-        return {"model": self.model.state_dict(), "optimizer": self._optimizer.state_dict(), "attachment": hooks_state}
+        return {"model": self.model.state_dict(), "optimizer": self._optimizer.state_dict(), "hooks": hooks_state}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
         self._optimizer.load_state_dict(state["optimizer"])
-        if state.get("attachment"):  # absent or empty if another layout or a single worker saved it
-            self.step_hooks.load_state_dict(state["attachment"])
+        if state.get("hooks"):  # absent or empty if another layout or a single worker saved it
+            self.step_hooks.load_state_dict(state["hooks"])
 
     def finish(self) -> None:
         self.step_hooks.finish()

@@ -47,25 +47,21 @@ class StepResult:
 class Worker(ABC):
     """Base class for running a strategy on a training rank. Create all state in the constructor.
 
+    A subclass defines `step`, `state_dict` and `load_state_dict`. The other defaults suit a worker that holds the whole
+    model and leaves nothing in flight between steps. Rarer abilities are in `protocols.py`.
+
     Attributes:
         model: The model being trained.
         notes: Remarks for the user on how the strategy was applied to this model, such as layers left unsplit.
-        distributed_metrics: The task's metrics, if `prepare_evaluation` computes them on all workers together because
-            none holds all the data. If None, one rank evaluates `evaluation_model`.
     """
 
     model: nn.Module
     notes: tuple[str, ...] = ()
-    distributed_metrics: dict[str, float] | None = None
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
         """A tensor whose first element becomes NaN when any worker's loss is non-finite; see `is_nonfinite`."""
         return find_nonfinite_flag_param(self.model)
-
-    def prepare_data(self, batches: Batches) -> None:
-        """Preprocess this worker's data before the first step, so that it does not count as step time."""
-        return
 
     @abstractmethod
     def step(self, batches: Batches) -> StepResult:
@@ -90,13 +86,6 @@ class Worker(ABC):
         point, to export the final model and to find the shards to load from a checkpoint.
         """
         return self.model.state_dict()
-
-    def has_completed_schedule(self, total_steps: int) -> bool:
-        """Return whether training should end early because the learning rate schedule has reached `total_steps`.
-
-        For strategies that advance the schedule by more than one step per update. All workers must agree.
-        """
-        return False
 
     def pause(self) -> None:
         """Prepare to pause for checkpointing or evaluation, so that no rank is left waiting for this one.

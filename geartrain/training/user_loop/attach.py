@@ -103,17 +103,16 @@ def attach(
         get_batch_weight = ValidatedBatchWeight(batch_weight, ctx) if batch_weight else lambda: 1 / ctx.num_workers
         user_optimizer = unwrap_optimizer(optimizer)  # an earlier attach block may have wrapped it
         loop = TrainingLoop(
-            model,
-            innermost_optimizer(user_optimizer),
-            num_microbatches,
-            get_batch_weight,
-            skip_unused,
-            last_backward=last_backward,
+            model=model,
+            optimizer=innermost_optimizer(user_optimizer),
+            num_microbatches=num_microbatches,
+            batch_weight=get_batch_weight,
+            skip_unused=skip_unused,
         )
         check_attachable(strategy, loop, ctx, on_shards=replicas is not None)
         check_same_configuration(str(strategy), loop, ctx)
         broadcast_initial_state(loop, ctx)
-        dispatcher = HookDispatcher(loop, ctx)
+        dispatcher = HookDispatcher(loop, ctx, last_backward)
         step_hooks = (partial(attach_to_shards, strategy) if replicas else strategy.attach)(
             ctx, dispatcher.strategy_loop
         )

@@ -38,6 +38,7 @@ class HookDispatcher:
     Args:
         loop: The training loop, with its unwrapped optimizer.
         ctx: This rank's context, used to mark steps in the run record.
+        last_backward: See `attach`.
 
     Attributes:
         strategy_loop: The loop to pass to the strategy, with an optimizer that it may step at any time.
@@ -46,7 +47,8 @@ class HookDispatcher:
 
     step_hooks: StepHooks
 
-    def __init__(self, loop: TrainingLoop, ctx: Context) -> None:
+    def __init__(self, loop: TrainingLoop, ctx: Context, last_backward: Callable[[], bool] | None = None) -> None:
+        self._last_backward = last_backward
         self._loop = loop
         self._ctx = ctx
         optimizer = OptimizerWrapper(loop.optimizer, self._step_underlying_optimizer)
@@ -111,7 +113,7 @@ class HookDispatcher:
         if not self._in_backward:
             self._in_backward = self._has_run_backward = True
             self._backward_count += 1
-            self._in_last_backward = self._loop.is_last_backward(self._backward_count)
+            self._in_last_backward = self._is_last_backward()
             self._params_without_grad = set(self._names)
             self._graph_task_ids.clear()
             self._outer_graph_task_id = None
@@ -127,6 +129,11 @@ class HookDispatcher:
             )
         self._params_without_grad.discard(id(parameter))
         self.step_hooks.on_grad_ready(parameter, last=last)
+
+    def _is_last_backward(self) -> bool:
+        if self._last_backward is not None:
+            return self._last_backward()
+        return self._backward_count >= self._loop.num_microbatches
 
     def _on_new_graph_task(self, task_id: int) -> None:
         """Handle the first gradient of a backward pass, which may be nested in another."""

@@ -82,7 +82,7 @@ def run_exchange(exchange, codec, gradients, steps=1, overlap=True):
             pipeline.start(out)
             pipeline.wait()
             totals.append(out)
-        state = pipeline.state_dict()["left"][0]
+        state = pipeline.state_dict()["residuals"][0]
         pipeline.close()
         return totals, state
 
@@ -507,14 +507,14 @@ def attached_loop(text, steps, saved=None):
             batches.load_state_dict(saved[ctx.rank][2]["batches"])
         with geartrain.attach(strategy, model, optimizer, ctx):
             if saved:
-                geartrain.attached(optimizer).load_state_dict(saved[ctx.rank][2]["attachment"])
+                geartrain.attached(optimizer).load_state_dict(saved[ctx.rank][2]["hooks"])
             for _ in range(steps):
                 optimizer.zero_grad()
                 task.batch_loss(model, batches.take()).backward()
                 optimizer.step()
             inside = optimizer.param_groups[0]["momentum"]
             state = {"model": model, "optimizer": optimizer, "batches": batches}
-            state["attachment"] = geartrain.attached(optimizer)
+            state["hooks"] = geartrain.attached(optimizer)
             state = copy.deepcopy({name: part.state_dict() for name, part in state.items()})
         weights = [parameter.detach().clone() for parameter in model.parameters()]
         return weights, (inside, optimizer.param_groups[0]["momentum"]), state

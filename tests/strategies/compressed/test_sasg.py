@@ -50,7 +50,7 @@ def run_sasg(text, task, steps):
         batches, sent = task.batches(ctx.rank, workers, workers, 0), []
         for step in range(steps):
             worker.step(batches)
-            if worker.step_hooks.state_dict()["own"]["age"] == 1:
+            if worker.step_hooks.state_dict()["local"]["age"] == 1:
                 sent.append(step)
         worker.close()
         return sent

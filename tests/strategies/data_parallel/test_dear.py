@@ -296,7 +296,7 @@ def test_tuning_finds_near_optimal_bucket_size():
             begin = ctx.clock.now()
             worker.step(batches)
             seconds = ctx.clock.now() - begin
-        chosen.append(worker.state_dict()["attachment"]["tuner"]["value"])
+        chosen.append(worker.state_dict()["hooks"]["tuner"]["value"])
         worker.finish()
         worker.close()
         return seconds

@@ -15,7 +15,7 @@ from tests.training.loops import make_linear_model, rank_inputs, run
 class SkippingHooks(StepHooks):
     """Hooks that record their calls and skip every other optimizer step."""
 
-    owns_step: ClassVar[bool] = True
+    owns_step = True
 
     def __init__(self):
         self.calls = []

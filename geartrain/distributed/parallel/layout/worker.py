@@ -7,6 +7,7 @@ step        micro-batches or a pipeline schedule, gradient reductions, and the o
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -40,13 +41,13 @@ from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.layout import MeshAxes, ParallelLayout, exclude_axes
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import NoOpHooks, StepHooks, TrainingLoop
+from geartrain.training.core.hooks import NoOpHooks, StepHooks, TaskLoop
 from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.sharded_replicas import LocalShardStepHooks, is_sharding_invariant, replica_context
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.worker import StepResult, Worker
-from geartrain.training.task.batch import Batch, Batches
+from geartrain.training.core.training_step import BackwardResult, HookedWorker
+from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
 
@@ -71,7 +72,7 @@ class _StepLossStatistics:
     unused_parameters: list[nn.Parameter]
 
 
-class ParallelWorker(Worker):
+class ParallelWorker(HookedWorker):
     """Trains this rank's part of a model. No rank holds the whole model, unless the layout replicates it.
 
     Args:
@@ -81,6 +82,8 @@ class ParallelWorker(Worker):
     Raises:
         StrategyError: If the layout does not fit the model, or a split would change the result.
     """
+
+    _optimizer: ShardOptimizerStep
 
     @uncharged()
     def __init__(
@@ -103,9 +106,9 @@ class ParallelWorker(Worker):
         check_optimizer_supports_sharding(self._optimizer.optimizer, self._layout)
         self._batch_weight = 1.0
         self._count_group: dist.ProcessGroup | None = None
-        self._hooks = self._attach_cross_replica_strategy(replicate) if replicate else NoOpHooks()
+        self.step_hooks = self._attach_cross_replica_strategy(replicate) if replicate else NoOpHooks()
         self._copies = self._duplicate_shard_groups() if replicate and not is_sharding_invariant(replicate) else []
-        self._is_local = replicate is not None and not self._hooks.sums_gradients
+        self._is_local = replicate is not None and not self.step_hooks.sums_gradients
         self._totals_group = self._mesh.group(exclude_axes(layout.axes, _REPLICA_AXES if self._is_local else ()))
         self._full_model = FullModelGatherer(ctx, task, partial(gather_full_state_tensors, analysis, self._mesh))
         self._losses: list[BatchLoss] = []
@@ -163,13 +166,10 @@ class ParallelWorker(Worker):
         shards = self._optimizer.shards
         buffers = {name: buffer for name, buffer in self.model.named_buffers() if self._stage_holds_tensor(name)}
         model = shards.as_module(buffers, ctx.device)
-        loop = TrainingLoop(
-            model,
-            self._optimizer.optimizer,
-            1,
-            lambda: self._batch_weight,
-            skip_unused=False,
-            is_task_loop=True,
+        loop = TaskLoop(
+            model=model,
+            optimizer=self._optimizer.optimizer,
+            batch_weight=lambda: self._batch_weight,
             clip_gradients=self._clip_sharded_gradients,
             needs_all_gradients=lambda: True,
         )
@@ -200,27 +200,39 @@ class ParallelWorker(Worker):
     def nonfinite_flag_param(self) -> Tensor:
         return self._flag
 
-    def step(self, batches: Batches) -> StepResult:
-        batch = batches.take().to(self._ctx.device)
-        self.model = self._analysis.model
+    def _forward_backward(self, batch: Batch) -> BackwardResult:
+        """Compute the gradients, and reduce them over all ranks that the `replicate` strategy does not synchronize."""
+        self.model = self._analysis.model  # `gather_full_model` may have replaced it
         self._losses = []
-        self._hooks.before_forward()
-        self._forward_backward(batch.split(self._layout.num_microbatches))
+        self._run_microbatches(batch.split(self._layout.num_microbatches))
         used = self._sharded.finish_gradient_reduction()
         for group, parameters in self._tied:
             start_all_reduce(parameters, group, None)()
-        loss = BatchLoss.combine(self._losses) if self._losses else None
-        totals = self._all_reduce_loss_statistics(batch, loss, used)
-        self._flag.fill_(totals.loss - totals.loss)
-        self._run_optimizer_step_with_hooks(totals)
-        scale = {"loss_scale": self._optimizer.loss_scale} if self._optimizer.scaler else {}
-        values = {**scale, **self._hooks.step_metrics()}
-        if loss is not None and self._pipeline is None:
-            return StepResult(loss.mean.item(), batch.num_samples, items=loss.items, values=values)
-        items = totals.items * batch.weight / totals.batch_weight
-        return StepResult(totals.loss, batch.num_samples, items=items or None, values=values)
 
-    def _forward_backward(self, microbatches: Sequence[Batch]) -> None:
+        loss = BatchLoss.combine(self._losses) if self._losses else None  # only the last pipeline stage has one
+        totals = self._all_reduce_loss_statistics(batch, loss, used)
+        # All ranks in the group have the same reduced loss, so they stop at the same step.
+        self._flag.fill_(0.0 if math.isfinite(totals.loss) else math.nan)
+        for parameter in totals.unused_parameters:
+            parameter.grad = None  # as in one process, the optimizer skips it
+        self._optimizer.normalize_gradients(self._gradient_divisor(totals))
+        self._batch_weight = totals.batch_weight if self._is_local else 1.0
+
+        worker_loss: Tensor | float
+        if loss is not None and self._pipeline is None:
+            worker_loss = loss.mean
+            items = loss.items
+        else:
+            worker_loss = totals.loss
+            items = totals.items * batch.weight / totals.batch_weight or None
+        return BackwardResult(
+            replica_loss=torch.tensor(totals.loss, device=self._ctx.device),
+            worker_loss=worker_loss,
+            items=items,
+            unused_parameters=totals.unused_parameters,
+        )
+
+    def _run_microbatches(self, microbatches: Sequence[Batch]) -> None:
         if self._pipeline:
             self._sharded.prepare_backward(is_last=False)
             self._pipeline.run(microbatches)
@@ -258,20 +270,8 @@ class ParallelWorker(Worker):
         unused = [p for p, count in zip(parameters, users, strict=True) if p is not None and not count]
         return _StepLossStatistics(weighted_loss / (weight or 1.0), weight, items, batch_weight, unused)
 
-    def _run_optimizer_step_with_hooks(self, totals: _StepLossStatistics) -> None:
-        optimizer = self._optimizer
-        hooks = self._hooks
-        for parameter in totals.unused_parameters:
-            parameter.grad = None  # as in one process, the optimizer skips it
-        optimizer.normalize_gradients(self._gradient_divisor(totals))
-        self._batch_weight = totals.batch_weight if self._is_local else 1.0
-        hooks.observe(torch.tensor(totals.loss, device=self._ctx.device))
-        hooks.after_backward()
-        hooks.before_step()
-        hooks.step(partial(self._clip_grads_and_step_optimizer, totals))
-        hooks.after_step()
-        optimizer.advance_lr_schedule()
-        optimizer.zero_grad()
+    def _after_update(self) -> None:
+        self._optimizer.zero_grad()  # free the gradients before an evaluation or a checkpoint
         self._sync_duplicate_shards()
 
     def _gradient_divisor(self, totals: _StepLossStatistics) -> float:
@@ -284,12 +284,10 @@ class ParallelWorker(Worker):
         dist.all_reduce(sums, group=self._count_group)
         return totals.batch_weight * float(sums[0] / sums[1])
 
-    def _clip_grads_and_step_optimizer(self, totals: _StepLossStatistics) -> None:
-        for parameter in totals.unused_parameters:  # the strategy's buckets may have filled them with zeros
+    def _clear_unused_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
+        for parameter in parameters:  # the strategy's buckets may have filled them with zeros
             if parameter.grad is not None and not local_tensor(parameter.grad).any():
                 parameter.grad = None
-        self._optimizer.clip()
-        self._optimizer.update()
 
     def _clip_sharded_gradients(self) -> None:
         self._optimizer.shards.copy_gradients_to_dtensors()
@@ -304,12 +302,9 @@ class ParallelWorker(Worker):
                 for shard, values in zip(shards, flat.split([shard.numel() for shard in shards]), strict=True):
                     shard.copy_(values.view_as(shard))
 
-    def apply_pending_updates(self) -> None:
-        self._hooks.apply_pending_updates()
-
     def finish(self) -> None:
         self._optimizer.finish()
-        self._hooks.finish()
+        self.step_hooks.finish()
         self._sync_duplicate_shards()
 
     def gather_full_model(self) -> None:
@@ -325,18 +320,18 @@ class ParallelWorker(Worker):
         return stage_state_dict(self._analysis.model, self._stage_holds_tensor)
 
     def state_dict(self) -> dict[str, Any]:
-        hooks_state = self._hooks.state_dict()  # first, because it waits for in-flight communication
+        hooks_state = self.step_hooks.state_dict()  # first, because it waits for in-flight communication
         state = {"model": self.model_state_dict(), "optimizer": self._optimizer.state_dict()}
-        return {**state, "attachment": hooks_state} if hooks_state else state
+        return {**state, "hooks": hooks_state} if hooks_state else state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         load_stage_state_dict(self._analysis.model, self._stage_holds_tensor, state["model"])
         self._optimizer.load_state_dict(state["optimizer"])
-        if state.get("attachment"):
-            self._hooks.load_state_dict(state["attachment"])
+        if state.get("hooks"):
+            self.step_hooks.load_state_dict(state["hooks"])
 
     def close(self) -> None:
-        self._hooks.close()
+        self.step_hooks.close()
         self._sharded.close()
         self._full_model.close()
         self._optimizer.close()

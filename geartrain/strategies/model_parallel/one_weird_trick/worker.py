@@ -65,7 +65,7 @@ class ShardedHeadWorker(ParallelWorker):
         )
         super()._parallelize(unsynced)
 
-    def _forward_backward(self, microbatches: Sequence[Batch]) -> None:
+    def _run_microbatches(self, microbatches: Sequence[Batch]) -> None:
         (batch,) = microbatches
         self._sharded.prepare_backward(is_last=False)
         features = self._split_forward.run_backbone(batch)

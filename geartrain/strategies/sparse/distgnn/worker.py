@@ -32,6 +32,8 @@ AggregateExchange = Literal["exact", "forward", "delayed", "none"]
 class GraphPartitionWorker(TaskWorker):
     """Trains and evaluates on this rank's graph partition. See `DistGNN` for the options."""
 
+    distributed_metrics: dict[str, float] | None = None
+
     def __init__(
         self, ctx: Context, task: Task, partitioner: Partitioner, exchange: AggregateExchange, delay: int
     ) -> None:

@@ -137,9 +137,9 @@ class TableWiseWorker(TaskWorker):
         self._release_remote_tables()
         return super().step(batches)
 
-    def _clip_and_step(self, locally_unused: Sequence[Tensor]) -> None:
+    def _clear_unused_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
         weights = {weight for table in self._tables for weight in table.parameters()}
-        super()._clip_and_step([parameter for parameter in locally_unused if parameter not in weights])
+        super()._clear_unused_gradients([parameter for parameter in parameters if parameter not in weights])
 
     def gather_full_model(self) -> None:
         for table, owner in zip(self._tables, self._owners, strict=True):

@@ -1,0 +1,48 @@
+"""Optional protocols, for abilities that few strategies need.
+
+A worker, or a strategy's step hooks, opts in by defining the members. It need not inherit from the protocol.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol, runtime_checkable
+
+from torch import nn
+
+from geartrain.training.task.batch import Batches
+
+
+@runtime_checkable
+class DefersUpdates(Protocol):
+    """`StepHooks` whose update may still be pending when a step begins, and is applied during forward, as in DeAR."""
+
+    def apply_update_to(self, parameter: nn.Parameter) -> None:
+        """Apply any pending update to `parameter`, which the caller is about to read."""
+
+
+@runtime_checkable
+class PreparesData(Protocol):
+    """A `Worker` that converts its data once, like the workers of sparse linear models."""
+
+    def prepare_data(self, batches: Batches) -> None:
+        """Preprocess this worker's data. Called before the first step, so that it does not count as step time."""
+
+
+@runtime_checkable
+class EndsEarly(Protocol):
+    """A `Worker` that advances the learning rate schedule by more than one step per update, as in AdaScale."""
+
+    def has_completed_schedule(self, total_steps: int) -> bool:
+        """Return whether the schedule has reached `total_steps`, which ends the training. All workers must agree."""
+
+
+@runtime_checkable
+class EvaluatesAcrossWorkers(Protocol):
+    """A `Worker` that evaluates together with the others because none holds all the data, as in DistGNN.
+
+    Attributes:
+        distributed_metrics: The task's metrics, set by `Worker.prepare_evaluation`. If None, one rank evaluates
+            `Worker.evaluation_model` as usual.
+    """
+
+    distributed_metrics: dict[str, float] | None

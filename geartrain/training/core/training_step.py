@@ -1,0 +1,136 @@
+"""The training step: forward, backward, gradient synchronization and the optimizer step.
+
+Read `HookedWorker.step` first. Data-parallel strategies and all parallel layouts run it. They differ in how a worker
+computes its gradients, which is up to the subclass, and in what it communicates, which is up to the `StepHooks`.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from torch import Tensor, nn
+
+from geartrain.training.core.buckets import clear_unused_gradients
+from geartrain.training.core.context import Context
+from geartrain.training.core.hooks import StepHooks
+from geartrain.training.core.optimizer_step import OptimizerStep
+from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.task.batch import Batch, Batches
+
+
+@dataclass(frozen=True, kw_only=True)
+class BackwardResult:
+    """What the forward and backward passes of one step produced, besides the gradients.
+
+    Attributes:
+        replica_loss: Mean loss of this model replica, a detached scalar. The strategy observes it.
+        worker_loss: The loss to report for this worker. It differs if several workers make up one replica.
+        items: Number of items, such as tokens, that `worker_loss` averages. None if the task does not count them.
+        unused_parameters: Trainable parameters that received no gradient in this replica.
+    """
+
+    replica_loss: Tensor
+    worker_loss: Tensor | float
+    items: float | None
+    unused_parameters: Sequence[nn.Parameter]
+
+
+class HookedWorker(Worker):
+    """Base class for workers that call a strategy's `StepHooks` around an ordinary training step.
+
+    `TaskWorker` holds the whole model, and `ParallelWorker` a part of it. The constructor of a subclass sets `_ctx`,
+    `_optimizer` and `step_hooks`.
+
+    Attributes:
+        step_hooks: The strategy's callbacks.
+    """
+
+    step_hooks: StepHooks
+    _ctx: Context
+    _optimizer: OptimizerStep
+
+    def step(self, batches: Batches) -> StepResult:
+        hooks = self.step_hooks
+        optimizer = self._optimizer
+
+        batch = self._take_batch(batches).to(self._ctx.device)
+        optimizer.zero_grad()
+
+        # A gossip strategy starts sending its weights here, so that the transfer overlaps with the computation.
+        hooks.before_forward()
+
+        # Communication can begin inside backward: DDP's `hooks.on_grad_ready` starts an all-reduce whenever a bucket
+        # of gradients is complete.
+        backward = self._forward_backward(batch)
+        if backward is None:
+            return StepResult(None, batch.num_samples, updates=0)
+        hooks.observe(backward.replica_loss)
+
+        # DDP waits for its all-reduces here. From now on, `.grad` holds the gradient that this worker will apply.
+        hooks.after_backward()
+
+        # With float16, this is a collective. It must not come earlier: until `after_backward`, ranks may have started
+        # different numbers of all-reduces, and collectives are matched by their order.
+        self._check_overflow(backward.replica_loss)
+
+        def clip_and_update() -> None:
+            # The exchange fills missing gradients with zeros. An optimizer would apply weight decay and momentum to
+            # those, whereas in a single process it skips a parameter without a gradient.
+            self._clear_unused_gradients(backward.unused_parameters)
+            optimizer.clip()
+            optimizer.update()
+
+        hooks.before_step()
+        # The default just calls the function. A strategy that delays its updates may call it later, or not at all.
+        hooks.step(clip_and_update)
+        # Local SGD and DiLoCo average the weights here.
+        hooks.after_step()
+
+        # The schedule counts batches, so it advances even if the update was delayed or skipped after an overflow.
+        optimizer.advance_lr_schedule()
+        self._after_update()
+
+        # Reading the loss makes the host wait for the device, so it comes after all the work has been launched.
+        loss = self._read_loss(backward.worker_loss)
+        if loss is not None and not math.isfinite(loss):
+            # The trainer is about to raise on this worker, and the others may still need its part of the exchange.
+            hooks.apply_pending_updates()
+
+        values = {}
+        if optimizer.scaler:
+            values["loss_scale"] = optimizer.loss_scale
+        values.update(hooks.step_metrics())
+        return StepResult(loss, batch.num_samples, items=backward.items, values=values)
+
+    @abstractmethod
+    def _forward_backward(self, batch: Batch) -> BackwardResult | None:
+        """Compute the gradients of `batch`, in micro-batches if needed.
+
+        Returns None to abandon the step, if forward reveals that another worker's previous loss was not finite.
+        """
+
+    def _take_batch(self, batches: Batches) -> Batch:
+        return batches.take()
+
+    def _check_overflow(self, loss: Tensor) -> None:
+        """Agree on whether a float16 gradient overflowed, unless `_forward_backward` has done that."""
+        return
+
+    def _clear_unused_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
+        """Set the gradients of those `parameters` that no other replica used either to None."""
+        clear_unused_gradients(parameters)
+
+    def _after_update(self) -> None:
+        """Do any work that remains once the weights are updated."""
+        return
+
+    def _read_loss(self, loss: Tensor | float) -> float | None:
+        if self._ctx.uses_meta_tensors:
+            return None
+        return loss.item() if isinstance(loss, Tensor) else loss
+
+    def apply_pending_updates(self) -> None:
+        self.step_hooks.apply_pending_updates()
