@@ -46,7 +46,7 @@ def replace_block(text: str, content: str) -> str:
 
 
 def names_with_effect(effect: str) -> list[str]:
-    return [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.effect == effect]
+    return [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind().effect == effect]
 
 
 def strategy_index() -> str:

@@ -125,7 +125,7 @@ def test_gears_of_equal_speed_equal_plain_loop(name, strategy):
 
 
 def test_every_exact_strategy_is_covered():
-    exact = {entry.kind for entry in general_strategies().values() if entry.kind.effect == "exact"}
+    exact = {entry.kind for entry in general_strategies().values() if entry.kind().effect == "exact"}
     # None of these models has an `nn.EmbeddingBag`, without which `table_wise` runs `ddp`.
     assert {type(parse(strategy)) for strategy in [*STRATEGIES, "table_wise"]} == exact
 

@@ -82,7 +82,8 @@ def time_real_epochs(task, workers):
     cluster = load_cluster("local")
     batch = workers * task.batch_per_worker
     strategies = [
-        kind().resolve_task_options(task, Placement(cluster, workers), batch) for kind in (gt.HybridSGD, gt.SymSGD)
+        kind().resolve_options(None, Placement(cluster, workers), batch, task=task)
+        for kind in (gt.HybridSGD, gt.SymSGD)
     ]
     trainers = TimedTrainers([(strategy, task, batch) for strategy in strategies])
     return RealEngine().run(trainers, cluster, workers=workers).results[0]
@@ -141,7 +142,9 @@ def grids(quick):
     yield Header("workers", "s-step SGD", "FedAvg", "best grid", "replicas x feature shards")
     for workers in (8,) if quick else (8, 32, 256):
         setting = (Placement(load_cluster("ethernet-10g"), workers), 2048)
-        strategies = [gt.HybridSGD(replicas=count).resolve_task_options(task, *setting) for count in (1, workers, None)]
+        strategies = [
+            gt.HybridSGD(replicas=count).resolve_options(None, *setting, task=task) for count in (1, workers, None)
+        ]
         times = (f"{1e3 * strategy.estimate_step_seconds(task.problem, *setting):.1f} ms" for strategy in strategies)
         yield workers, *times, f"{strategies[-1].replicas} x {workers // strategies[-1].replicas}"
 

@@ -119,7 +119,6 @@ class SmallOpsTask(Task):
 
     name = "small-operations"
     source = "chosen"
-    sample_kind = "rows"
 
     def build_model(self, seed: int) -> nn.Module:
         with torch.random.fork_rng(devices=[]):

@@ -23,7 +23,7 @@ def strategy_rows() -> list[TableRow]:
     return [
         {
             **_make_table_row(name, entry.summary, str(entry.kind.paper)),
-            "effect": entry.kind.effect,
+            "effect": entry.kind().effect,
             "lost worker": LOST_WORKER_DESCRIPTIONS[entry.kind.on_lost_worker],
         }
         for name, entry in sorted(STRATEGY_REGISTRY.items())

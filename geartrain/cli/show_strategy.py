@@ -23,8 +23,6 @@ WORKER_RESIZE_DESCRIPTIONS = {
 }
 
 REQUIREMENT_DESCRIPTIONS = {
-    "any_source": "receives from whichever worker sends first",
-    "background_tasks": "communicates in the background while it computes",
     "data_dependent": "what is sent depends on gradient values: trains only, no simulation of timing alone",
     "real_batches": "traces the model on real batches: trains only, no simulation of timing alone",
     "attachable": "works in your own training loop (`geartrain.attach`)",

@@ -78,7 +78,7 @@ def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strate
             continue
         if ranks > _MAX_RANKS_BY_STRATEGY.get(name, ranks):
             continue
-        if len(with_sequential_blocks(workload).blocks) > 1 or not kind.requirements.sequential_model:
+        if len(with_sequential_blocks(workload).blocks) > 1 or not kind().requirements.sequential_model:
             starts = map(parse, _INITIAL_STRATEGY_CONFIGS.get(name, (name,)))
             yield from (start for start in starts if supports_world_size(start, ranks))
 
@@ -103,7 +103,7 @@ def sync_equivalent_strategies() -> list[str]:
     return [
         name
         for name, entry in general_strategies().items()
-        if entry.kind.effect == "exact" and name not in unrankable_strategies()
+        if entry.kind().effect == "exact" and name not in unrankable_strategies()
     ]
 
 
@@ -113,7 +113,7 @@ def unrankable_strategies() -> dict[str, str]:
         name: reason
         for name, entry in general_strategies().items()
         for requirement, reason in _EXCLUSION_REASON_BY_REQUIREMENT.items()
-        if getattr(entry.kind.requirements, requirement)
+        if getattr(entry.kind().requirements, requirement)
     }
 
 
@@ -169,5 +169,5 @@ def convergence_changing_strategies() -> list[str]:
     return [
         name
         for name, entry in general_strategies().items()
-        if entry.kind.effect != "exact" and name not in unrankable_strategies()
+        if entry.kind().effect != "exact" and name not in unrankable_strategies()
     ]

@@ -79,7 +79,7 @@ class SingleRankContext:
             return {"error": f"its loss became NaN or infinite in step {error.step}"}
         assert outcome is not None, "a single rank is a worker"
         if outcome.nonfinite_step is not None:
-            return {"error": f"its weights became NaN or infinite in step {outcome['stopped']}"}
+            return {"error": f"its weights became NaN or infinite in step {outcome.nonfinite_step}"}
         step_times = [entry.end - entry.begin for entry in self._log.steps]
         return {"outcome": outcome, "step_time": median(step_times) if step_times else None}
 

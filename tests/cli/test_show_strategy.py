@@ -48,7 +48,7 @@ def test_as_json(capsys):
     run(["strategies", "ddp:bucket_size=none", "--json"])
     told = json.loads(capsys.readouterr().out)
     assert told["options"]["bucket_size"]["value"] == "none"
-    assert told["needs"] == ["background_tasks", "attachable"]
+    assert told["needs"] == ["attachable"]
     assert told["lost worker"] == "restarts from checkpoint" and told["resize"] == "resumes from a checkpoint"
 
 

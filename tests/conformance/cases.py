@@ -267,20 +267,20 @@ def check_applies(name: str, check: str) -> bool:
     if kind.task_kind:  # see test_specialized_strategies.py
         return False
     if check == "one_rank":
-        return kind.matches_single_process and check not in EXEMPTIONS.get(name, ())
+        return kind().matches_single_process and check not in EXEMPTIONS.get(name, ())
     if name in NEEDS_LINEAR_PAIRS:
         return False
     if check == "counted_bytes":
         return (
             kind().has_analytical_model
-            and not kind.requirements.timing_dependent
+            and not kind().requirements.timing_dependent
             and check not in EXEMPTIONS.get(name, ())
         )
-    if check in ("meta", "shapes_alone") and (kind.requirements.data_dependent or kind.requirements.real_batches):
+    if check in ("meta", "shapes_alone") and (kind().requirements.data_dependent or kind().requirements.real_batches):
         return False
     if check == "several_workers" and name == "single":
         return False
-    return check not in SKIPPED_BY_EFFECT[kind.effect] and check not in EXEMPTIONS.get(name, ())
+    return check not in SKIPPED_BY_EFFECT[kind().effect] and check not in EXEMPTIONS.get(name, ())
 
 
 def strategy_variants(name: str) -> list[str]:

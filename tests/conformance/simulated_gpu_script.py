@@ -97,7 +97,7 @@ def run_trainer(strategy, rank, workers, device, steps=STEPS, **options):
     assert ctx.device.type == device
     task = make_task(strategy)
     trainer = Trainer(
-        strategy=strategy.resolve_task_options(task, placement, 24), task=task, steps=steps, batch=24, **options
+        strategy=strategy.resolve_options(None, placement, 24, task=task), task=task, steps=steps, batch=24, **options
     )
     result = with_resolved_strategy(trainer, CLUSTER, workers)(ctx)
     return [*result.losses, *result.metrics.values()] if result else []

@@ -246,7 +246,7 @@ CONVERGENCE_TESTED_ELSEWHERE = {"abs_sgd", "adascale", "cocod_sgd", "dasgd", "da
 CONVERGENCE_STRATEGIES = [
     name
     for name, entry in general_strategies().items()
-    if name == "ddp" or (entry.kind.effect != "exact" and name not in CONVERGENCE_TESTED_ELSEWHERE)
+    if name == "ddp" or (entry.kind().effect != "exact" and name not in CONVERGENCE_TESTED_ELSEWHERE)
 ]
 """Strategies to check for convergence. Exact ones match `ddp`, as tested above."""
 

@@ -120,7 +120,7 @@ def test_resuming_twice_keeps_last_two_checkpoints(tmp_path):
 EXACT_RESIZABLE_STRATEGIES = [
     name
     for name, entry in STRATEGY_REGISTRY.items()
-    if entry.kind.on_resize != "refused" and check_applies(name, "one_process")
+    if entry.kind().on_resize != "refused" and check_applies(name, "one_process")
 ]
 
 
@@ -144,7 +144,7 @@ def test_exact_strategy_keeps_losses_after_resize(name, tmp_path):
 RESIZABLE_STRATEGIES = [
     name
     for name, entry in STRATEGY_REGISTRY.items()
-    if entry.kind.on_resize != "refused" and check_applies(name, "resume")
+    if entry.kind().on_resize != "refused" and check_applies(name, "resume")
 ]
 
 
@@ -158,7 +158,7 @@ def test_resized_run_keeps_training_progress(name, before, after, tmp_path):
     resumed = train(text, tmp_path / "resumed", 6, workers=after, every=4, resume=latest_checkpoint(tmp_path / "whole"))
     losses = [result.losses for result in resumed.results[:after]]
     assert all(len(each) == 2 and all(map(math.isfinite, each)) for each in losses)
-    if not STRATEGY_REGISTRY[name].kind.requirements.dynamic_batch_size:
+    if not STRATEGY_REGISTRY[name].kind().requirements.dynamic_batch_size:
         expected = statistics.fmean(result.losses[4] for result in whole.results[:before])
         assert statistics.fmean(each[0] for each in losses) == pytest.approx(expected, rel=0.1)
 

@@ -38,7 +38,7 @@ def train(ctx, strategy):
 if __name__ == "__main__":
     ctx = geartrain.init()
     for name, entry in STRATEGY_REGISTRY.builtin.items():
-        if entry.kind.requirements.attachable and name != "single":
+        if entry.kind().requirements.attachable and name != "single":
             before, after, weights = train(ctx, parse(name))
             found = {"method": name, "device": ctx.device.type, "before": before, "after": after, "weights": weights}
             sys.stdout.write(json.dumps(found) + "\n")  # at once, so that lines of two ranks do not mix

@@ -18,7 +18,7 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.core.strategy import OnLostWorker, OnResize, Requirements, Strategy, TrainingEffect
+from geartrain.training.core.strategy import OnLostWorker, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count
 
 
@@ -26,10 +26,10 @@ from geartrain.training.core.strategy_options import Count
 class ModelAveraging(Strategy):
     """Base class for strategies whose workers average their models every `period` steps."""
 
-    effect: ClassVar[TrainingEffect] = "local"
-    requirements: ClassVar[Requirements] = Requirements(attachable=True)
+    effect = "local"
+    requirements = Requirements(attachable=True)
     on_lost_worker: ClassVar[OnLostWorker] = "survives"
-    on_resize: ClassVar[OnResize] = "own"
+    on_resize = "own"
 
     period: Count = 4
 

@@ -141,7 +141,11 @@ class CompressedGradReducer(BucketExchange):
     def state_dict(self) -> dict[str, Any]:
         """Return each bucket's error-feedback state and the codec's RNG states. Call between steps."""
         generators = self._generators
-        return {"residuals": self._states, "local": generators.local.get_state(), "shared": generators.shared.get_state()}
+        return {
+            "residuals": self._states,
+            "local": generators.local.get_state(),
+            "shared": generators.shared.get_state(),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for target, saved in zip(self._states, state["residuals"], strict=True):

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 import torch
 from torch.optim import SGD, Optimizer
@@ -45,7 +45,7 @@ from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop, bucketed_hooks
-from geartrain.training.core.strategy import OnResize, Roles, Strategy
+from geartrain.training.core.strategy import Roles, Strategy
 
 ErrorFeedbackMode = Literal["none", "error_feedback", "momentum_correction"]
 ExchangeName = Literal["all_reduce", "gather_sum", "gtopk_tree"]
@@ -200,7 +200,7 @@ class CompressedStrategy(Strategy):
     """
 
     needs_dense_gradients = True
-    on_resize: ClassVar[OnResize] = "own"
+    on_resize = "own"
 
     @property
     @abstractmethod

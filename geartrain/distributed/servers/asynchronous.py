@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, ClassVar, Literal, Protocol
+from typing import Any, Literal, Protocol
 
 import torch
 import torch.distributed as dist
@@ -40,7 +40,7 @@ from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.shardability import OptimizerScope
-from geartrain.training.core.strategy import Requirements, Roles, Strategy, TrainingEffect
+from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
@@ -177,9 +177,8 @@ def build_flat_model(ctx: Context, task: Task) -> tuple[torch.nn.Module, BucketL
 class AsyncServerStrategy(Strategy):
     """Base class for strategies with one server that updates as gradients arrive."""
 
-    effect: ClassVar[TrainingEffect] = "asynchronous"
+    effect = "asynchronous"
     needs_dense_gradients = True
-    requirements = Requirements(background_tasks=True)
     on_lost_worker = "survives"
     on_resize = "own"
 

@@ -29,7 +29,7 @@ from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_par
 from geartrain.training.core.optimizer_step import blocked_overlap_warnings, reason_update_needs_all_gradients
 from geartrain.training.core.shardability import check_optimizer_shardable
 from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.strategy_api import Batches, Context, Requirements, Service, StepResult, Strategy, Task, Worker
+from geartrain.training.strategy_api import Batches, Context, Service, StepResult, Strategy, Task, Worker
 
 _ChunkHandler = Callable[[int], list[dist.Work]]
 
@@ -45,7 +45,6 @@ class SyncServerStrategy(Strategy):
 
     placement: Literal["dedicated", "colocated"]
     needs_dense_gradients = True
-    requirements = Requirements(background_tasks=True)
     on_resize = "equal"
 
     @abstractmethod

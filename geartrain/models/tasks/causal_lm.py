@@ -52,7 +52,6 @@ class CausalLM(Task):
 
     name = "causal-lm"
     source = "your model and text: causal-lm:model=NAME,text=FILE"
-    sample_kind = "sequences"
 
     model: str = ""
     text: str = ""

@@ -90,7 +90,6 @@ class PackagesText(Task):
 
     name = "packages-text"
     source = "63,681 packages of a Debian release: descriptions and sections, in the package"
-    sample_kind = "packages"
 
     sparse: bool = False
 

@@ -359,8 +359,6 @@ class TimingOnlyTask(Task):
         self._shape = _SharedLayerCostCache(workload)
         self.name = workload.name
         self.source = workload.source
-        compute_dtype = _DTYPES.get(workload.dtype)
-        self.compute_dtype = None if compute_dtype == self._shape.dtype else compute_dtype
 
     def build_model(self, seed: int) -> TimingOnlyModel:
         return TimingOnlyModel(self._shape, self.recorded)

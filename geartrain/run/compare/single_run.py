@@ -380,8 +380,8 @@ def _resolve_strategy(grid: ComparisonGrid, cell: ComparisonCell) -> Strategy:
     batch = grid.global_batch_size(cell.ranks)
     is_simulated = grid.engine_name == "simulated"
     compute_model = grid.analytical_compute_model(cell) if is_simulated else grid.default_compute_model(cell)
-    strategy = cell.strategy.resolve_options(grid.workload, placement, batch, with_contention(compute_model, placement))
-    return strategy.resolve_task_options(grid.task, placement, batch)
+    compute_model = with_contention(compute_model, placement)
+    return cell.strategy.resolve_options(grid.workload, placement, batch, compute_model, grid.task)
 
 
 def _build_trainer(grid: ComparisonGrid, cell: ComparisonCell, checkpoints: CheckpointConfig | None) -> Trainer:

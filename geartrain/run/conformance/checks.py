@@ -241,8 +241,7 @@ class ConformanceSuite:
     ) -> RunRecord:
         placement = self._placement(strategy, workers)
         if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise there is no need to trace
-            strategy = strategy.resolve_options(self._traced_workload, placement, self.batch)
-        strategy = strategy.resolve_task_options(task, placement, self.batch)
+            strategy = strategy.resolve_options(self._traced_workload, placement, self.batch, task=task)
         trainer = Trainer(
             strategy=strategy, task=task, steps=steps, batch=self.batch, seed=self.seed, checkpoints=checkpoints
         )

@@ -255,8 +255,7 @@ def build_trainer(folder: Path, run: RunConfig, options: TrainOptions, start: Ch
     placement = Placement(run.cluster, run.workers, strategy.roles(run.workers).services)
     if type(strategy).resolve_options is not Strategy.resolve_options:  # otherwise skip the slow tracing
         compute_model = with_eager_timing(DEFAULT_COMPUTE, run.cluster)
-        strategy = strategy.resolve_options(task_workload_if_traceable(task), placement, run.batch, compute_model)
-    strategy = strategy.resolve_task_options(task, placement, run.batch)
+        strategy = strategy.resolve_options(task_workload_if_traceable(task), placement, run.batch, compute_model, task)
     checkpoints = CheckpointConfig(
         folder=folder / CHECKPOINT_DIR,
         every=options.checkpoint_every,

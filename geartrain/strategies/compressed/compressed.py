@@ -76,7 +76,7 @@ class Compressed(CompressedStrategy):
         "(arXiv 1712.01887) from memory",
     )
     effect = "lossy"
-    requirements = Requirements(background_tasks=True, attachable=True)
+    requirements = Requirements(attachable=True)
 
     codec: CodecName = "fp16"
     density: Proportion | None = None

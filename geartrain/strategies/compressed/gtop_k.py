@@ -68,7 +68,7 @@ class GTopK(CompressedStrategy):
         section="from memory, and from the code of the survey arXiv 2005.13247",
     )
     effect = "lossy"
-    requirements = Requirements(background_tasks=True, attachable=True)
+    requirements = Requirements(attachable=True)
 
     density: Proportion = 0.01
     feedback: ErrorFeedbackMode = "error_feedback"

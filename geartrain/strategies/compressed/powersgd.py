@@ -89,7 +89,7 @@ class PowerSGD(Strategy):
     effect = "lossy"
     needs_dense_gradients = True
     requirements = Requirements(attachable=True)
-    on_resize = "local"
+    on_resize = "own"
 
     rank: Count = 2
     warm_start: bool = True

@@ -97,7 +97,7 @@ class SASG(Strategy):
     effect = "lossy"
     needs_dense_gradients = True
     requirements = Requirements(data_dependent=True, attachable=True, closure=True)
-    on_resize = "local"
+    on_resize = "own"
 
     density: Proportion = 0.01
     delay: Count = 10

@@ -90,7 +90,7 @@ class ABSSGD(Strategy):
     )
     effect = "late"
     matches_single_process = False
-    requirements = Requirements(background_tasks=True, dynamic_batch_size=True)
+    requirements = Requirements(dynamic_batch_size=True)
     attach_unsupported_reason = (
         "it chooses the number of micro-batches during each step; pipe_sgd is the variant with a fixed batch size"
     )

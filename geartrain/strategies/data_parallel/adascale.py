@@ -96,7 +96,7 @@ class AdaScale(Strategy):
     )
     effect = "rescaled"
     needs_dense_gradients = True
-    requirements = Requirements(background_tasks=True, attachable=True, whole_model=True)
+    requirements = Requirements(attachable=True, whole_model=True)
     on_resize = "equal"
 
     num_microbatches: Count = 1

@@ -89,7 +89,7 @@ class DDP(Strategy):
         section="abstract; the analytical models are derived, the paper's own were not read",
     )
     needs_dense_gradients = True
-    requirements = Requirements(background_tasks=True, attachable=True)
+    requirements = Requirements(attachable=True)
     on_resize = "equal"
     search_space = {
         "bucket_size": ("5MiB", "25MiB", "50MiB", "100MiB", "200MiB"),

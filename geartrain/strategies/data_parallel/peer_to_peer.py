@@ -32,7 +32,6 @@ from geartrain.training.strategy_api import (
     Context,
     Equivalence,
     GradientSyncHooks,
-    Requirements,
     Stateful,
     StepHooks,
     StepResult,
@@ -91,7 +90,6 @@ class PeerToPeer(Strategy):
     name = "peer_to_peer"
     paper = DDP.paper
     needs_dense_gradients = True
-    requirements = Requirements()
     attach_unsupported_reason = (
         "each worker updates one shard of the model with its own optimizer, but yours would update all of it"
     )

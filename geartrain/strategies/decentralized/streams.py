@@ -102,7 +102,12 @@ class Streams(Strategy):
     arrival_rate: Positive | None = None
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Strategy:
         return replace(self, arrival_rate=placement.cluster.arrival_rate) if self.arrival_rate is None else self
 

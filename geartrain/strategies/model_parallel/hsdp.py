@@ -61,7 +61,12 @@ class HSDP(FSDP):
         ParallelPreset.__post_init__(self)  # unlike in FSDP, dp_shard may be 1: a node may have a single device
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> ParallelPreset:
         resolved = self._with_intra_node_sharding(placement.nodes[: placement.num_workers])
         return FSDP.resolve_options(resolved, workload, placement, batch, compute_model)

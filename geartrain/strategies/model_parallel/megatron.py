@@ -15,6 +15,7 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
+from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,7 +84,12 @@ class Megatron(ParallelPreset):
         }
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Megatron:
         workers = placement.num_workers
         per_pass = self.data_shard(0, workers)[1] * self.microbatch_size

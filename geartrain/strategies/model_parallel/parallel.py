@@ -48,13 +48,12 @@ from geartrain.strategies.model_parallel.layout_options import (
 from geartrain.training.core.context import Context
 from geartrain.training.core.sharded_replicas import check_supports_sharded_replicas, is_sharding_invariant
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
-from geartrain.training.core.strategy import Equivalence, Paper, Roles, Strategy
+from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Requirements, Roles, Strategy, TrainingEffect
 from geartrain.training.core.strategy_format import unnest_options
 from geartrain.training.core.strategy_options import Count, Size
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
-DELAYED_UPDATE_ATTRIBUTES = {"effect": "late", "matches_single_process": False, "on_resize": "refused"}
 """The attributes of a `Strategy` that `delayed_update=true` overrides."""
 
 _MICROBATCHES_PER_STAGE = 4
@@ -132,7 +131,6 @@ class Parallel(Strategy):
         venue="arXiv 2410.06511",
         section="section 2",
     )
-    on_resize = "parts"
     attach_unsupported_reason = "it builds and splits the model itself; in your own loop, use PyTorch's `fully_shard`"
 
     dp_replicate: int = 0
@@ -169,14 +167,16 @@ class Parallel(Strategy):
     framework: str = "eager"
 
     def __post_init__(self) -> None:
-        options = vars(self)
         for key in ("param_shard", "grad_shard", "optim_shard", "split_points", "rank_order"):
-            if isinstance(options[key], list | tuple | range):
-                options[key] = format_option_value(options[key])
+            if isinstance(getattr(self, key), list | tuple | range):
+                object.__setattr__(self, key, format_option_value(getattr(self, key)))
         if isinstance(self.overrides, Mapping):
-            options["overrides"] = format_block_overrides(self.overrides) or None
-        if isinstance(options["replicate"], str):  # the registry imports this module, so it is looked up late
-            options["replicate"] = import_module("geartrain.strategies").parse(unnest_options(options["replicate"]))
+            object.__setattr__(self, "overrides", format_block_overrides(self.overrides) or None)
+        replicate: object = self.replicate
+        if isinstance(replicate, str):  # the registry imports this module, so it is looked up late
+            object.__setattr__(
+                self, "replicate", import_module("geartrain.strategies").parse(unnest_options(replicate))
+            )
         super().__post_init__()
         load_framework(self.framework)  # validates
         check_virtual_stages(self.schedule, self.virtual_stages)
@@ -186,14 +186,30 @@ class Parallel(Strategy):
             raise StrategyError("schedule and split_points apply to pipelines; give pp=2 or more")
         if self.pipeline_rounds > 1 and (self.pp == 1 or self.num_microbatches is None):
             raise StrategyError("pipeline_rounds splits a pipeline's micro-batches; also give pp and num_microbatches")
-        if self.delayed_update:
-            options.update(DELAYED_UPDATE_ATTRIBUTES)
         if (inner := self.replicate) is not None:
             if not isinstance(inner, Strategy):
                 raise StrategyError(f"replicate={inner!r} is not a strategy; give one like geartrain.DiLoCo(period=50)")
             check_supports_sharded_replicas(inner)
-            needs = replace(inner.requirements, attachable=False)
-            options.update(effect=inner.effect, on_resize="refused", requirements=needs)
+
+    @property
+    def effect(self) -> TrainingEffect:
+        if self.replicate is not None:
+            return self.replicate.effect
+        return "late" if self.delayed_update else "exact"
+
+    @property
+    def requirements(self) -> Requirements:
+        if self.replicate is None:
+            return Requirements()
+        return replace(self.replicate.requirements, attachable=False)
+
+    @property
+    def matches_single_process(self) -> bool:
+        return not self.delayed_update
+
+    @property
+    def on_resize(self) -> OnResize:
+        return "refused" if self.delayed_update or self.replicate is not None else "parts"
 
     def degrees(self, num_workers: int) -> dict[str, int]:
         """Return the size of each device mesh axis for `num_workers` ranks.
@@ -220,7 +236,12 @@ class Parallel(Strategy):
         return self.layout(num_workers).data_shard(rank)
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Parallel:
         layout = self.layout(placement.num_workers)
         resolved = self

@@ -19,6 +19,7 @@ from geartrain.strategies.model_parallel.parallel import check_virtual_stages
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
 from geartrain.training.core.strategy_options import Count
+from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,7 +77,7 @@ class Pipeline(ParallelPreset):
         venue="arXiv 2104.04473",
         section="section 2.2",
     )
-    requirements: ClassVar[Requirements] = Requirements(sequential_model=True)
+    requirements = Requirements(sequential_model=True)
 
     pp: int = 0
     num_microbatches: Count = 8
@@ -105,7 +106,12 @@ class Pipeline(ParallelPreset):
         return next((count for count in range(limit, 0, -1) if num_workers % (count * self.tp) == 0), 1)
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Pipeline:
         limit = workers = placement.num_workers
         if workers == 1:

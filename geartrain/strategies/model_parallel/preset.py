@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass, fields
+from functools import cached_property
 from typing import Any
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.parallel import DELAYED_UPDATE_ATTRIBUTES, Parallel
+from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.context import Context
-from geartrain.training.core.strategy import Roles, Strategy
+from geartrain.training.core.strategy import OnResize, Roles, Strategy, TrainingEffect
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
@@ -34,13 +35,28 @@ _SINGLE_WORKER_OPTIONS = (
 class ParallelPreset(Strategy):
     """Base class for shorthands, such as FSDP, that expand to a `Parallel` strategy with the same-named options."""
 
-    on_resize = "parts"
     attach_unsupported_reason = Parallel.attach_unsupported_reason
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if getattr(self, "delayed_update", False):
-            vars(self).update(DELAYED_UPDATE_ATTRIBUTES)
+    @property
+    def _delays_update(self) -> bool:
+        return bool(getattr(self, "delayed_update", False))
+
+    @property
+    def effect(self) -> TrainingEffect:
+        return "late" if self._delays_update else "exact"
+
+    @property
+    def matches_single_process(self) -> bool:
+        return not self._delays_update
+
+    @property
+    def on_resize(self) -> OnResize:
+        return "refused" if self._delays_update else "parts"
+
+    @cached_property
+    def _expansions(self) -> dict[int, Parallel]:
+        """The results of `parallel` by number of workers, since `data_shard` asks for them for every rank."""
+        return {}
 
     @abstractmethod
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
@@ -51,7 +67,7 @@ class ParallelPreset(Strategy):
 
         With one worker, the sharding options are dropped, so that the run can serve as a baseline for scaling.
         """
-        expansions: dict[int, Parallel] = vars(self).setdefault("_expansions", {})  # `data_shard` asks for every rank
+        expansions = self._expansions
         if num_workers not in expansions:
             options = {field.name: getattr(self, field.name) for field in fields(Parallel) if hasattr(self, field.name)}
             options |= self.parallel_options(num_workers)
@@ -66,7 +82,12 @@ class ParallelPreset(Strategy):
         return self.parallel(num_workers).data_shard(rank, num_workers)
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> ParallelPreset:
         self.parallel(placement.num_workers).resolve_options(workload, placement, batch, compute_model)  # validates
         return self

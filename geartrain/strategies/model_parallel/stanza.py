@@ -75,7 +75,12 @@ class Stanza(UnevenPipelineStrategy):
         return Roles()
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Stanza:
         self.roles(placement.num_workers)
         if batch < self.num_microbatches:

@@ -31,7 +31,6 @@ from geartrain.training.strategy_api import (
     Context,
     Count,
     NoOpHooks,
-    Requirements,
     Roles,
     Service,
     Stateful,
@@ -89,7 +88,6 @@ class DPSGDHybrid(Strategy):
     )
     effect = "asynchronous"
     needs_dense_gradients = True
-    requirements = Requirements(background_tasks=True)
     attach_unsupported_reason = (
         "the workers of a machine update one model in shared memory, also during your forward and backward passes"
     )

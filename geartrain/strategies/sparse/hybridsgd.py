@@ -16,7 +16,8 @@ from geartrain.models.tasks.sparse_linear.task import SparseLinearProblem, Spars
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.compute.host_work import compiled_cpu_loop_cost, host_resources_per_rank
-from geartrain.perf.compute.models import OpCost
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel, OpCost
+from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.sparse.linear_models.strategy import SparseLinearStrategy
 from geartrain.strategies.sparse.linear_models.worker import (
     SgdHyperparameters,
@@ -24,6 +25,7 @@ from geartrain.strategies.sparse.linear_models.worker import (
     SparseLinearWorker,
     count_sgd_multiply_adds,
 )
+from geartrain.training.core.strategy import TrainingEffect
 from geartrain.training.strategy_api import Context, Count, Paper, Range, RankCount, Roles, StrategyError, Task, Worker
 from geartrain.training.task.batch import shard_range
 
@@ -70,10 +72,9 @@ class HybridSGD(SparseLinearStrategy):
     unroll: Annotated[int, Range(1, 4096)] | None = None
     period: Count | None = None
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.period == 1:
-            vars(self)["effect"] = "exact"
+    @property
+    def effect(self) -> TrainingEffect:
+        return "exact" if self.period == 1 else "local"
 
     def roles(self, num_workers: int) -> Roles:
         if num_workers % (self.replicas or 1):
@@ -82,7 +83,16 @@ class HybridSGD(SparseLinearStrategy):
             )
         return Roles()
 
-    def resolve_task_options(self, task: Task, placement: Placement, batch: int) -> HybridSGD:
+    def resolve_options(
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
+    ) -> HybridSGD:
+        if task is None:  # the best grid depends on the data's sparsity
+            return self
         divisors = [count for count in range(1, placement.num_workers + 1) if placement.num_workers % count == 0]
         candidates = (
             replace(self, replicas=replicas, unroll=unroll)
@@ -119,7 +129,7 @@ class HybridSGD(SparseLinearStrategy):
         if num_workers in (1, self.replicas):
             return num_workers, 1  # unrolling has no all-reduce to save
         if self.replicas is None or self.unroll is None:
-            raise StrategyError("hybridsgd has no grid yet; give replicas and unroll, or call resolve_task_options")
+            raise StrategyError("hybridsgd has no grid yet; give replicas and unroll, or call resolve_options")
         return self.replicas, self.unroll
 
     def bind(self, ctx: Context, task: Task) -> Worker:

@@ -52,6 +52,7 @@ class SymSGD(SparseLinearStrategy):
     """
 
     name = "symsgd"
+    effect = "local"
     paper = Paper(
         title="Parallel Stochastic Gradient Descent with Sound Combiners",
         authors="Saeed Maleki, Madanlal Musuvathi and Todd Mytkowicz",

@@ -16,13 +16,13 @@ from geartrain.training.task.rng import seed_rng
 class StepRngAndSyncBatchNorm:
     """Seeds each step, and synchronizes batch norm if the task asks for it. Create it on all workers together.
 
-    The random numbers of a step depend only on the run's seed, `Strategy.rng_stream_index` and the step number. So they
+    The random numbers of a step depend only on the run's seed, the worker's data shard and the step number. So they
     stay correct after resuming with another layout, where saved generator states would not.
     """
 
     def __init__(self, ctx: Context, strategy: Strategy, task: Task) -> None:
         self._seed = ctx.seed
-        self._stream = None if ctx.uses_meta_tensors else strategy.rng_stream_index(ctx.rank, ctx.num_workers)
+        self._stream = None if ctx.uses_meta_tensors else strategy.data_shard(ctx.rank, ctx.num_workers)[0]
         self._mode: AbstractContextManager[Any] = nullcontext()
         if task.sync_batch_norm:
             self._mode = SyncBatchNormMode(ctx, list_data_parallel_groups(strategy, ctx.num_workers))

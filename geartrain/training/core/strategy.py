@@ -48,8 +48,6 @@ class Requirements:
     """A strategy's requirements on the engine, the task and the user's training loop.
 
     Attributes:
-        any_source: It receives messages without specifying the sender.
-        background_tasks: It runs background tasks on a rank.
         data_dependent: Its communication depends on tensor values, so it cannot run on meta tensors.
         real_batches: It traces the model on the batches that it trains on, so it cannot run on meta tensors.
         attachable: It can be used in an existing training loop with `attach`.
@@ -63,8 +61,6 @@ class Requirements:
         aggregating_switch: It needs a network switch with in-network aggregation.
     """
 
-    any_source: bool = False
-    background_tasks: bool = False
     data_dependent: bool = False
     real_batches: bool = False
     attachable: bool = False
@@ -134,33 +130,26 @@ class Strategy(ABC):
 
     Subclasses are frozen, keyword-only dataclasses whose fields are the options. Every option needs a default.
 
+    A subclass sets `name` and `paper`, and defines `attach` or `bind`. Everything else is optional. A plain class
+    attribute, such as `effect = "lossy"`, overrides a property whose value does not depend on the options.
+
     Attributes:
-        effect: How the strategy changes training; see `EFFECT_DESCRIPTIONS`. `plan` ranks "exact" strategies by time
-            alone, and the conformance suite verifies that they are exact.
         task_kind: The specialized tasks, such as graphs, that the strategy is limited to. None for general strategies.
-        matches_single_process: Whether a single worker produces bitwise the same weights as a plain training loop.
         needs_dense_gradients: Whether models with `sparse=True` embeddings are rejected before any rank starts.
         attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
             empty if it uses servers.
         search_space: The values that `plan` tries for each option, in command-line syntax.
         on_lost_worker: Behavior when a worker's process or node fails. "survives": the others continue. "restarts": all
             restart from the last checkpoint. "ends": the run ends, because its state cannot be saved.
-        on_resize: The state that a worker loads when resuming with a different number of workers. "equal": any
-            worker's, since all are identical. "own": its own, or a peer's if it is new. "parts": its shard of the
-            resharded model. "refused": resizing is not supported.
     """
 
     name: ClassVar[str]
     paper: ClassVar[Paper]
-    effect: ClassVar[TrainingEffect] = "exact"
-    requirements: ClassVar[Requirements] = Requirements()
     task_kind: ClassVar[TaskKind | None] = None
-    matches_single_process: ClassVar[bool] = True
     needs_dense_gradients: ClassVar[bool] = False
     attach_unsupported_reason: ClassVar[str] = ""
     search_space: ClassVar[SearchSpace] = {}
     on_lost_worker: ClassVar[OnLostWorker] = "restarts"
-    on_resize: ClassVar[OnResize] = "refused"
 
     def __post_init__(self) -> None:
         """Validate the options against their annotations, raising `StrategyError` if one is invalid.
@@ -171,6 +160,33 @@ class Strategy(ABC):
 
     def __str__(self) -> str:
         return format_strategy(self)
+
+    @property
+    def effect(self) -> TrainingEffect:
+        """How the strategy changes training; see `EFFECT_DESCRIPTIONS`.
+
+        `plan` ranks "exact" strategies by time alone, and the conformance suite verifies that they are exact.
+        """
+        return "exact"
+
+    @property
+    def requirements(self) -> Requirements:
+        """What the strategy needs from the engine, the task and the user's training loop."""
+        return Requirements()
+
+    @property
+    def matches_single_process(self) -> bool:
+        """Whether a single worker produces bitwise the same weights as a plain training loop."""
+        return True
+
+    @property
+    def on_resize(self) -> OnResize:
+        """The state that a worker loads when resuming with a different number of workers.
+
+        "equal": any worker's, since all are identical. "own": its own, or a peer's if it is new. "parts": its shard of
+        the resharded model. "refused": resizing is not supported.
+        """
+        return "refused"
 
     def roles(self, num_workers: int) -> Roles:
         """Return the non-training ranks, such as servers, needed besides `num_workers` workers. The default is none."""
@@ -203,7 +219,12 @@ class Strategy(ABC):
         return ()
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Strategy:
         """Return the strategy with its model- and cluster-dependent options resolved, or `self` if it has none.
 
@@ -212,31 +233,21 @@ class Strategy(ABC):
         Args:
             workload: Description of one training step, or None if unknown.
             placement, batch, compute_model: See `cost`.
+            task: The task to train, for options that depend on its data. None in a prediction.
         """
-        return self
-
-    def resolve_task_options(self, task: Task, placement: Placement, batch: int) -> Strategy:
-        """Return the strategy with the options resolved that depend on a task's data, such as a sparse matrix."""
         return self
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
         """Return `(shard_index, num_shards)`, the part of each global batch that a worker receives.
 
-        `(0, 1)` is the entire batch, for model-parallel workers that all process the same samples.
+        `(0, 1)` is the entire batch, for model-parallel workers that all process the same samples. Workers with the
+        same index also draw the same random numbers, such as dropout masks.
         """
         return rank, num_workers
 
     def samples_per_step(self, task: Task, batch: int) -> int:
         """Return the number of samples per step, for reports. Strategies that use the whole dataset ignore `batch`."""
         return batch
-
-    def rng_stream_index(self, rank: int, num_workers: int) -> int:
-        """Return the index of the random stream from which a worker draws, for example, its dropout masks.
-
-        Workers that repeat the same computation, such as tensor-parallel ranks, must share a stream. All others should
-        have their own.
-        """
-        return self.data_shard(rank, num_workers)[0]
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         """Create this worker's `StepHooks` for `loop`.

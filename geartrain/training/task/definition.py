@@ -105,9 +105,7 @@ class Task(CloudpickleMixin):
         source: The origin of the data, for reports.
         kind: The family of a specialized task, such as a graph, which decides the strategies that can train it.
         batch_per_worker: The default local batch size.
-        sample_kind: Plural noun for the samples.
         lr_scale: Multiplier of all scheduled learning rates; see `with_lr_scale`.
-        compute_dtype: The dtype that a workload's proxy model computes in, if not that of its parameters.
 
     Raises:
         TaskError: If an argument is invalid.
@@ -117,7 +115,6 @@ class Task(CloudpickleMixin):
     source: str = "a user-defined task"
     kind: TaskKind | None = None
     batch_per_worker: int = 32
-    sample_kind: str = "samples"
     lower_is_better: frozenset[str] = frozenset(
         {
             "bits_per_byte",
@@ -136,7 +133,6 @@ class Task(CloudpickleMixin):
         }
     )
     static_graph: bool = False
-    compute_dtype: torch.dtype | None = None
     max_grad_norm: float | None = None
     autocast: torch.dtype | None = None
     sync_batch_norm: bool = False

@@ -8,7 +8,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop
-from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy import Requirements, Strategy
 from geartrain.training.user_loop.registry import ATTACHED_LOOPS
 from geartrain.training.user_loop.wrappers import check_model_not_distributed, check_optimizer_not_distributed
 
@@ -81,10 +81,10 @@ def _not_attachable_message(strategy: Strategy, num_workers: int) -> str:
 
 def _attachable_strategy_names(strategy_cls: Any) -> list[str]:
     """Return the names of all imported attachable strategies, skipping unnamed base classes."""
-    subclass_names = [name for child in strategy_cls.__subclasses__() for name in _attachable_strategy_names(child)]
-    return sorted(
-        {
-            *subclass_names,
-            *([strategy_cls.name] if strategy_cls.requirements.attachable and hasattr(strategy_cls, "name") else []),
-        }
-    )
+    names = set()
+    for subclass in strategy_cls.__subclasses__():
+        names.update(_attachable_strategy_names(subclass))
+    requirements = strategy_cls.requirements  # a property object, unless the class declares fixed requirements
+    if isinstance(requirements, Requirements) and requirements.attachable and hasattr(strategy_cls, "name"):
+        names.add(strategy_cls.name)
+    return sorted(names)

@@ -9,7 +9,7 @@ from geartrain.run.predict.run_spec import RunSpec
 from geartrain.run.predict.simulated import simulate
 from geartrain.strategies import general_strategies, parse
 
-REQUIREMENTS = {name: entry.kind.requirements for name, entry in general_strategies().items()}
+REQUIREMENTS = {name: entry.kind().requirements for name, entry in general_strategies().items()}
 META_STRATEGIES = [
     name
     for name, needs in REQUIREMENTS.items()

@@ -68,11 +68,11 @@ def test_default_grid_is_the_fastest_in_simulation(width, best_replicas):
     task, placement = gt.SparseLinearTask((features, labels)), Placement(CLUSTER, 4)
     seconds = {}
     for replicas in (1, 2, 4):
-        strategy = gt.HybridSGD(replicas=replicas).resolve_task_options(task, placement, 512)
+        strategy = gt.HybridSGD(replicas=replicas).resolve_options(None, placement, 512, task=task)
         seconds[replicas] = gt.train(task, strategy=strategy, workers=4, steps=2, **SIMULATED).step_time
         assert strategy.estimate_step_seconds(task.problem, placement, 512) == pytest.approx(seconds[replicas], rel=0.1)
         assert replicas > 1 or 1 < strategy.unroll < 512
-    chosen = gt.HybridSGD().resolve_task_options(task, placement, 512)
+    chosen = gt.HybridSGD().resolve_options(None, placement, 512, task=task)
     assert chosen.replicas == min(seconds, key=seconds.get) == best_replicas
 
 
@@ -82,7 +82,7 @@ def test_best_grid_is_two_dimensional_and_gains_with_scale():
     task, speedups = gt.SparseLinearTask((features, labels)), []
     for workers in (16, 64):
         setting = (Placement(CLUSTER, workers), 4096)
-        best, s_step = (gt.HybridSGD(replicas=count).resolve_task_options(task, *setting) for count in (None, 1))
+        best, s_step = (gt.HybridSGD(replicas=count).resolve_options(None, *setting, task=task) for count in (None, 1))
         assert 1 < best.replicas < workers
         seconds = [strategy.estimate_step_seconds(task.problem, *setting) for strategy in (s_step, best)]
         speedups.append(seconds[0] / seconds[1])

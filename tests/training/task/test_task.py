@@ -148,7 +148,7 @@ def test_workers_steps_and_seeds_draw_different_numbers():
 
 @pytest.mark.parametrize(("strategy", "streams"), [("fsdp", 4), ("tensor_parallel:tp=2", 2)])
 def test_ranks_share_a_random_stream_only_where_they_repeat_work(strategy, streams):
-    assert len({parse(strategy).rng_stream_index(rank, 4) for rank in range(4)}) == streams
+    assert len({parse(strategy).data_shard(rank, 4)[0] for rank in range(4)}) == streams
 
 
 def test_evaluation_does_not_change_training():

@@ -152,7 +152,7 @@ def messages(monkeypatch):
     return found
 
 
-ATTACHABLE = [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind.requirements.attachable]
+ATTACHABLE = [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind().requirements.attachable]
 
 
 @pytest.mark.parametrize("name", [*ATTACHABLE, "dpsgd:order=adapt_then_combine"])

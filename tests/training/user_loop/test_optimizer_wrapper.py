@@ -47,7 +47,7 @@ class SkippingHooks(StepHooks):
 @dataclass(frozen=True, kw_only=True)
 class SkippingStrategy(Strategy):
     name: ClassVar[str] = "halts"
-    requirements: ClassVar[Requirements] = Requirements(attachable=True)
+    requirements = Requirements(attachable=True)
 
     def bind(self, ctx, task):
         raise NotImplementedError

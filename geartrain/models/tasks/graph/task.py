@@ -67,7 +67,6 @@ class GraphTask(Task):
 
     name = "graph"
     kind = GRAPH_TASKS
-    sample_kind = "nodes"
     batch_per_worker = 1024
     graph_source: GraphSource
     _node_loss: Callable[[Tensor, Tensor], Tensor]

@@ -61,7 +61,7 @@ class ByteScheduler(Strategy):
         section="not read; as configured in the benchmark code of Shi and others, arXiv 2005.13247",
     )
     needs_dense_gradients = True
-    requirements = Requirements(background_tasks=True, attachable=True, whole_model=True)
+    requirements = Requirements(attachable=True, whole_model=True)
     on_resize = "equal"
     search_space = {"partition_size": ("4MB", "16MB", "64MB")}
 

@@ -123,7 +123,7 @@ class DeAR(Strategy):
         section="abstract and the authors' code; the analytical models are derived",
     )
     needs_dense_gradients = True
-    requirements = Requirements(background_tasks=True, attachable=True, whole_model=True)
+    requirements = Requirements(attachable=True, whole_model=True)
     on_resize = "equal"
     search_space = {
         "bucket_size": ("5MiB", "25MiB", "50MiB", "100MiB"),

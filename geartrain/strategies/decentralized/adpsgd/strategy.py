@@ -107,7 +107,7 @@ class ADPSGD(Strategy):
     paper = DPSGD.paper
     effect = "gossip"
     needs_dense_gradients = True
-    requirements = Requirements(any_source=True, background_tasks=True, timing_dependent=True)
+    requirements = Requirements(timing_dependent=True)
     attach_unsupported_reason = (
         "a background thread changes the model at any time, even during the loop's forward and backward; "
         "dpsgd averages with neighbours between steps"

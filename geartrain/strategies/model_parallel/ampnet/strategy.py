@@ -56,9 +56,7 @@ class AMPNet(AMPNetOptions, Strategy):
         section="abstract and introduction; the runtime and its options are recalled",
     )
     effect = "asynchronous"
-    requirements = Requirements(
-        any_source=True, background_tasks=True, real_batches=True, sequential_model=True, modules=True
-    )
+    requirements = Requirements(real_batches=True, sequential_model=True, modules=True)
     matches_single_process = False
     attach_unsupported_reason = "it calls the model's submodules itself, on different workers"
 

@@ -85,7 +85,6 @@ class Gear(UnevenPipelineStrategy):
         section="abstract: the model split, its parts trained separately at different speeds; all else is our choice",
     )
     effect = "asynchronous"
-    requirements = replace(UnevenPipelineStrategy.requirements, background_tasks=True)
 
     gears: Annotated[int, Range(2, 1024)] = 2
     split_points: str | None = None
@@ -186,7 +185,12 @@ class Gear(UnevenPipelineStrategy):
         ]
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Gear:
         if workload is None:
             return self

@@ -53,7 +53,7 @@ class InterOp(Strategy):
         venue="arXiv 2005.13823",
         section="abstract; the resource model and the scheduler are ours",
     )
-    requirements = Requirements(background_tasks=True, modules=True, real_batches=True)
+    requirements = Requirements(modules=True, real_batches=True)
     on_resize = "equal"
     attach_unsupported_reason = "it records and replays forward and backward itself"
 

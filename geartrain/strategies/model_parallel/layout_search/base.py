@@ -111,7 +111,12 @@ class LayoutSearch(Strategy):
         return max(results.items(), key=lambda item: item[0] / item[1].seconds)
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Parallel:
         if workload is None:
             raise StrategyError(

@@ -22,6 +22,7 @@ from geartrain.strategies.model_parallel.one_weird_trick.forward import (
     verify_head_can_be_sharded,
 )
 from geartrain.training.core.shardability import check_optimizer_shardable
+from geartrain.training.core.strategy import TrainingEffect
 from geartrain.training.strategy_api import (
     Batches,
     Context,
@@ -92,8 +93,10 @@ class OneWeirdTrick(Strategy):
             raise StrategyError("update_every_round needs several rounds; give exchange=interleave or broadcast")
         if self.head_lr_scale is not None and not self.update_every_round:
             raise StrategyError("head_lr_scale applies to updates between rounds; give update_every_round=true")
-        if self.update_every_round:
-            vars(self)["effect"] = "partial"
+
+    @property
+    def effect(self) -> TrainingEffect:
+        return "partial" if self.update_every_round else "exact"
 
     def _build_layout(self, linear_layers: Sequence[str], num_workers: int) -> ParallelLayout:
         if not linear_layers:
@@ -129,7 +132,12 @@ class OneWeirdTrick(Strategy):
             self._verified_layout(task, num_workers)
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> OneWeirdTrick:
         if placement.speeds is not None:
             raise StrategyError("one_weird_trick gives all workers equal shards of the head; leave out --batch-split")

@@ -135,7 +135,7 @@ class SwitchML(Strategy):
         "analytical models are derived",
     )
     needs_dense_gradients = True
-    requirements = Requirements(background_tasks=True, aggregating_switch=True)
+    requirements = Requirements(aggregating_switch=True)
     attach_unsupported_reason = (
         "a switch, or a process that replaces it, sums the gradients, but with attach every rank runs your script"
     )
@@ -161,7 +161,12 @@ class SwitchML(Strategy):
         return Roles((ServicePlacement("switch", "switch"),) if num_workers > 1 else ())
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> Strategy:
         mtu = _mtu(placement)
         if self.payload is not None or mtu is None:

@@ -12,6 +12,7 @@ from geartrain.strategies.sparse.distgnn.compatibility import check_model_can_be
 from geartrain.strategies.sparse.distgnn.partition import Partitioner
 from geartrain.strategies.sparse.distgnn.worker import AggregateExchange, GraphPartitionWorker
 from geartrain.strategies.sparse.message_passing import is_attention_layer
+from geartrain.training.core.strategy import TrainingEffect
 from geartrain.training.strategy_api import Context, Equivalence, Paper, Range, Strategy, StrategyError, Task, Worker
 
 _DEFAULT_DELAY = 5
@@ -66,8 +67,10 @@ class DistGNN(Strategy):
         super().__post_init__()
         if self.delay != _DEFAULT_DELAY and self.exchange != "delayed":
             raise StrategyError(f"distgnn: delay={self.delay} has no effect without exchange=delayed; add that option")
-        if self.exchange != "exact":
-            vars(self)["effect"] = "subgraph"
+
+    @property
+    def effect(self) -> TrainingEffect:
+        return "subgraph" if self.exchange != "exact" else "exact"
 
     @property
     def has_layout_independent_state(self) -> bool:

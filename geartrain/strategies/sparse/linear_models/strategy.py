@@ -12,7 +12,6 @@ from geartrain.training.strategy_api import Strategy, Task
 class SparseLinearStrategy(Strategy):
     """A strategy whose step is many SGD updates of a linear model, after which all workers agree on the weights."""
 
-    effect = "local"
     task_kind = SPARSE_LINEAR_TASKS
     on_resize = "parts"
     matches_single_process = False  # a plain loop takes one update per batch

@@ -8,6 +8,7 @@ from geartrain.models.tasks.spiking.network import SpikingNetwork
 from geartrain.models.tasks.spiking.task import SPIKING_TASKS
 from geartrain.strategies.sparse.manycore_snn.worker import NeuronShardWorker
 from geartrain.training.core.shardability import OptimizerScope
+from geartrain.training.core.strategy import TrainingEffect
 from geartrain.training.strategy_api import (
     Context,
     Paper,
@@ -61,10 +62,9 @@ class ManycoreSNN(Strategy):
 
     max_activity: Proportion = 1.0
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.max_activity < 1:
-            vars(self)["effect"] = "lossy"
+    @property
+    def effect(self) -> TrainingEffect:
+        return "lossy" if self.max_activity < 1 else "exact"
 
     @property
     def optimizer_split_granularity(self) -> OptimizerScope:

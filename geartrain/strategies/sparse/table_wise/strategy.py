@@ -29,7 +29,7 @@ from geartrain.strategies.sparse.table_wise.worker import (
     find_embedding_tables,
 )
 from geartrain.training.core.strategy import Paper
-from geartrain.training.strategy_api import Context, Equivalence, Requirements, Strategy, StrategyError, Task, Worker
+from geartrain.training.strategy_api import Context, Equivalence, Strategy, StrategyError, Task, Worker
 
 _NO_TABLES_NOTE = "the model has no untied, trainable nn.EmbeddingBag, so table_wise is the same as ddp"
 
@@ -71,7 +71,6 @@ class TableWise(Strategy):
         venue="arXiv 2404.12674",
         section="the sharders in its code",
     )
-    requirements = Requirements(background_tasks=True)
     on_resize = "parts"
     attach_unsupported_reason = "each worker builds only its own embedding tables"
     search_space = {"sharder": ("size", "lookup", "round_robin")}
@@ -108,7 +107,12 @@ class TableWise(Strategy):
         return TableWiseCostModel(workload, tables, self.assign_tables_to_ranks(loads, num_workers), num_workers)
 
     def resolve_options(
-        self, workload: Workload | None, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+        self,
+        workload: Workload | None,
+        placement: Placement,
+        batch: int,
+        compute_model: ComputeModel = DEFAULT_COMPUTE,
+        task: Task | None = None,
     ) -> TableWise:
         if self.sharder != "lookup" or workload is None or not embedding_table_specs(workload):
             return self

@@ -98,7 +98,7 @@ class MSFusion(Strategy):
 
     def __post_init__(self) -> None:
         widths = self.width if isinstance(self.width, list | tuple) else [self.width]
-        vars(self)["width"] = "+".join(map(str, widths))
+        object.__setattr__(self, "width", "+".join(map(str, widths)))
         super().__post_init__()
         _parse_width_fractions(str(self.width))
 
