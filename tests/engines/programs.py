@@ -14,7 +14,7 @@ from torch import nn
 
 from geartrain.common.errors import NonFiniteLossError
 from geartrain.common.torch_compat import add_group_to_world
-from geartrain.training.core.context import Context
+from geartrain.training.core.context import Context, Receiver
 
 
 def collectives(ctx: Context) -> dict[str, list[float]]:
@@ -117,7 +117,7 @@ def deadlines(ctx: Context) -> list[object]:
             dist.send(torch.tensor([value]), group=group, group_dst=0)
         dist.barrier()
         return []
-    receiver, queue, found = ctx.receiver(torch.zeros(1), group, source=1), ctx.queue(), []
+    receiver, queue, found = Receiver(ctx, torch.zeros(1), group, source=1), ctx.queue(), []
     try:
         receiver.get(ctx.clock.now() + 0.05)
     except TimeoutError:
@@ -151,15 +151,13 @@ def any_source(ctx: Context) -> list[tuple[int, float]]:
     return seen
 
 
-def streams(ctx: Context) -> tuple[list[int], bool, bool]:
+def streams(ctx: Context) -> tuple[list[int], bool]:
     first, second = ctx.rng("a"), ctx.rng("b")
     values = [int(torch.randint(1 << 30, (1,), generator=rng)) for rng in (first, second)]
-    shared = ctx.tensor_shared_across_threads("x", torch.zeros(2))
-    ctx.tensor_shared_across_threads("x", torch.ones(2)).add_(1)
     with ctx.trace.span("work"):
         ctx.trace.count("things", 2)
         ctx.trace.count("things", 3)
-    return values, ctx.rng("a") is first, bool((shared == 1).all())
+    return values, ctx.rng("a") is first
 
 
 @dataclass(frozen=True)

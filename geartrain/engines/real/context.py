@@ -196,7 +196,6 @@ class RealContext(Context):
         self._config = config
         self._rngs: dict[str, torch.Generator] = {}
         self.control_plane = RealControlPlane(self, recorder, self._rngs, config.make_store, config.elastic)
-        self._shared: dict[str, Tensor] = {}
         self._tasks: list[RealBackgroundTask] = []
         self._num_groups = self._num_datagrams = self._num_memories = 0
         self._lock = threading.Lock()
@@ -243,12 +242,6 @@ class RealContext(Context):
         name = f"datagrams-{self._num_datagrams}"
         self._num_datagrams += 1
         return RealDatagrams(name, self._config.make_store(name), self.recorder, self.rank, self.world_size, size)
-
-    def tensor_shared_across_threads(self, name: str, like: Tensor) -> Tensor:
-        with self._lock:
-            if name not in self._shared:
-                self._shared[name] = like.detach().clone()
-            return self._shared[name]
 
     def tensor_shared_within_node(self, like: Tensor) -> Tensor:
         name = f"memory-{self._num_memories}"

@@ -205,7 +205,6 @@ class SimulatedContext(Context):
         self.control_plane = SimulatedControlPlane(
             self, self._simulation, self._state, self._generators, ranks.speed_sampler(rank)
         )
-        self._shared: dict[str, torch.Tensor] = {}
         self._notifier = TaskReadyNotifier(self._simulation)
         self._num_groups = self._num_datagrams = self._num_memories = 0
         if rank < placement.num_workers:
@@ -267,11 +266,6 @@ class SimulatedContext(Context):
     def datagrams(self, size: int) -> DatagramEndpoint:
         self._num_datagrams += 1
         return SimulatedDatagrams(self._simulation, f"{self._scope}datagrams-{self._num_datagrams}", self.rank)
-
-    def tensor_shared_across_threads(self, name: str, like: torch.Tensor) -> torch.Tensor:
-        if name not in self._shared:
-            self._shared[name] = like.detach().clone()
-        return self._shared[name]
 
     def tensor_shared_within_node(self, like: torch.Tensor) -> torch.Tensor:
         self._num_memories += 1

@@ -118,7 +118,6 @@ class RankProcessContext(Context):
         self._log = _RemoteObject("log")
         self.clock, self.trace = _RemoteClock(), _RemoteTraceRecorder(self._log)
         self._generators: dict[str, torch.Generator] = {}
-        self._shared: dict[str, torch.Tensor] = {}
         self._speed_sampler = setup.speed_sampler
         self.control_plane = _RemoteControlPlane(self, self._generators, self._log, setup.speed_sampler)
         self._num_groups = self._num_datagrams = 0
@@ -174,11 +173,6 @@ class RankProcessContext(Context):
     def datagrams(self, size: int) -> DatagramEndpoint:
         self._num_datagrams += 1
         return _RemoteDatagrams(f"{self.scope}datagrams-{self._num_datagrams}")
-
-    def tensor_shared_across_threads(self, name: str, like: torch.Tensor) -> torch.Tensor:
-        if name not in self._shared:
-            self._shared[name] = like.detach().clone()
-        return self._shared[name]
 
     def tensor_shared_within_node(self, like: torch.Tensor) -> torch.Tensor:
         raise StrategyError("workers share memory in `compare --task` only, not in a script")

@@ -91,10 +91,14 @@ class Receiver:
 
     Gloo receives cannot be polled or cancelled, so a background task blocks on them and queues the results. This rank
     must not use the group for anything else.
+
+    Args:
+        like: Has the shape and dtype of the messages.
+        source: Group rank of the sender, or None for any sender.
     """
 
     def __init__(
-        self, ctx: Context, like: torch.Tensor, group: dist.ProcessGroup, source: int | None, tag: int
+        self, ctx: Context, like: torch.Tensor, group: dist.ProcessGroup, source: int | None = None, tag: int = 0
     ) -> None:
         self._queue = ctx.queue()
         self._ctx = ctx
@@ -102,7 +106,7 @@ class Receiver:
         self._group = group
         self._source = source
         self._tag = tag
-        self._background_task = ctx.spawn(self._receive_loop, f"receiver-{tag}", daemon=True)
+        ctx.spawn(self._receive_loop, f"receiver-{tag}", daemon=True)
 
     def _receive_loop(self) -> None:
         while True:
@@ -200,10 +204,6 @@ class Context(ABC):
         """
 
     @abstractmethod
-    def tensor_shared_across_threads(self, name: str, like: torch.Tensor) -> torch.Tensor:
-        """Return a named tensor shared by this rank's threads. The first call creates it as a copy of `like`."""
-
-    @abstractmethod
     def tensor_shared_within_node(self, like: torch.Tensor) -> torch.Tensor:
         """Return a zero-initialized tensor, shaped as `like`, that all workers on this node share.
 
@@ -250,9 +250,3 @@ class Context(ABC):
         rows = grid.movedim(dimension, -1).reshape(-1, grid.shape[dimension]).tolist()
         groups = [self.group(row) for row in rows]
         return next(group for group in groups if group is not None)
-
-    def receiver(
-        self, like: torch.Tensor, group: dist.ProcessGroup, source: int | None = None, tag: int = 0
-    ) -> Receiver:
-        """Return a `Receiver` that continuously receives tensors of the shape and dtype of `like`."""
-        return Receiver(self, like, group, source, tag)

@@ -119,12 +119,12 @@ def test_receive_from_any_source():
     assert sent == received and len(sent) == 4
 
 
-def test_context_provides_generators_shared_tensors_and_trace():
+def test_context_provides_generators_and_trace():
     record = run(programs.streams, seed=5)
-    for rank, (values, same, shared) in enumerate(record.results):
+    for rank, (values, same) in enumerate(record.results):
         expected = [torch.Generator().manual_seed(derive_seed(5, rank, purpose)) for purpose in ("a", "b")]
         assert values == [int(torch.randint(1 << 30, (1,), generator=rng)) for rng in expected]
-        assert same and shared
+        assert same
     assert record.logs[0].counts == {"things": 5.0}
     assert [span.name for span in record.logs[0].spans] == ["work"]
 

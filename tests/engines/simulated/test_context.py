@@ -14,7 +14,7 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.training.core.context import Context
+from geartrain.training.core.context import Context, Receiver
 
 CLUSTER = load_cluster("ethernet-10g")
 LATENCY = 50e-6
@@ -99,7 +99,7 @@ def test_a_receiver_can_be_waited_for_with_a_deadline():
                 ctx.clock.sleep(1.0)
                 dist.send(torch.tensor([value]), group=group, group_dst=0, tag=4)
             return None
-        receiver = ctx.receiver(torch.zeros(1), group, source=None, tag=4)
+        receiver = Receiver(ctx, torch.zeros(1), group, source=None, tag=4)
         early = ctx.wait_any([receiver], deadline=0.5)
         with pytest.raises(TimeoutError):
             receiver.get(deadline=0.75)
@@ -119,15 +119,6 @@ def test_wait_any_returns_earliest_then_lowest_index():
         return first, at, both, ctx.wait_any([lanes[0]], deadline=2.0), ctx.wait_any(lanes[:1]), ctx.clock.now()
 
     assert simulated(main, 1).results == [(1, 1.0, 0, None, 0, 3.0)]
-
-
-def test_shared_tensor_is_shared_within_rank_only():
-    def main(ctx: Context) -> Any:
-        x = ctx.tensor_shared_across_threads("x", torch.zeros(2))
-        ctx.spawn(lambda: ctx.tensor_shared_across_threads("x", torch.ones(5)).add_(ctx.rank + 1), "adds").join()
-        return x.tolist(), ctx.tensor_shared_across_threads("other", torch.ones(1)).tolist()
-
-    assert simulated(main).results == [([1.0, 1.0], [1.0]), ([2.0, 2.0], [1.0])]
 
 
 def test_random_streams_belong_to_rank_and_purpose_and_seed():

@@ -26,6 +26,7 @@ from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSum
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
 from geartrain.strategies.model_parallel.gear.schedule import MultiratePipelineSchedule
 from geartrain.strategies.model_parallel.gear.worker import MultiratePipelineWorker
+from geartrain.training.core.context import Receiver
 from geartrain.training.strategy_api import Batches, Context, StepResult, StrategyError, Task
 
 
@@ -100,7 +101,7 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
         groups_by_sender = [ctx.group(range(2)) or ctx.workers for _ in range(2)]
         self._send_group = groups_by_sender[ctx.rank]
         header = torch.empty(len(_MessageHeader._fields), dtype=torch.int64, device=ctx.device)
-        self._headers = ctx.receiver(header, groups_by_sender[self._peer], self._peer)
+        self._headers = Receiver(ctx, header, groups_by_sender[self._peer], self._peer)
         self._header_sends: deque[dist.Work] = deque()
         self._unfinished: dict[tuple[int, int], PipelineStepExecutor] = {}  # by (batch number, micro-batch)
         self._replay_buffer: deque[tuple[PipelineStepExecutor, int]] = deque(maxlen=max_in_flight)
