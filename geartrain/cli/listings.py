@@ -8,7 +8,7 @@ from typing import Any
 
 from geartrain.cli.output import print_json, print_text
 from geartrain.common.terminal_text import format_two_column_entry
-from geartrain.run.predict.number_format import format_count
+from geartrain.report.number_format import format_count
 
 TableRow = dict[str, str]
 

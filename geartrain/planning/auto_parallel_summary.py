@@ -10,7 +10,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.perf.layout import BlockPlan, ParallelLayout
 from geartrain.planning.types import PlanCandidate
-from geartrain.run.predict.number_format import format_duration
+from geartrain.report.number_format import format_duration
 from geartrain.strategies.model_parallel.parallel import Parallel
 
 

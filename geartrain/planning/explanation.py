@@ -19,7 +19,7 @@ from geartrain.planning.knapsack import solve_knapsack
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search_space import accumulation_steps
 from geartrain.planning.types import DEFAULT_CHECKPOINTING, PlanCandidate
-from geartrain.run.predict.number_format import format_duration, format_number
+from geartrain.report.number_format import format_duration, format_number
 from geartrain.run.predict.prediction import Prediction
 from geartrain.strategies import parse
 

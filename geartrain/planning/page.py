@@ -12,10 +12,10 @@ from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.timeline import step_timeline_figure
 from geartrain.planning.types import PlanCandidate
 from geartrain.report import charts
+from geartrain.report.number_format import format_duration
 from geartrain.report.rendering import render_template
 from geartrain.report.result import Paragraph
 from geartrain.report.views import CellView, FigureView, RowView, TableView
-from geartrain.run.predict.number_format import format_duration
 from geartrain.run.predict.prediction import describe_memory, memory_by_category
 
 _MAX_CHARTED_LAYOUTS = 6

@@ -27,10 +27,10 @@ from geartrain.planning.predictor import Predictor, ProgressFn
 from geartrain.planning.rental_cost import JobEstimate, parse_token_count
 from geartrain.planning.search import search
 from geartrain.planning.types import Plan
+from geartrain.report.number_format import format_duration
 from geartrain.report.progress import ProgressOption
 from geartrain.report.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.run import arguments
-from geartrain.run.predict.number_format import format_duration
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)

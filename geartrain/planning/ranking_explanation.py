@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from geartrain.planning.types import PlanCandidate
-from geartrain.run.predict.number_format import format_duration
+from geartrain.report.number_format import format_duration
 from geartrain.run.predict.prediction import Prediction
 
 _STEP_TIME_COMPONENT_LABELS = {

@@ -14,8 +14,8 @@ from geartrain.planning.out_of_memory import any_layout_fits
 from geartrain.planning.predictor import ProgressFn
 from geartrain.planning.search import plan as find_plan
 from geartrain.planning.types import TIGHT_FIT_PENALTY, Plan, PlanRequest
+from geartrain.report.number_format import format_count, format_duration
 from geartrain.run.predict.memory_remedy import larger_world_sizes
-from geartrain.run.predict.number_format import format_count, format_duration
 
 _SECONDS_PER_HOUR = 3600
 _DEFAULT_TOKENS = 1e9

@@ -12,9 +12,9 @@ from geartrain.planning import export, summary
 from geartrain.planning.page import render_plan_page
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.types import Plan
+from geartrain.report.number_format import format_number
 from geartrain.report.result import DisplayItem, Paragraph, Result
 from geartrain.run.predict.assumptions import assumptions_as_json, prediction_interval
-from geartrain.run.predict.number_format import format_number
 from geartrain.run.run import Run
 
 PLAN_FILES = ("plan.html", "plan.json", "plan.toml", "plan.py", "plan.sh")

@@ -15,15 +15,15 @@ from geartrain.planning.auto_parallel_summary import (
 )
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.types import Plan, PlanCandidate
-from geartrain.report.result import Paragraph
-from geartrain.run.predict.assumptions import assumption_paragraphs, format_prediction_interval
-from geartrain.run.predict.number_format import (
+from geartrain.report.number_format import (
     format_count,
     format_dollars,
     format_duration,
     format_number,
     round_to_digits,
 )
+from geartrain.report.result import Paragraph
+from geartrain.run.predict.assumptions import assumption_paragraphs, format_prediction_interval
 from geartrain.run.predict.prediction import describe_memory, describe_memory_breakdown, describe_time_breakdown
 
 _MAX_REJECTIONS_SHOWN = 16

@@ -12,9 +12,9 @@ from geartrain.perf.graph.scheduler import OpTimeEstimator, StageTimelineSpan, s
 from geartrain.perf.trace.chrome_trace import chrome_trace
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.planning.types import PlanCandidate
+from geartrain.report.number_format import format_duration
 from geartrain.report.timeline import RunTimeline, TimelineInterval, TimelineRow, build_timeline, timeline_view
 from geartrain.report.views import FigureView
-from geartrain.run.predict.number_format import format_duration
 from geartrain.run.predict.run_spec import RunSpec
 from geartrain.run.predict.simulated import run_on_meta_tensors
 from geartrain.strategies.model_parallel.parallel import Parallel

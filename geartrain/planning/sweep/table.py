@@ -5,7 +5,7 @@ from __future__ import annotations
 from rich.table import Table
 
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, SweepGrid
-from geartrain.run.predict.number_format import format_number
+from geartrain.report.number_format import format_number
 from geartrain.run.predict.prediction import Prediction
 
 TABLE_FOOTNOTE = "Samples per second. *: fastest; !: does not fit in memory; -: no prediction."

@@ -9,13 +9,13 @@ from rich.table import Table
 
 from geartrain.common.units import format_memory, format_size
 from geartrain.perf.trace.table_format import build_table, choose_time_unit, format_table_time
+from geartrain.report.number_format import format_metric, format_number
 from geartrain.report.result import DisplayItem, Paragraph
 from geartrain.run.compare.grid import ComparisonCell, ComparisonGrid
 from geartrain.run.compare.grid_results import GridResults
 from geartrain.run.compare.single_run import ComparisonRunResult
 from geartrain.run.compare.winner_summary import describe_winner
 from geartrain.run.predict.memory import rank_memory
-from geartrain.run.predict.number_format import format_metric, format_number
 from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS, StoppingTargets
 
 LEGEND = (

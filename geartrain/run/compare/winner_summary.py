@@ -9,10 +9,10 @@ from statistics import fmean
 from geartrain.common.units import format_size, format_time
 from geartrain.perf.trace.step_times import MeanStepStatistics
 from geartrain.perf.trace.table_format import format_table_time
+from geartrain.report.number_format import format_number
 from geartrain.report.summary import is_too_close_to_call
 from geartrain.run.compare.seed_aggregation import SeedGroup, SeedStatistics, group_runs_over_seeds
 from geartrain.run.compare.single_run import ComparisonRunResult
-from geartrain.run.predict.number_format import format_number
 
 _MAX_RATIO_FOR_TIE = 1.05
 """Two strategies are reported as tied if the larger of their results is below this multiple of the smaller."""

@@ -12,9 +12,9 @@ from dataclasses import replace
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_memory
 from geartrain.perf.cluster.spec import Cluster
+from geartrain.report.number_format import round_to_digits
 from geartrain.run.predict.analytical import predict
 from geartrain.run.predict.bottleneck_types import Bottleneck, BottleneckExplanation, SuggestedImprovement
-from geartrain.run.predict.number_format import round_to_digits
 from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.run_spec import RunSpec
 from geartrain.run.predict.what_if import get_cluster_value, with_cluster_value, with_faster_devices

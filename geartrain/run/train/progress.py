@@ -15,8 +15,8 @@ from pathlib import Path
 from rich.console import Console
 
 from geartrain.common.terminal_text import wrap_text
+from geartrain.report.number_format import format_metric
 from geartrain.report.progress import ProgressOption, ProgressUpdate, progress_bar
-from geartrain.run.predict.number_format import format_metric
 from geartrain.run.train.result import format_metrics
 from geartrain.training.trainer import StepCallback
 

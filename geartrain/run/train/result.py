@@ -18,10 +18,10 @@ from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.report import charts
+from geartrain.report.number_format import format_metric
 from geartrain.report.rendering import render_template
 from geartrain.report.result import Paragraph
 from geartrain.report.views import FigureView
-from geartrain.run.predict.number_format import format_metric
 from geartrain.training.checkpoint.files import file_checksum
 from geartrain.training.checkpoint.final_model import MODEL_DIR, build_trained_model, read_final_weights, save_model
 from geartrain.training.task.definition import Task
