@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
@@ -73,6 +73,12 @@ class Option:
         if on_command_line():
             return self.as_flag()
         return self.as_argument()
+
+
+def join_options(options: Iterable[Option]) -> str:
+    """Return options as they are written one after another, in a Python call or on the command line."""
+    separator = " " if on_command_line() else ", "
+    return separator.join(str(option) for option in options)
 
 
 def on_command_line() -> bool:

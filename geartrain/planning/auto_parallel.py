@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.perf.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.planning.auto_parallel_summary import describe_gain_over_uniform_layout
 from geartrain.planning.predictor import Predictor
@@ -60,11 +61,11 @@ class AutoParallelSearchRunner:
 
     def _reason_to_skip(self, search: LayoutSearch) -> str | None:
         if self._predict.request.uniform_only:
-            return "several GPU types or counts were compared; give one --gpu and one --workers"
+            return f"several GPU types or counts were compared; give one {Option('gpu')} and one {Option('workers')}"
         if not self._predict.request.optimizer_allows_tensor_sharding:
             return f"it splits tensors, which {self._spec.workload.recipe.optimizer} updates whole"
         if self._spec.ranks > _MAX_RANKS:
-            return f"there are over {_MAX_RANKS} devices; `predict --strategies {search.name}` runs it"
+            return f"there are over {_MAX_RANKS} devices; predict with {Option('strategies', search.name)} runs it"
         if isinstance(search, DTFM):
             return "all links are alike" if self._placement.homogeneous or self._placement.num_nodes == 1 else None
         if self._uniform and self._uniform.strategy.name == "ddp" and not self._uniform.checkpointing:
@@ -72,7 +73,7 @@ class AutoParallelSearchRunner:
         if isinstance(search, PaRO):
             return None if 1 < self._placement.num_nodes < self._spec.ranks else "it needs several multi-device nodes"
         if not self._predict.request.layout_space.per_layer_plans:
-            return "the names of your model's modules are unknown; give --task"
+            return f"the names of your model's modules are unknown; give {Option('task')}"
         return None
 
     def _run_search(self, search: LayoutSearch) -> PlanCandidate | None:

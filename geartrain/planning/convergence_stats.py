@@ -16,6 +16,7 @@ from pydantic import BaseModel, NonNegativeInt, PositiveInt
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_json, validate_data
+from geartrain.common.options import Option
 from geartrain.run.compare.output_folder import COMPARISON_RESULTS_FILE, read_comparison_config
 
 _REFERENCE_STRATEGY = "ddp"
@@ -50,7 +51,7 @@ class ConvergenceStats:
         if options.get("target_loss") is None and options.get("target_metric") is None:
             raise ConfigurationError(
                 f"the runs in {str(folder)!r} had no target, so they do not show how many steps a strategy needs\n"
-                "  make them with geartrain compare --target-loss X, or --target-metric X"
+                "  make them with `geartrain compare --target-loss X`, or with a target metric"
             )
         ranks, rows = _results_comparable_to_synchronous(folder, rows)
         steps = {row.strategy: row.steps for row in rows if row.time_to_target is not None}
@@ -107,9 +108,13 @@ def _results_comparable_to_synchronous(folder: Path, rows: Sequence[_ResultRow])
     reached = [row for row in rows if row.strategy == _REFERENCE_STRATEGY and row.time_to_target is not None]
     if not reached:
         raise ConfigurationError(
-            f"in {str(folder)!r} no run of {_REFERENCE_STRATEGY} reached the target, and the others are "
-            f"compared with it\n"
-            f"  add {_REFERENCE_STRATEGY} to --strategies, or give more --steps"
+            "in {!r} no run of {} reached the target, and the others are compared with it\n"
+            "  add {} to {}, or give more {}",
+            str(folder),
+            _REFERENCE_STRATEGY,
+            _REFERENCE_STRATEGY,
+            Option("strategies"),
+            Option("steps"),
         )
     reference = max(reached, key=lambda row: row.ranks)
     return reference.ranks, [row for row in rows if (row.cluster, row.ranks) == (reference.cluster, reference.ranks)]

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.errors import PlacementError
+from geartrain.common.options import Option
 from geartrain.common.units import format_bandwidth, format_memory, format_size
 from geartrain.perf.cluster.placement import Placement
 from geartrain.planning import scaling_bounds
@@ -161,7 +162,7 @@ def _convergence_notes(predict: Predictor, best: PlanCandidate) -> Iterator[str]
         assert predict.request.statistics is not None, "a factor is measured"
         yield f"learning: {predict.request.statistics.provenance}"
     if predict.request.batch is None:
-        yield "learning: the plan ignores how the batch size changes the number of steps; set it with --batch"
+        yield f"learning: the plan ignores how the batch size changes the number of steps; set {Option('batch')}"
 
 
 def _simulation_notes(best: PlanCandidate) -> Iterator[str]:

@@ -9,9 +9,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
 from importlib import resources
+from typing import Any
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.option_strings import parse_key_values
+from geartrain.common.options import Option
 from geartrain.perf.cluster import resolve_gpu_name
 from geartrain.perf.cluster.device import Device, load_device
 
@@ -27,17 +29,24 @@ class GpuPrice:
     source: str
 
 
-@cache
 def load_list_prices() -> Mapping[str, GpuPrice]:
     """Return the median on-demand price of each GPU that has one, by device preset."""
-    data = tomllib.loads(resources.files(__package__).joinpath("gpu_prices.toml").read_text("utf-8"))
-    source = f"median on-demand list price of {data['date']}; change with --price"
+    data = _read_price_table()
+    source = f"median on-demand list price of {data['date']}; change with {Option('price')}"
     return {gpu: GpuPrice(round(statistics.median(offers), 2), source) for gpu, offers in data["offers"].items()}
+
+
+@cache
+def _read_price_table() -> Mapping[str, Any]:
+    return tomllib.loads(resources.files(__package__).joinpath("gpu_prices.toml").read_text("utf-8"))
 
 
 def find_list_price(device: Device) -> GpuPrice | None:
     """Return the list price of a device, or None if there is none."""
-    return next((price for gpu, price in load_list_prices().items() if load_device(gpu).name == device.name), None)
+    for gpu, price in load_list_prices().items():
+        if load_device(gpu).name == device.name:
+            return price
+    return None
 
 
 def parse_prices(prices: PricesLike | None, device_names: set[str]) -> dict[str, GpuPrice]:
@@ -48,16 +57,20 @@ def parse_prices(prices: PricesLike | None, device_names: set[str]) -> dict[str,
     """
     if prices is None:
         return {}
-    by_gpu = (
-        parse_key_values(prices, "--price", ConfigurationError) if isinstance(prices, str) and "=" in prices else prices
-    )
+    by_gpu: float | str | Mapping[str, float | str] = prices
+    if isinstance(prices, str) and "=" in prices:
+        by_gpu = parse_key_values(prices, str(Option("price")), ConfigurationError)
     if not isinstance(by_gpu, Mapping):
         if len(device_names) > 1:
-            raise ConfigurationError(f"--price {prices} names none of several GPU types; write it like h100={prices}")
+            raise ConfigurationError(
+                "{} names none of several GPU types; write it like h100={}", Option("price", prices), prices
+            )
         return dict.fromkeys(device_names, _parse_price(by_gpu))
     parsed = {load_device(resolve_gpu_name(gpu)).name: _parse_price(value) for gpu, value in by_gpu.items()}
     if unused := parsed.keys() - device_names:
-        raise ConfigurationError(f"--price names {min(unused)}, which is not being planned for; add it to --gpu")
+        raise ConfigurationError(
+            "{} names {}, which is not being planned for; add it to {}", Option("price"), min(unused), Option("gpu")
+        )
     return parsed
 
 
@@ -67,5 +80,5 @@ def _parse_price(value: float | str) -> GpuPrice:
     except ValueError:
         usd = math.nan
     if not 0 < usd < math.inf:
-        raise ConfigurationError(f"--price {value!r} is not a positive number of USD per GPU-hour, like 2.5")
+        raise ConfigurationError("{} is not a positive number of USD per GPU-hour, like 2.5", Option("price", value))
     return GpuPrice(usd, "your price")

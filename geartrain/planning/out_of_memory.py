@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.common.options import Option, join_options
 from geartrain.common.units import format_memory
 from geartrain.perf.cluster import typical_cluster
 from geartrain.planning.mesh_search import MeshSearch
@@ -71,7 +72,7 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
     ]
     if request.workload.recipe.seq_len:
         tuning = {"full": "tuning=lora or ", "lora": "tuning=qlora or "}.get(request.workload.recipe.tuning, "")
-        lines.append(f"{tuning}a shorter seq_len in --workload would need less")
+        lines.append(f"{tuning}a shorter seq_len in the workload would need less")
     return InsufficientMemoryError("\n  ".join(lines), required_bytes=memory.required, available_bytes=limit)
 
 
@@ -81,6 +82,8 @@ def _describe_sufficient_devices(request: PlanRequest) -> str:
         cluster = typical_cluster(request.gpu, ranks) if request.gpu else with_unlimited_nodes(request.cluster)
         batch = request.batch if request.batch and request.batch % ranks == 0 else ranks
         if any_layout_fits(replace(request, cluster=cluster, ranks=ranks, batch=batch)):
-            larger_batch = f" --batch {batch}" if request.batch not in (None, batch) else ""
-            return f"{ranks} devices would be enough: give --workers {ranks}{larger_batch}"
+            options = [Option("workers", ranks)]
+            if request.batch not in (None, batch):
+                options.append(Option("batch", batch))
+            return f"{ranks} devices would be enough: give {join_options(options)}"
     return "more devices would not help; choose one with more memory"

@@ -12,9 +12,9 @@ from pathlib import Path
 from rich.console import Console
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, PlacementError
 from geartrain.common.garbage_collection import collect_garbage_less_often
+from geartrain.common.options import Option
 from geartrain.common.units import format_memory, parse_time
 from geartrain.perf.cluster import Cluster, Placement, typical_cluster
 from geartrain.perf.compute.models import ComputeModel
@@ -95,7 +95,6 @@ def plan(
         ('2 x h100-sxm5', ['deepspeed.json', 'training_args.json', 'train.sh'])
     """
     with (
-        use_argument_names_in_errors(),
         collect_garbage_less_often(_GC_THRESHOLD),
         status_reporter(progress) as report_status,
     ):
@@ -149,13 +148,15 @@ class PlanOptions:
     def __post_init__(self) -> None:
         if not 0 <= self.min_efficiency <= 1:
             raise ConfigurationError(
-                f"--min-efficiency {self.min_efficiency:g} is out of range; give a number from 0 to 1"
+                "{} is out of range; give a number from 0 to 1", Option("min_efficiency", self.min_efficiency)
             )
         if self.max_time is not None and not (self.tokens and self.max_time > 0):
-            raise ConfigurationError("--max-time needs a positive time, and the length of the job as --tokens")
+            raise ConfigurationError(
+                "{} needs a positive time, and the length of the job as {}", Option("max_time"), Option("tokens")
+            )
         if self.statistics and not load_framework(self.framework or "eager").is_eager:
             raise ConfigurationError(
-                "--statistics ranks strategies that only geartrain has; plan for no other framework"
+                "{} ranks strategies that only geartrain has; plan for no other framework", Option("statistics")
             )
 
     def build_request(self, hardware: str | Cluster, workers: int, uniform_only: bool) -> PlanRequest:
@@ -200,11 +201,11 @@ class PlanOptions:
         """Return the global batch size, or None to let the planner search for one."""
         reads_tokens = workload.recipe.seq_len > 0
         if self.tokens and not reads_tokens:
-            raise ConfigurationError(f"{workload.name} does not read tokens; leave out --tokens")
+            raise ConfigurationError("{} does not read tokens; leave out {}", workload.name, Option("tokens"))
         if self.batch is not None:
             if self.batch < workers and not reads_tokens:  # transformers can split a single sequence
                 raise ConfigurationError(
-                    f"--batch {self.batch} leaves some of {workers} workers without a sample; give more"
+                    "{} leaves some of {} workers without a sample; give more", Option("batch", self.batch), workers
                 )
             return self.batch
         if self.task is not None:  # its data is limited

@@ -8,8 +8,8 @@ from functools import cache
 from typing import Any
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option, join_options
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.terminal_text import wrap_text
 from geartrain.perf.compute.models import ComputeModel
@@ -69,8 +69,11 @@ class PlanManyResult(Result):
             start = format_duration(row["start_time"]) if row["start_time"] else "the start"
             tight = "; memory is tight" if row["memory"] == "tight" else ""
             yield Paragraph(f"\n{row['workload']}: {gpus}, from {start} to {format_duration(row['end_time'])}{tight}")
-            steps = f"--steps {row['steps']}{' --resume' if row['completed_steps'] else ''}"
-            yield Paragraph(f"  --batch {row['batch']} {steps} --strategy {row['strategy']}", "code")
+            options = [Option("batch", row["batch"]), Option("steps", row["steps"])]
+            if row["completed_steps"]:
+                options.append(Option("resume", True))
+            options.append(Option("strategy", row["strategy"]))
+            yield Paragraph(f"  {join_options(options)}", "code")
         saving = 1 - self.total_time / self.job_queue_time
         yield Paragraph(f"\nThis saves {saving:.0%} over a job queue with the best common GPU count.")
         if not self.is_optimal:
@@ -106,7 +109,6 @@ class PlanManyResult(Result):
         return render_result_page("Schedule of trials", self.display_items())
 
 
-@use_argument_names_in_errors()
 @accepts_ranks
 def plan_many(
     workloads: Sequence[str],
@@ -136,13 +138,13 @@ def plan_many(
     """
     if not (isinstance(workloads, list | tuple) and workloads and all(isinstance(name, str) for name in workloads)):
         raise arguments.argument_type_error("workloads", workloads, 'a list of names, like ["gpt2", "llama3-8b"]')
-    check_int_range("--workers", arguments.require_int("workers", workers), minimum=1)
+    check_int_range(Option("workers"), arguments.require_int("workers", workers), minimum=1)
     if batch is not None:
-        check_int_range("--batch", arguments.require_int("batch", batch), minimum=1)
+        check_int_range(Option("batch"), arguments.require_int("batch", batch), minimum=1)
     completed = _validate_completed_steps(completed_steps, len(workloads), batch)
     gpu, *others = arguments.resolve_gpu_presets(gpu, None)
     if others:
-        raise ConfigurationError("several workloads share one set of GPUs; give --gpu a single type")
+        raise ConfigurationError("several workloads share one set of GPUs; give {} a single type", Option("gpu"))
     length = None if tokens is None else parse_token_count(tokens)
     options = PlanOptions(workload=None, task=None, batch=batch, tokens=length, framework=framework, compute=compute)
     with status_reporter(progress) as report_status:
@@ -168,11 +170,15 @@ def _validate_completed_steps(steps: Sequence[int] | None, num_trials: int, batc
     if steps is None:
         return [0] * num_trials
     if not isinstance(steps, list | tuple) or len(steps) != num_trials:
-        raise ConfigurationError(f"--completed-steps is {steps}; give a number for each of the {num_trials} workloads")
+        raise ConfigurationError(
+            "{} is {}; give a number for each of the {} workloads", Option("completed_steps"), steps, num_trials
+        )
     if batch is None:  # the default depends on the number of GPUs
-        raise ConfigurationError("--completed-steps needs the --batch with which the trials have run")
+        raise ConfigurationError(
+            "{} needs the {} with which the trials have run", Option("completed_steps"), Option("batch")
+        )
     for step in steps:
-        check_int_range("--completed-steps", arguments.require_int("completed_steps", step), minimum=0)
+        check_int_range(Option("completed_steps"), arguments.require_int("completed_steps", step), minimum=0)
     return steps
 
 
@@ -190,7 +196,7 @@ def _best_plan_by_gpu_count(
     batch = options.batch or options.build_request(gpu, workers, uniform_only=True).batch
     jobs = {}
     if batch is None:
-        raise ConfigurationError(f"{options.workload} has no customary batch size; give --batch")
+        raise ConfigurationError("{} has no customary batch size; give {}", options.workload, Option("batch"))
     for count in trial_gpu_counts(workers):
         request = replace(replace(options, batch=None).build_request(gpu, count, uniform_only=True), batch=batch)
         if candidates := search(Predictor(request, progress), count, batches=()):

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.planning.gpu_prices import GpuPrice, find_list_price
 from geartrain.planning.out_of_memory import any_layout_fits
 from geartrain.planning.predictor import ProgressFn
@@ -31,7 +32,9 @@ def parse_token_count(tokens: float | str) -> float:
     match = _TOKEN_COUNT_PATTERN.fullmatch(str(tokens).strip().lower().replace("_", ""))
     count = float(match[1]) * _FACTOR_BY_SUFFIX[match[2]] if match else 0
     if not 1 <= count <= 1e18:
-        raise ConfigurationError(f"--tokens {tokens!r} is not a number of tokens; write it like 50M, 100B or 1.5T")
+        raise ConfigurationError(
+            "{} is not a number of tokens; write it like 50M, 100B or 1.5T", Option("tokens", tokens)
+        )
     return count
 
 
@@ -150,7 +153,7 @@ def plan_cheapest_gpu_count(
     counts = [count for count in (1, *larger_world_sizes(1)) if count <= (max_gpus or count)]
     ranks = next((count for count in counts if any_layout_fits(request_for(count))), 0)
     if max_gpus and not ranks:
-        raise ConfigurationError("more than one server is needed; to plan that, name it with --gpu")
+        raise ConfigurationError("more than one server is needed; to plan that, name it with {}", Option("gpu"))
     ranks = ranks or 1  # the search explains why nothing fits
     job = JobEstimate(find_plan(request_for(ranks), progress), tokens)
     while ranks < counts[-1]:
@@ -185,8 +188,11 @@ def choose_cheapest_job(jobs: Sequence[JobEstimate], max_time: float | None) -> 
     if not in_time:
         fastest = min(jobs, key=lambda job: job.seconds)
         raise ConfigurationError(
-            f"no plan finishes within --max-time: the fastest, {fastest.hardware}, takes "
-            f"{format_duration(fastest.seconds)}\n  give more --workers, or more time"
+            "no plan finishes within {}: the fastest, {}, takes {}\n  give more {}, or more time",
+            Option("max_time"),
+            fastest.hardware,
+            format_duration(fastest.seconds),
+            Option("workers"),
         )
 
     def penalized(job: JobEstimate, value: float | None) -> float:
@@ -210,9 +216,9 @@ def explain_rejected_hardware(
         if not leads:
             continue
         if max_time is not None and job.seconds > max_time:
-            reason = "too slow for --max-time"
+            reason = f"too slow for {Option('max_time')}"
         elif job.cost is None and chosen.cost is not None:
-            reason = "no list price; give --price"
+            reason = f"no list price; give {Option('price')}"
         else:
             reason = "memory is tight, for little gain"
         skipped.setdefault(reason, []).append(job.hardware)

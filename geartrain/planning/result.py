@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from geartrain.common.options import Option
 from geartrain.common.terminal_text import wrap_command, wrap_text
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.planning import export, summary
@@ -84,7 +85,8 @@ class PlanResult(Result):
     def _summary_fields(self) -> Iterator[Paragraph]:
         yield from summary.summary_paragraphs(self.job)
         if other := self.with_megatron:
-            text = f"{format_number(other.throughput)} tokens/s as {other.plan.best.label} (--emit megatron)"
+            emit = Option("emit", "megatron")
+            text = f"{format_number(other.throughput)} tokens/s as {other.plan.best.label} ({emit})"
             yield Paragraph(text, label="Megatron")
         if faster := self.plan.faster_inexact_candidates:
             saving = 1 - faster[0].effective_time_per_sample / self.plan.best.effective_time_per_sample

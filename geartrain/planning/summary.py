@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from rich.table import Table
 
+from geartrain.common.options import Option
 from geartrain.common.units import format_memory
 from geartrain.planning.auto_parallel_summary import (
     describe_auto_parallel_layout,
@@ -59,7 +60,7 @@ def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
             label="Cost",
         )
     elif job.tokens or job.plan.request.gpu:
-        yield Paragraph("unknown; give --price in USD per GPU-hour", label="Cost")
+        yield Paragraph(f"unknown; give {Option('price')} in USD per GPU-hour", label="Cost")
     yield from assumption_paragraphs([step.spec])
     if job.plan.request.gpu and best.ranks > 1:
         yield Paragraph(job.plan.request.cluster.summary, label="Cluster")
@@ -138,13 +139,12 @@ def _compact_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> Tab
 def explanation_sections(plan: Plan) -> dict[str, Sequence[str]]:
     """Return the reasons for a plan as lines of text, by heading."""
     step = plan.best.analytical
+    faster_heading = f"Shorter steps, but perhaps more of them (measure that, and give {Option('statistics')})"
     sections = {
         "Step time and memory": [describe_time_breakdown(step), describe_memory_breakdown(step)],
         "How it was chosen": plan.notes,
         "Why the others lost": plan.explanations,
-        "Shorter steps, but perhaps more of them (measure that, and give --statistics)": _describe_faster_strategies(
-            plan
-        ),
+        faster_heading: _describe_faster_strategies(plan),
         "Change convergence, without clearly shorter steps": _describe_slower_strategies(plan),
         "Not considered": _describe_rejected_strategies(plan),
     }

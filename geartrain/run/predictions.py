@@ -12,6 +12,7 @@ from typing import Any
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.perf.cluster import typical_cluster
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.run import arguments
@@ -102,7 +103,9 @@ def build_prediction_specs(
     if options["batch"] is None and options["batch_per_worker"] is None:
         batches = {(config.batch, config.batch_per_worker) for config in configs} - {(None, None)}
         if len(batches) > 1:
-            raise ConfigurationError("the config files have different batch sizes; give --batch, or one file at a time")
+            raise ConfigurationError(
+                "the config files have different batch sizes; give {}, or one file at a time", Option("batch")
+            )
         options["batch"], options["batch_per_worker"] = next(iter(batches), (None, None))
     if gpu is None:
         cluster = LOCAL_CLUSTER_NAME if cluster is None else cluster

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.workload.spec import Workload
@@ -41,7 +42,9 @@ _REQUIRED_CONFIG_KEYS = {"num_hidden_layers", "hidden_size", "num_attention_head
 
 def _supported_layouts(workload: Workload) -> LayoutSearchSpace:
     if not workload.recipe.seq_len:
-        raise ConfigurationError(f"--emit megatron needs a language model, which {workload.name} is not")
+        raise ConfigurationError(
+            "{} needs a language model, which {} is not", Option("emit", "megatron"), workload.name
+        )
     return LAYOUTS_BY_FRAMEWORK["megatron"]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.option_strings import parse_key_values
+from geartrain.common.options import Option
 from geartrain.perf.graph.framework_profiles import load_framework, with_framework_options
 from geartrain.planning.emit.hf_trainer import ACCELERATE_TARGET, DEEPSPEED_TARGET
 from geartrain.planning.emit.megatron import MEGATRON_TARGET
@@ -29,7 +30,7 @@ def framework_for_target(emit: str, framework: str | None) -> str:
         ConfigurationError: If the target is unknown, or `framework` asks for kernels that the files would not select.
     """
     if emit not in EMIT_TARGETS:
-        raise UnknownNameError("target of --emit", emit, EMIT_TARGETS)
+        raise UnknownNameError(f"target of {Option('emit')}", emit, EMIT_TARGETS)
     own = EMIT_TARGETS[emit].framework
     if framework is None:
         return own
@@ -37,7 +38,10 @@ def framework_for_target(emit: str, framework: str | None) -> str:
     merged = with_framework_options(own, **options)
     if load_framework(framework).name != load_framework(own).name or load_framework(merged) != load_framework(own):
         raise ConfigurationError(
-            f"--emit {emit} writes files for {own}, not for {framework}\n"
-            "  leave out --framework, or change only its timing, such as time_scale"
+            "{} writes files for {}, not for {}\n  leave out {}, or change only its timing, such as time_scale",
+            Option("emit", emit),
+            own,
+            framework,
+            Option("framework"),
         )
     return merged

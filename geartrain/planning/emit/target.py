@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.workload.spec import Workload
 from geartrain.planning.export import ModelAndClusterNames
@@ -46,16 +47,23 @@ class TargetFramework:
         ):
             if value not in supported:
                 raise ConfigurationError(
-                    f"--emit {name} cannot write {option}={value}; give {option}={' or '.join(supported)} in the "
-                    "workload, or another target"
+                    "{} cannot write {}={}; give {}={} in the workload, or another target",
+                    Option("emit", name),
+                    option,
+                    value,
+                    option,
+                    " or ".join(supported),
                 )
         if self.framework != "eager" and recipe.optimizer not in ("adam", "adamw"):
             raise ConfigurationError(
-                f"--emit {name} trains with AdamW, which needs more memory than optimizer={recipe.optimizer}; "
-                "give optimizer=adamw in the workload"
+                "{} trains with AdamW, which needs more memory than optimizer={}; give optimizer=adamw in the workload",
+                Option("emit", name),
+                recipe.optimizer,
             )
         if "activation_checkpoint=" in workload.name:
-            raise ConfigurationError("--emit chooses activation checkpointing itself; remove it from the workload")
+            raise ConfigurationError(
+                "{} chooses activation checkpointing itself; remove it from the workload", Option("emit")
+            )
 
 
 def planned_layout(job: JobEstimate) -> CandidateLayout:
@@ -71,7 +79,9 @@ def count_nodes(job: JobEstimate) -> int:
     if job.plan.request.cluster.name.startswith(("gb200", "gb300")):
         node_size = 4  # the cluster's "node" is an NVLink rack, but each tray of four GPUs is a host
     if ranks > node_size and ranks % node_size:
-        raise ConfigurationError(f"--emit needs whole nodes of {node_size} devices; give a multiple as --workers")
+        raise ConfigurationError(
+            "{} needs whole nodes of {} devices; give a multiple as {}", Option("emit"), node_size, Option("workers")
+        )
     return math.ceil(ranks / node_size)
 
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 
 from geartrain.common.errors import ConfigurationError, UnitError, closest_name
 from geartrain.common.option_strings import parse_float, parse_int
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_INT_OPTION, MAX_RANKS, check_int_range
 from geartrain.common.units import (
     QUANTITIES,
@@ -114,7 +115,9 @@ def parse_sweep_axis(text: str) -> SweepAxis:
     """Parse `KEY=VALUES` into a sweep axis. Raises `ConfigurationError` if the text is invalid."""
     key, equals, rest = (part.strip() for part in text.partition("="))
     if not (key and equals and rest):
-        raise ConfigurationError(f"--vary {text!r} has no values; write it like links.bandwidth=1Gbit/s..100Gbit/s")
+        raise ConfigurationError(
+            "{} has no values; write it like links.bandwidth=1Gbit/s..100Gbit/s", Option("vary", text)
+        )
     _check_parameter_name(key)
     if ".." in rest:
         return _parse_range(key, rest)
@@ -123,7 +126,7 @@ def parse_sweep_axis(text: str) -> SweepAxis:
     values = tuple(dict.fromkeys(value for value, _ in parsed))
     numbers = [value for value in values if not isinstance(value, str)]
     if numbers and len(numbers) < len(values):
-        raise ConfigurationError(f"--vary {text!r} mixes numbers and words")
+        raise ConfigurationError("{} mixes numbers and words", Option("vary", text))
     return _validate_values(SweepAxis(key, tuple(sorted(numbers)) if numbers else values, quantity))
 
 
@@ -133,7 +136,9 @@ def check_axis(axis: SweepAxis, cluster: Cluster) -> None:
         return
     quantity = _cluster_field_quantity(cluster, axis.key)
     if axis.key not in CLUSTER_SETTERS and quantity and quantity != axis.quantity:
-        raise UnitError(f"--vary {axis.key} takes a {quantity} with its unit, like {QUANTITIES[quantity].example!r}")
+        raise UnitError(
+            "{} takes a {} with its unit, like {!r}", Option("vary", axis.key), quantity, QUANTITIES[quantity].example
+        )
     for value in (axis.values[0], axis.values[-1]):
         with_cluster_value(cluster, axis.key, value)
 
@@ -156,9 +161,11 @@ def _check_parameter_name(key: str) -> None:
     suggestion = closest_name(key, known)
     hint = f"; did you mean {suggestion!r}?" if suggestion else ""
     raise ConfigurationError(
-        f"--vary {key!r} cannot be varied{hint}\n"
-        f"  known: {', '.join(known)}, {STRATEGY_OPTION_PREFIX}OPTION, "
-        "or a key of the cluster's file like topology.link.bandwidth"
+        "{} cannot be varied{}\n  known: {}, {}OPTION, or a key of the cluster's file like topology.link.bandwidth",
+        Option("vary", key),
+        hint,
+        ", ".join(known),
+        STRATEGY_OPTION_PREFIX,
     )
 
 
@@ -169,9 +176,9 @@ def _parse_range(key: str, text: str) -> SweepAxis:
     (high, high_quantity) = _parse_value(high_text.strip(), key)
     quantity = _common_unit_kind(key, text, [low_quantity, high_quantity])
     if isinstance(low, str) or isinstance(high, str):
-        raise ConfigurationError(f"--vary {key}={text}: a range goes from a number to a number")
+        raise ConfigurationError("{}: a range goes from a number to a number", Option("vary", f"{key}={text}"))
     if not low < high:
-        raise ConfigurationError(f"--vary {key}={text}: a range rises; give the smaller value first")
+        raise ConfigurationError("{}: a range rises; give the smaller value first", Option("vary", f"{key}={text}"))
     is_integer = isinstance(low, int) and isinstance(high, int) and key not in CLUSTER_SETTERS
     if not count and is_integer:
         return _validate_values(SweepAxis(key, _doubling_values(int(low), int(high)), quantity))
@@ -188,7 +195,10 @@ def _parse_count(key: str, text: str, count: str) -> int:
         return DEFAULT_NUM_VALUES
     if not re.fullmatch(r"\s*\d{1,9}\s*", count) or not 2 <= int(count) <= MAX_NUM_VALUES:
         raise ConfigurationError(
-            f"--vary {key}={text}: {count!r} is not a valid number of values; give 2 to {MAX_NUM_VALUES}"
+            "{}: {!r} is not a valid number of values; give 2 to {}",
+            Option("vary", f"{key}={text}"),
+            count,
+            MAX_NUM_VALUES,
         )
     return int(count)
 
@@ -241,23 +251,23 @@ def _common_unit_kind(key: str, text: str, quantities: Sequence[QuantityName | N
             requirement = (
                 f"a {expected} with its unit, like {QUANTITIES[expected].example!r}" if expected else "plain numbers"
             )
-            raise UnitError(f"--vary {key}={text}: {key} takes {requirement}")
+            raise UnitError("{}: {} takes {}", Option("vary", f"{key}={text}"), key, requirement)
     if len(set(quantities)) > 1:
-        raise UnitError(f"--vary {key}={text}: the values are of different kinds")
+        raise UnitError("{}: the values are of different kinds", Option("vary", f"{key}={text}"))
     return quantities[0]
 
 
 def _validate_values(axis: SweepAxis) -> SweepAxis:
     if axis.key in SWEEPABLE_RUN_PARAMETERS:
         if not (axis.is_integer and min(map(int, axis.values)) >= 1):
-            raise ConfigurationError(f"--vary {axis.key}: takes integers from 1 on")
+            raise ConfigurationError("{}: takes integers from 1 on", Option("vary", axis.key))
         check_int_range(
-            f"--vary {axis.key}:",
+            f"{Option('vary', axis.key)}:",
             max(map(int, axis.values)),
             maximum=MAX_RANKS if axis.key == "ranks" else MAX_INT_OPTION,
         )
     if axis.key in CLUSTER_SETTERS and not axis.is_numeric:
-        raise ConfigurationError(f"--vary {axis.key}: takes numbers, not {axis.values[0]!r}")
+        raise ConfigurationError("{}: takes numbers, not {!r}", Option("vary", axis.key), axis.values[0])
     if (
         axis.key in CLUSTER_SETTERS and axis.quantity is None
     ):  # a scale factor is continuous even if its values are integers

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from geartrain.common.options import Option
 from geartrain.planning.sweep.export import export_files
 from geartrain.planning.sweep.grid import SweepGrid
 from geartrain.planning.sweep.page import sweep_html
@@ -47,7 +48,9 @@ class Sweep(Result):
         if details:
             yield from (Paragraph(line, "yellow", label="Note") for line in self.grid.warnings)
         elif self.grid.warnings:
-            yield Paragraph(f"--details explains {len(self.grid.warnings)} flat or unexpected trend(s).", "dim")
+            yield Paragraph(
+                f"{Option('details')} explains {len(self.grid.warnings)} flat or unexpected trend(s).", "dim"
+            )
         yield from (Paragraph(line, "red") for line in dict.fromkeys(self._error_messages()))
 
     def _error_messages(self) -> list[str]:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.progress import ProgressReporter
 from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_sweep_axis
@@ -170,7 +171,7 @@ def prepare_sweep(
         )
     )
     if len({spec.cluster.name for spec in base_specs}) > 1:
-        raise ConfigurationError("a sweep takes one --cluster; vary its values with --vary")
+        raise ConfigurationError("a sweep takes one {}; vary its values with {}", Option("cluster"), Option("vary"))
     for axis in axes:
         check_axis(axis, base_specs[0].cluster)
         _check_swept_option_exists(axis, base_specs)
@@ -202,7 +203,9 @@ def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: 
     """
     keys = [axis.key for axis in axes]
     if not 1 <= len(axes) <= 2 or len(set(keys)) < len(keys):
-        raise ConfigurationError(f"give --vary once or twice, each with another key, not {', '.join(keys)}")
+        raise ConfigurationError(
+            "give {} once or twice, each with another key, not {}", Option("vary"), ", ".join(keys)
+        )
     if _num_points(axes) > MAX_POINTS:
         values = " and ".join(f"{len(axis.values):,} values of {axis.key}" for axis in axes)
         raise ConfigurationError(
@@ -210,7 +213,9 @@ def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: 
             f"  give fewer values, like {keys[0]}=...:20 for 20 of them"
         )
     if (batch is not None or batch_per_worker is not None) and any(key.startswith("batch") for key in keys):
-        raise ConfigurationError("the batch is varied: leave out --batch and --batch-per-worker")
+        raise ConfigurationError(
+            "the batch is varied: leave out {} and {}", Option("batch"), Option("batch_per_worker")
+        )
     if {"batch", "batch_per_worker"} <= set(keys):
         raise ConfigurationError("batch and batch_per_worker depend on each other: vary one of them")
 
@@ -223,6 +228,9 @@ def _check_swept_option_exists(axis: SweepAxis, base_specs: Sequence[RunSpec]) -
     ):
         known = sorted({key for spec in base_specs for key in format_options(spec.strategy)})
         raise ConfigurationError(
-            f"--vary {axis.key}: none of {', '.join(str(q.strategy) for q in base_specs)} has an option {name!r}\n"
-            f"  they have {', '.join(known) or 'none'}"
+            "{}: none of {} has an option {!r}\n  they have {}",
+            Option("vary", axis.key),
+            ", ".join(str(q.strategy) for q in base_specs),
+            name,
+            ", ".join(known) or "none",
         )

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, check_int_range
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.report.progress import ProgressOption, make_progress
@@ -24,7 +24,6 @@ _BATCH_PER_WORKER = 8
 _NUM_REFERENCE_MODEL_COPIES = 2
 
 
-@use_argument_names_in_errors()
 @accepts_ranks
 def check(
     task: TaskLike = "digits",
@@ -66,8 +65,8 @@ def check(
     workers = arguments.resolve_worker_count(workers)
     check_can_start_ranks(workers, simulated=True)
     batch = _BATCH_PER_WORKER * workers if batch is None else validate_batch_size(batch)
-    check_int_range("--steps", arguments.require_int("steps", steps), minimum=1)
-    check_int_range("--seed", arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
+    check_int_range(Option("steps"), arguments.require_int("steps", steps), minimum=1)
+    check_int_range(Option("seed"), arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
     task = arguments.resolve_task(task)
     candidates = arguments.resolve_strategies(default_strategies(task, "ddp")[0] if strategies is None else strategies)
     if not candidates:

@@ -13,6 +13,7 @@ from pathlib import Path
 import torch
 
 from geartrain.common.errors import GeartrainError, PlacementError, RunError, StrategyError, TaskError
+from geartrain.common.options import Option
 from geartrain.common.usercode.stack_frames import report_user_errors
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.workload_cache import task_workload_if_traceable
@@ -224,7 +225,7 @@ class ConformanceSuite:
         steps = self.steps
         while self.tolerance is None and not self._reference_run(steps).is_conclusive:  # rounding errors grow with time
             if (steps := steps // 2) == 0:
-                return CheckOutcome("skipped", f"{subject}: rounding hides the updates; use float32 or more --steps")
+                return CheckOutcome("skipped", f"{subject}: rounding hides the updates; use float32 or more steps")
         return _find_first_differing_step(f"{subject}, {steps} step(s)", difference, range(steps))
 
     def _trained_weights(self, strategy: Strategy, workers: int, steps: int) -> Weights:
@@ -340,7 +341,7 @@ def _add_advice_on_mismatch(outcome: CheckOutcome, advice: Callable[[], str]) ->
 
 
 def _long_sync_period_hint(strategy: Strategy) -> str:
-    return f"its cycle is long; shorten its period, or give --steps {strategy.steps_per_period}"
+    return f"its cycle is long; shorten its period, or give {Option('steps', strategy.steps_per_period)}"
 
 
 def _supports_one_worker(strategy: Strategy) -> bool:

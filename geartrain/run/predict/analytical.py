@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.perf.cluster.batch_split import even_split_size
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.contention import with_contention
@@ -31,7 +32,9 @@ def predict(spec: RunSpec) -> Prediction:
     compute = cost.compute + overhead + memory_pressure
     step_time = cost.step_time + overhead + memory_pressure
     if step_time <= 0:
-        raise ConfigurationError(f"a step of {spec} takes no time by {spec.compute_model}; give another --compute")
+        raise ConfigurationError(
+            "a step of {} takes no time by {}; give another {}", str(spec), str(spec.compute_model), Option("compute")
+        )
     joules, notes = metrics.energy_per_step(placement, step_time, compute + cost.codec, cost.exposed_communication)
     workers = cost.sent[: placement.num_workers]
     return Prediction(

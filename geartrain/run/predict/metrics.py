@@ -8,6 +8,7 @@ from functools import lru_cache
 import numpy as np
 
 from geartrain.common.errors import UnknownNameError
+from geartrain.common.options import Option
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads
@@ -121,9 +122,8 @@ def batch_split_notes(spec: RunSpec, placement: Placement) -> tuple[str, ...]:
     """Return a note if the batch is split unevenly by device speed."""
     if placement.speeds is None:
         return ()
-    return (
-        f"workers get {spec.local_batch_text} each, in proportion to the speed of their devices (--batch-split speed)",
-    )
+    option = Option("batch_split", "speed")
+    return (f"workers get {spec.local_batch_text} each, in proportion to the speed of their devices ({option})",)
 
 
 def compute_estimate_caveats(spec: RunSpec) -> tuple[str, ...]:

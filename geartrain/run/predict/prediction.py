@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from rich.table import Table
 
+from geartrain.common.options import Option, join_options, on_command_line
 from geartrain.common.terminal_text import wrap_command
 from geartrain.common.units import format_memory, format_size
 from geartrain.perf.trace.run_files import pretty_json
@@ -234,7 +235,7 @@ def _note_paragraphs(predictions: Sequence[Prediction], details: bool) -> Iterat
         prefix = f"{sources[0]}: " if len(sources) == 1 < len(predictions) else ""
         yield Paragraph(prefix + note, "dim", label="Note")
     if len(shown) < len(notes):
-        yield Paragraph(f"--details shows {len(notes) - len(shown)} more note(s)", "dim", label="Note")
+        yield Paragraph(f"{Option('details')} shows {len(notes) - len(shown)} more note(s)", "dim", label="Note")
 
 
 def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> Iterator[DisplayItem]:
@@ -306,14 +307,18 @@ def _describe_memory_remedy(prediction: Prediction) -> Iterator[Paragraph]:
     remedy = prediction.remedy
     spec = prediction.spec
     if remedy is not None:
-        flags = [f"--strategies {remedy.strategy}"]
+        options = [Option("strategies", remedy.strategy)]
         if remedy.ranks != spec.ranks:
-            flags.append(f"--workers {remedy.ranks} --batch {remedy.batch}")
+            options += [Option("workers", remedy.ranks), Option("batch", remedy.batch)]
         if spec.framework is None and remedy.framework != "eager" and "framework=" not in remedy.strategy:
-            flags.append(f"--framework {remedy.framework}")
+            options.append(Option("framework", remedy.framework))
         result = f"needs {format_memory(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"
         yield Paragraph(f"with these options, it {result}:", "yellow", label="To fit")
-        yield Paragraph(wrap_command(" " * 10 + " ".join(flags)), "code")
+        indent = " " * 10
+        if on_command_line():
+            yield Paragraph(wrap_command(indent + join_options(options)), "code")
+        else:
+            yield Paragraph(",\n".join(f"{indent}{option}" for option in options), "code")
     elif prediction.verdict != "fits":
         yield Paragraph(GENERAL_MEMORY_ADVICE, "yellow", label="To fit")
 

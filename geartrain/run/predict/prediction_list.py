@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from geartrain.common.errors import GeartrainError
+from geartrain.common.options import Option
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.report.result import DisplayItem, Result, as_csv, render_result_page
@@ -167,4 +168,5 @@ def _embedding_skew_warnings(spec: RunSpec) -> tuple[str, ...]:
     kernels = (kernel for layer in spec.workload.layers for kernel in layer.forward_kernels)
     if spec.compute_model.models_embedding_cache or not any(kernel.lookup and kernel.lookup.skew for kernel in kernels):
         return ()
-    return (f"the skew of look-ups has no effect: {spec.compute_model} knows no cache, as --compute profile:v100 does",)
+    with_cache = Option("compute", "profile:v100")
+    return (f"the skew of look-ups has no effect: {spec.compute_model} does not model a cache, but {with_cache} does",)

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.common.units import format_time, parse_time
 from geartrain.perf.graph.framework_profiles import with_framework_options
 from geartrain.run.predict.analytical import predict
@@ -30,8 +31,10 @@ def rescale_to_measurement(specs: Sequence[RunSpec], measured_step_time: str | f
     predicted = predict(_with_time_scale(specs[0], 1.0)).step_time
     if not 1 / _MAX_TIME_SCALE <= measured / predicted <= _MAX_TIME_SCALE:
         raise ConfigurationError(
-            f"--measured-step-time {measured_step_time} is too far from the {format_time(predicted)} predicted for "
-            f"{specs[0]}; check its unit, and list the measured run first"
+            "{} is too far from the {} predicted for {}; check its unit, and list the measured run first",
+            Option("measured_step_time", measured_step_time),
+            format_time(predicted),
+            str(specs[0]),
         )
     return [_with_time_scale(spec, measured / predicted) for spec in specs]
 

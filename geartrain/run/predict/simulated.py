@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.options import Option
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.perf.trace.rank_log import RunRecord
@@ -34,11 +35,13 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     """
     check_supports_meta(spec.strategy)
     if spec.framework_profile.time_scale != 1:
-        raise StrategyError("time_scale rescales analytical predictions only; leave out --simulate")
+        raise StrategyError("time_scale rescales analytical predictions only; leave out {}", Option("simulate", True))
     if spec.strategy.requirements.modules:
         raise StrategyError(
-            f"{spec.strategy.name} splits a model into modules, and here are only the shapes of its tensors.\n"
-            "  leave --simulate out: its analytical model goes through the plan event by event; or compare a --task"
+            "{} needs real modules, which a timing-only run lacks.\n"
+            "  leave out {}, since its analytical model already follows the schedule; or compare it on a task",
+            spec.strategy.name,
+            Option("simulate", True),
         )
     placement = spec.placement()
     warmup = WARMUP_STEPS + spec.strategy.profiling_steps

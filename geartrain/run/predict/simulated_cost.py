@@ -55,7 +55,7 @@ def simulate_step_cost(
     if strategy.requirements.modules:
         raise StrategyError(
             f"{strategy.name} has no analytical model, and needs real modules, which a timing-only run lacks.\n"
-            "  use compare --task NAME; for your own strategy, you can give it a `cost()`"
+            "  compare it on a task; for your own strategy, you can give it a `cost()`"
         )
     key = (strategy, workload, IdentityKey(placement.cluster), placement.num_workers, batch, IdentityKey(compute_model))
     return _cache.get_or_compute(key, lambda: _simulate(strategy, workload, placement, batch, compute_model))
