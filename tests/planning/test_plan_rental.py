@@ -90,8 +90,8 @@ def test_rows_that_look_better_than_the_choice_are_explained():
     plan = gt.plan(**options, gpu="h100,a100,mi300x", price={"h100": 9, "a100": 1}, max_time=deadline)
     assert plan.job.hardware == "1 x h100-sxm5"
     assert plan.skipped == {
-        "too slow for --max-time": ["1 x a100-sxm4-80gb"],
-        "no list price; give --price": ["1 x mi300x"],
+        "too slow for max_time": ["1 x a100-sxm4-80gb"],
+        "no list price; give price": ["1 x mi300x"],
     }
 
 

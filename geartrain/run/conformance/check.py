@@ -64,16 +64,21 @@ def check(
     """
     workers = arguments.resolve_worker_count(workers)
     check_can_start_ranks(workers, simulated=True)
-    batch = _BATCH_PER_WORKER * workers if batch is None else validate_batch_size(batch)
+    if batch is None:
+        batch = _BATCH_PER_WORKER * workers
+    batch = validate_batch_size(batch)
     check_int_range(Option("steps"), arguments.require_int("steps", steps), minimum=1)
     check_int_range(Option("seed"), arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
     task = arguments.resolve_task(task)
-    candidates = arguments.resolve_strategies(default_strategies(task, "ddp")[0] if strategies is None else strategies)
+    if strategies is None:
+        strategies = default_strategies(task, "ddp")[0]
+    candidates = arguments.resolve_strategies(strategies)
     if not candidates:
         raise ConfigurationError("nothing to check: give at least one strategy")
     names = [str(strategy) for strategy in candidates]
-    if repeated := next((name for name in names if names.count(name) > 1), None):
-        raise ConfigurationError(f"several of the strategies are called {repeated}; check them one at a time")
+    for name in names:
+        if names.count(name) > 1:  # the report identifies a strategy by its name
+            raise ConfigurationError(f"several of the strategies are called {name}; check them one at a time")
     for strategy in candidates:
         check_batch_size(strategy, workers, batch)
     cluster = cluster_without_faults(arguments.resolve_cluster(cluster, "equal"))

@@ -49,6 +49,14 @@ _MIN_COMMUNICATION_STEPS = 6  # time for delayed and asynchronous updates to arr
 _UNMODELED_TRAFFIC_BYTES_PER_RANK = 64  # item counts, gradient norms and overflow flags, which cost models omit
 
 
+@dataclass(frozen=True)
+class _Mismatch:
+    """A parameter on which two runs disagree, and the L2 distance between its two values."""
+
+    parameter: str
+    distance: float
+
+
 @dataclass(frozen=True, kw_only=True)
 class ConformanceSuite:
     """Checks that strategies train a task to the expected weights, send the predicted bytes and resume exactly.
@@ -82,13 +90,15 @@ class ConformanceSuite:
             ("single_process", partial(self.check_matches_single_process, strategy)),
             ("resume", partial(self.check_resume, strategy)),
             ("bytes", partial(self.check_predicted_traffic, strategy)),
-            *(("equivalence", partial(self.check_declared_equivalence, claim)) for claim in strategy.equivalences()),
         ]
+        for claim in strategy.equivalences():
+            checks.append(("equivalence", partial(self.check_declared_equivalence, claim)))
         if strategy.effect != "exact":  # otherwise single_process covers it
             checks.append(("communication", partial(self.check_workers_share_updates, strategy)))
         for name, check in checks:
             outcome = replace(_run_check_catching_errors(check), strategy=str(strategy), check=name)
-            if outcome.status == "rejected" and name == "equivalence":  # of other options than the user's
+            # An equivalence has options of its own, so its rejection says nothing about those of the user.
+            if outcome.status == "rejected" and name == "equivalence":
                 outcome = replace(outcome, status="skipped")
             yield outcome
             if outcome.status == "rejected":
@@ -98,7 +108,9 @@ class ConformanceSuite:
     def task_change_notes(self) -> tuple[str, ...]:
         """Notes on what was changed in the task, such as disabling dropout, to make trained weights comparable."""
         changes = self._deterministic_task.changes
-        return (f"single_process and equivalence ran with {' and '.join(changes)}.",) if changes else ()
+        if not changes:
+            return ()
+        return (f"single_process and equivalence ran with {' and '.join(changes)}.",)
 
     def check_matches_single_process(self, strategy: Strategy) -> CheckOutcome:
         """Compare a strategy's trained weights with those of single-process training on the global batch.
@@ -106,10 +118,12 @@ class ConformanceSuite:
         Strategies that do not claim to match single-process training run on one worker.
         """
         check_task_kind(strategy, self.task)
-        is_exact = strategy.effect == "exact"
-        if not (is_exact or (strategy.matches_single_process and _supports_one_worker(strategy))):
+        if strategy.effect == "exact":
+            workers = self.workers
+        elif strategy.matches_single_process and _supports_one_worker(strategy):
+            workers = 1
+        else:
             return CheckOutcome("skipped", "it does not claim to match a plain loop")
-        workers = self.workers if is_exact else 1
         outcome = self._check_same_weights(
             f"{workers} worker(s) against a plain loop",
             partial(self._trained_weights, strategy, workers),
@@ -144,7 +158,8 @@ class ConformanceSuite:
     def check_declared_equivalence(self, claim: Equivalence) -> CheckOutcome:
         """Check that two strategy configurations declared to be equivalent train to the same weights."""
         subject = f"{claim.special_case} against {claim.reference}"
-        if reason := self._unmet_equivalence_condition(claim):
+        reason = self._unmet_equivalence_condition(claim)
+        if reason:
             return CheckOutcome("skipped", f"{subject}: {reason}")
         workers = claim.num_workers or self.workers
         outcome = self._check_same_weights(
@@ -161,15 +176,17 @@ class ConformanceSuite:
 
         Traffic is counted over the strategy's second communication period.
         """
-        if reason := self._why_traffic_is_unknown(strategy):
+        reason = self._why_traffic_is_unknown(strategy)
+        if reason:
             return CheckOutcome("skipped", reason)
         assert self._traced_workload is not None
         placement = self._placement(strategy, self.workers)
-        cycle = strategy.steps_per_period
+        period = strategy.steps_per_period
         cost_args = (self._traced_workload, placement, self.batch)
         predicted = strategy.resolve_options(*cost_args).cost(*cost_args).sent
-        record = self._train(WeightCaptureTask(self.task), strategy, self.workers, 2 * cycle)
-        for rank, (sent, expected) in enumerate(zip(traffic_per_step(record, cycle, cycle), predicted, strict=True)):
+        record = self._train(WeightCaptureTask(self.task), strategy, self.workers, 2 * period)
+        measured = traffic_per_step(record, warmup=period, steps=period)
+        for rank, (sent, expected) in enumerate(zip(measured, predicted, strict=True)):
             if not self._traffic_matches_prediction(sent, expected, placement.num_ranks):
                 return CheckOutcome(
                     "differs",
@@ -182,11 +199,11 @@ class ConformanceSuite:
         """Check that a run resumed from a checkpoint matches an uninterrupted one, with randomness left enabled."""
         if strategy.on_lost_worker == "ends":
             return CheckOutcome("skipped", "its state cannot be saved")
-        # Save inside the second cycle, when a periodic strategy has state of its own.
-        cycle = strategy.steps_per_period if self._runs_full_sync_period(strategy) else 0
-        saved_steps = max(self.steps // 2, cycle + 1)
+        # Save inside the second period, when a periodic strategy has state of its own.
+        period = strategy.steps_per_period if self._runs_full_sync_period(strategy) else 0
+        saved_steps = max(self.steps // 2, period + 1)
 
-        def difference(steps: int) -> tuple[str, float] | None:
+        def difference(steps: int) -> _Mismatch | None:
             uninterrupted = WeightCaptureTask(self.task)
             resumed = WeightCaptureTask(self.task)
             with tempfile.TemporaryDirectory() as directory:
@@ -198,7 +215,7 @@ class ConformanceSuite:
 
         subject = f"resumed at step {saved_steps} against uninterrupted"
         outcome = _find_first_differing_step(subject, difference, range(saved_steps, 2 * saved_steps))
-        if outcome.status == "passed" and not cycle:
+        if outcome.status == "passed" and not period:
             return CheckOutcome("skipped", f"equal in the first steps, but {_long_sync_period_hint(strategy)}")
         return _add_advice_on_mismatch(
             outcome, lambda: "Some state is not checkpointed. Hooks list such attributes in `saved`."
@@ -214,17 +231,22 @@ class ConformanceSuite:
         if self._has_unavoidable_randomness:
             return CheckOutcome("skipped", f"{subject}: the loss draws random numbers even in eval mode")
 
-        def difference(steps: int) -> tuple[str, float] | None:
+        def difference(steps: int) -> _Mismatch | None:
             left = actual(steps)
             right = expected(steps)
             if self.tolerance is None:
                 return _first_differing_parameter(left, right, self._reference_run(steps).tolerances)
-            close = (name for name in right if torch.allclose(left[name], right[name], self.tolerance, self.tolerance))
-            return _first_differing_parameter(left, right, dict.fromkeys(close, math.inf))
+            tolerances = {}
+            for name in right:
+                if torch.allclose(left[name], right[name], rtol=self.tolerance, atol=self.tolerance):
+                    tolerances[name] = math.inf  # close in each element, whatever the L2 distance
+            return _first_differing_parameter(left, right, tolerances)
 
+        # Rounding errors grow with each step, so a shorter run may show what a long one hides.
         steps = self.steps
-        while self.tolerance is None and not self._reference_run(steps).is_conclusive:  # rounding errors grow with time
-            if (steps := steps // 2) == 0:
+        while self.tolerance is None and not self._reference_run(steps).is_conclusive:
+            steps //= 2
+            if steps == 0:
                 return CheckOutcome("skipped", f"{subject}: rounding hides the updates; use float32 or more steps")
         return _find_first_differing_step(f"{subject}, {steps} step(s)", difference, range(steps))
 
@@ -247,7 +269,7 @@ class ConformanceSuite:
             strategy=strategy, task=task, steps=steps, batch=self.batch, seed=self.seed, checkpoints=checkpoints
         )
         trainer.check(workers, self.seed)
-        task.weights = {}
+        task.weights = {}  # the task is reused, and a run that stops early must not leave earlier weights
         record = SimulatedEngine().run(
             trainer, self.cluster, workers=workers, services=placement.services, seed=self.seed
         )
@@ -324,7 +346,9 @@ class ConformanceSuite:
             return "cost() omits the messages of sync_batch_norm"
         if strategy.data_shard(0, self.workers)[1] < self.workers and self._has_varying_shapes():
             return "it sends activations, and the shapes of the batches vary"
-        return "the task cannot be traced" if self._traced_workload is None else None
+        if self._traced_workload is None:
+            return "the task cannot be traced"
+        return None
 
     def _has_varying_shapes(self) -> bool:
         batches = self.task.batches(0, 1, 1, self.seed)
@@ -337,11 +361,14 @@ class ConformanceSuite:
 
 
 def _add_advice_on_mismatch(outcome: CheckOutcome, advice: Callable[[], str]) -> CheckOutcome:
-    return replace(outcome, message=f"{outcome.message}\n  {advice()}") if outcome.status == "differs" else outcome
+    """Append advice to an outcome that differs. It is computed only then, since that can take further runs."""
+    if outcome.status != "differs":
+        return outcome
+    return replace(outcome, message=f"{outcome.message}\n  {advice()}")
 
 
 def _long_sync_period_hint(strategy: Strategy) -> str:
-    return f"its cycle is long; shorten its period, or give {Option('steps', strategy.steps_per_period)}"
+    return f"its period is long; shorten it, or give {Option('steps', strategy.steps_per_period)}"
 
 
 def _supports_one_worker(strategy: Strategy) -> bool:
@@ -356,34 +383,43 @@ def _run_check_catching_errors(check: Callable[[], CheckOutcome]) -> CheckOutcom
     try:
         with report_user_errors():
             return check()
+    except StrategyError as error:
+        return CheckOutcome("rejected", str(error))
+    except (PlacementError, TaskError) as error:
+        # With a cause, the error wraps an exception and is a failure. Without one, it is a deliberate refusal.
+        if error.__cause__ is None:
+            return CheckOutcome("rejected", str(error))
+        return CheckOutcome("failed", str(error))
     except GeartrainError as error:
-        is_unsupported = isinstance(error, StrategyError | PlacementError | TaskError) and error.__cause__ is None
-        return CheckOutcome("rejected" if is_unsupported or isinstance(error, StrategyError) else "failed", str(error))
+        return CheckOutcome("failed", str(error))
 
 
-def _first_differing_parameter(
-    actual: Weights, expected: Weights, tolerances: dict[str, float]
-) -> tuple[str, float] | None:
-    """Return the name and L2 distance of the first parameter that differs beyond its tolerance (default 0)."""
+def _first_differing_parameter(actual: Weights, expected: Weights, tolerances: dict[str, float]) -> _Mismatch | None:
+    """Return the first parameter that differs beyond its tolerance (default 0)."""
     for name, weight in expected.items():
         error = l2_distance(actual[name], weight) if name in actual else math.inf
         if error > tolerances.get(name, 0.0):
-            return name, error
+            return _Mismatch(name, error)
     return None
 
 
 def _find_first_differing_step(
-    subject: str, difference: Callable[[int], tuple[str, float] | None], steps: range
+    subject: str, difference: Callable[[int], _Mismatch | None], steps: range
 ) -> CheckOutcome:
     """Check whether two training runs end with the same weights; if not, find the step where they diverge.
 
     Shorter runs are used instead of snapshots, because a strategy's weights are complete only once it has finished.
     """
-    after = cache(lambda step: difference(step + 1))
-    if after(steps[-1]) is None:
+
+    @cache
+    def mismatch_after(step: int) -> _Mismatch | None:
+        return difference(step + 1)
+
+    if mismatch_after(steps[-1]) is None:
         return CheckOutcome("passed", subject)
-    step = steps[bisect.bisect_left(steps, True, key=lambda step: after(step) is not None)]
-    mismatch = after(step)
+    index = bisect.bisect_left(steps, True, key=lambda step: mismatch_after(step) is not None)
+    step = steps[index]
+    mismatch = mismatch_after(step)
     assert mismatch is not None
-    name, error = mismatch
-    return CheckOutcome("differs", f"{name} first differs in step {step}, by {error:.2g} ({subject})", step, name)
+    message = f"{mismatch.parameter} first differs in step {step}, by {mismatch.distance:.2g} ({subject})"
+    return CheckOutcome("differs", message, step, mismatch.parameter)

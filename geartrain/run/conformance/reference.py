@@ -49,7 +49,9 @@ def _perturb_weights(model: nn.Module) -> None:
 
 def l2_distance(left: Tensor, right: Tensor) -> float:
     """Return the 2-norm of the difference, or infinity if the shapes differ or it is not finite."""
-    norm = (left - right).abs().double().norm().item() if left.shape == right.shape else math.inf
+    if left.shape != right.shape:
+        return math.inf
+    norm = (left - right).abs().double().norm().item()  # abs first, since weights may be complex
     return norm if math.isfinite(norm) else math.inf
 
 
@@ -69,10 +71,15 @@ class ReferenceRun:
         self.weights = train_in_one_process(task, steps, batch, seed)
         initial = copy_weights(task.build_model(seed))
         perturbed = train_in_one_process(task, steps, batch, seed, perturb=True)
-        updates = {name: l2_distance(weight, initial[name]) for name, weight in self.weights.items()}
-        self.tolerances = {
-            name: _ROUNDING_NOISE_MARGIN * l2_distance(weight, perturbed[name]) + _UPDATE_TOLERANCE * updates[name]
-            for name, weight in self.weights.items()
-        }
-        resolved = [self.tolerances[name] < update / 10 for name, update in updates.items() if update]
-        self.is_conclusive = sum(resolved) > len(resolved) / 2
+        self.tolerances: dict[str, float] = {}
+        num_trained = 0
+        num_conclusive = 0
+        for name, weight in self.weights.items():
+            update = l2_distance(weight, initial[name])
+            rounding_noise = l2_distance(weight, perturbed[name])
+            self.tolerances[name] = _ROUNDING_NOISE_MARGIN * rounding_noise + _UPDATE_TOLERANCE * update
+            if update:
+                num_trained += 1
+                if self.tolerances[name] < update / 10:
+                    num_conclusive += 1
+        self.is_conclusive = num_conclusive > num_trained / 2

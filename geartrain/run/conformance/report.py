@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
@@ -59,7 +59,10 @@ class CheckReport(Result):
     def status(self) -> CheckStatus:
         """The overall status: "differs", "failed" or "rejected" if any check has that status, else "passed"."""
         statuses = {outcome.status for outcome in self.outcomes}
-        return next((status for status in _FAILURE_STATUSES if status in statuses), "passed")
+        for status in _FAILURE_STATUSES:
+            if status in statuses:
+                return status
+        return "passed"
 
     def __bool__(self) -> bool:
         return self.status == "passed"
@@ -67,9 +70,13 @@ class CheckReport(Result):
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         counts = Counter(outcome.status for outcome in self.outcomes)
         problems = sum(counts[status] for status in _FAILURE_STATUSES)
-        answer = f"{problems} problem(s) found" if problems else f"{counts['passed']} check(s) passed"
-        skipped = f", {counts['skipped']} skipped" if counts["skipped"] else ""
-        yield Paragraph(f"{answer}{skipped}: {self.subject}", "bold")
+        if problems:
+            headline = f"{problems} problem(s) found"
+        else:
+            headline = f"{counts['passed']} check(s) passed"
+        if counts["skipped"]:
+            headline += f", {counts['skipped']} skipped"
+        yield Paragraph(f"{headline}: {self.subject}", "bold")
         yield from self._outcome_paragraphs(_FAILURE_STATUSES, "red")
         for strategy in self.unverified:
             yield Paragraph(
@@ -77,19 +84,24 @@ class CheckReport(Result):
                 "known result. A strategy declares such special cases in `equivalences()`.",
                 "yellow",
             )
-        yield from (Paragraph(""), self._status_table(), Paragraph(""))
-        yield from (Paragraph(note, "yellow") for note in self.notes)
+        yield Paragraph("")
+        yield self._status_table()
+        yield Paragraph("")
+        for note in self.notes:
+            yield Paragraph(note, "yellow")
         yield from self._outcome_paragraphs(("skipped",), "dim")
 
     def _status_table(self) -> Table:
         """Return a row for each strategy and a column for each check."""
         statuses: dict[str, dict[str, Counter[str]]] = {}
         for outcome in self.outcomes:
-            statuses.setdefault(outcome.strategy, {}).setdefault(outcome.check, Counter())[outcome.status] += 1
+            by_check = statuses.setdefault(outcome.strategy, defaultdict(Counter))
+            by_check[outcome.check][outcome.status] += 1
         checks = list(dict.fromkeys(outcome.check for outcome in self.outcomes))
         table = Table("strategy", *checks)
         for strategy, by_check in statuses.items():
-            table.add_row(strategy, *(_format_statuses(by_check.get(check, Counter())) for check in checks))
+            cells = [_format_statuses(by_check[check]) for check in checks]
+            table.add_row(strategy, *cells)
         return table
 
     def _outcome_paragraphs(self, statuses: tuple[CheckStatus, ...], style: str) -> Iterator[Paragraph]:
@@ -122,12 +134,21 @@ class CheckReport(Result):
 
 def passed_without_reference(outcomes: Sequence[CheckOutcome], is_exact: bool) -> bool:
     """Return whether a strategy failed no check, but its multi-worker weights were never compared with a reference."""
-    references = ("equivalence", "single_process") if is_exact else ("equivalence",)
-    return not any(
-        outcome.status in _FAILURE_STATUSES or (outcome.status == "passed" and outcome.check in references)
-        for outcome in outcomes
-    )
+    references = ["equivalence"]
+    if is_exact:  # other strategies run single_process on one worker only
+        references.append("single_process")
+    for outcome in outcomes:
+        if outcome.status in _FAILURE_STATUSES:
+            return False
+        if outcome.status == "passed" and outcome.check in references:
+            return False
+    return True
 
 
 def _format_statuses(counts: Counter[str]) -> str:
-    return "\n".join(status if counts.total() == 1 else f"{count} {status}" for status, count in counts.items()) or "-"
+    if not counts:
+        return "-"
+    if counts.total() == 1:
+        (status,) = counts
+        return status
+    return "\n".join(f"{count} {status}" for status, count in counts.items())

@@ -52,7 +52,9 @@ class WeightCaptureTask(Task):
         self.autocast = task.autocast
         self.sync_batch_norm = task.sync_batch_norm
         self.kind = task.kind
-        self._disable_dropout = self._load_global_batch = self._reshuffle_other_shards = False
+        self._disable_dropout = False
+        self._load_global_batch = False
+        self._reshuffle_other_shards = False
         self.weights: Weights = {}
         self.changes: tuple[str, ...] = ()
 
@@ -86,16 +88,16 @@ class WeightCaptureTask(Task):
         losses = []
         state = copy.deepcopy(model.state_dict())
         for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
-            model.load_state_dict(state)
+            model.load_state_dict(state)  # a forward pass may update buffers
             with fork_rng(seed):
                 losses.append([self.compute_loss(model, example.map(torch.clone)).mean.detach()])
         return tensor_lists_differ(losses)
 
     def _has_random_data(self, batch: int) -> bool:
         batches = self.batches(0, 1, batch, 0)
-        draws = []
         if not isinstance(batches, ShardedBatches) or batches.source.split_batch:
             return False
+        draws = []
         for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
             with fork_rng(seed):
                 draws.append(next(batches.source.unshuffled_batches(batch)).tensors())
@@ -117,6 +119,7 @@ class WeightCaptureTask(Task):
         batches = self._task.batches(rank, num_workers, batch, seed)
         if not (self._load_global_batch and isinstance(batches, ShardedBatches)):
             return batches
+        # Every worker loads the whole global batch and slices it, so that all draw the same random transforms.
         source = replace(batches.source, data=batches.source.dataset, split_batch=_slice_samples)
         return ShardedBatches(source, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
@@ -141,14 +144,16 @@ class WeightCaptureTask(Task):
 
 
 def _slice_samples(data: Any, start: int, stop: int) -> Any:
-    num_samples = next(shape[0] for shape in Batch(data, stop).shapes if shape)
+    shapes = [shape for shape in Batch(data, stop).shapes if shape]  # scalars have no batch dimension
+    num_samples = shapes[0][0]
     return Batch(data, num_samples).slice(start, stop).data
 
 
 def tensor_lists_differ(draws: Sequence[Sequence[Tensor]]) -> bool:
     """Return whether any of the lists of tensors differs from the first."""
-    return not all(
-        torch.equal(first.to_dense().nan_to_num(), other.to_dense().nan_to_num())
-        for draw in draws[1:]
-        for first, other in zip(draws[0], draw, strict=False)
-    )
+    for draw in draws[1:]:
+        for first, other in zip(draws[0], draw, strict=False):
+            # NaN is unequal to itself, and would pass for a difference.
+            if not torch.equal(first.to_dense().nan_to_num(), other.to_dense().nan_to_num()):
+                return True
+    return False

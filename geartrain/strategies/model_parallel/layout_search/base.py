@@ -73,7 +73,8 @@ class LayoutSearch(Strategy):
         limit = self.memory_limit or default_memory_limit(placement)
         evaluator = LayoutEvaluator(workload, placement, batch, compute_model, limit)
         self.propose_layouts(evaluator)
-        if best := evaluator.best:
+        best = evaluator.best
+        if best is not None:
             return best
         if not evaluator.results:
             raise StrategyError(
@@ -146,7 +147,7 @@ class PipelineLayoutSearch(LayoutSearch):
 
     def roles(self, num_workers: int) -> Roles:
         if num_workers % (self.pp or 1):
-            valid = " or ".join(map(str, divisors(num_workers)))
+            valid = " or ".join(str(pp) for pp in divisors(num_workers))
             raise StrategyError(f"{self.name}: pp={self.pp} does not divide the {num_workers} worker(s); give {valid}")
         return Roles()
 
@@ -155,12 +156,16 @@ class PipelineLayoutSearch(LayoutSearch):
 
     def candidate_pipeline_degrees(self, evaluator: LayoutEvaluator) -> list[int]:
         """Return the numbers of stages to try: divisors of the world size into which the model can be split."""
-        max_stages = 1 + sum(block.has_single_output for block in evaluator.workload.blocks[:-1])
-        degrees = divisors(evaluator.placement.num_workers)
-        return [self.pp] if self.pp else [pp for pp in degrees if pp <= min(max_stages, _MAX_PIPELINE_STAGES)]
+        if self.pp:
+            return [self.pp]
+        cut_points = [block for block in evaluator.workload.blocks[:-1] if block.has_single_output]
+        max_stages = min(len(cut_points) + 1, _MAX_PIPELINE_STAGES)
+        return [pp for pp in divisors(evaluator.placement.num_workers) if pp <= max_stages]
 
 
 def default_memory_limit(placement: Placement, num_process_groups: int = 3) -> int:
     """Return the bytes of tensors that fit on the smallest device, with a margin for errors of the prediction."""
-    device = min(map(placement.device, placement.representative_ranks), key=lambda device: device.memory)
-    return usable_memory(device, num_process_groups) - round((1 - TIGHT_MEMORY_FRACTION) * device.memory)
+    devices = [placement.device(rank) for rank in placement.representative_ranks]
+    smallest = min(devices, key=lambda device: device.memory)
+    margin = round((1 - TIGHT_MEMORY_FRACTION) * smallest.memory)
+    return usable_memory(smallest, num_process_groups) - margin

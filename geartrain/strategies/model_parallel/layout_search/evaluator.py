@@ -6,8 +6,6 @@ import math
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from itertools import takewhile
-from typing import NamedTuple
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import ComputeModel
@@ -18,7 +16,8 @@ from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.search_space import candidate_accumulation_rounds
 
 
-class EvaluatedLayout(NamedTuple):
+@dataclass(frozen=True)
+class EvaluatedLayout:
     """A parallel layout with its predicted seconds per step and the highest peak tensor bytes of any rank."""
 
     strategy: Parallel
@@ -72,20 +71,20 @@ class LayoutEvaluator:
         variants = [with_microbatches(strategy, count) for count in counts]
         if self.fits_in_memory(variants[0]):
             return variants[0]
-        return (
-            variants[bisect_left(variants, True, key=self.fits_in_memory)]
-            if self.fits_in_memory(variants[-1])
-            else None
-        )
+        if not self.fits_in_memory(variants[-1]):
+            return None
+        return variants[bisect_left(variants, True, key=self.fits_in_memory)]
 
     def fit_with_gradient_accumulation(self, strategy: Parallel) -> Parallel | None:
         """Return the pipeline with the fewest gradient accumulation rounds above 1 that fits in memory, or None."""
         counts = candidate_accumulation_rounds(strategy.num_microbatches or 1, strategy.pp)
-        variants = (replace(strategy, pipeline_rounds=rounds) for rounds in reversed(counts))
-        fitting = list(
-            takewhile(self.fits_in_memory, variants)
-        )  # short rounds come first, because they are quick to predict
-        return fitting[-1] if fitting else None
+        fitting = None
+        for rounds in reversed(counts):  # short rounds come first, because they are quick to predict
+            variant = replace(strategy, pipeline_rounds=rounds)
+            if not self.fits_in_memory(variant):
+                break
+            fitting = variant
+        return fitting
 
     @property
     def best(self) -> EvaluatedLayout | None:
@@ -96,9 +95,12 @@ class LayoutEvaluator:
     @property
     def best_step_seconds(self) -> float:
         """The step time of the fastest parallel layout that fits in memory; infinite if there is none."""
-        return best.seconds if (best := self.best) else math.inf
+        best = self.best
+        return best.seconds if best else math.inf
 
 
 def with_microbatches(strategy: Parallel, count: int) -> Parallel:
     """Return `strategy` with `count` micro-batches, leaving the option unset for one without a pipeline."""
-    return replace(strategy, num_microbatches=count if count * strategy.pp > 1 else None)
+    if count == 1 and strategy.pp == 1:
+        return replace(strategy, num_microbatches=None)
+    return replace(strategy, num_microbatches=count)

@@ -3,6 +3,9 @@
     best[layer, option, budget] = seconds[layer, option] + min over previous options of
         best[layer - 1, previous, budget - memory[layer, option]] + switch_seconds[previous, option]
 
+Memory is rounded to levels, so a solution can exceed its budget by up to half a level per layer. Callers must check
+the memory of the solution that they take.
+
 Source: Miao et al., Galvatron (2022, arXiv 2211.13878). OSDP's code uses it without switching costs.
 """
 
@@ -45,20 +48,30 @@ class PerLayerKnapsackSolver:
         max_budget: float = math.inf,
         max_levels: int = 1024,
     ) -> None:
-        spare = max(0.0, max_budget - sum(map(min, memory)))
-        unit = max(1.0, min(spare, sum(max(row) - min(row) for row in memory)) / max_levels)
+        # Each layer needs at least its smallest option, so only the memory beyond that is divided into levels.
+        min_memory = sum(min(row) for row in memory)
+        spare = max(0.0, max_budget - min_memory)
+        memory_range = sum(max(row) - min(row) for row in memory)
+        unit = max(1.0, min(spare, memory_range) / max_levels)
         self._levels = [np.rint(np.subtract(row, min(row)) / unit).astype(int) for row in memory]
+        max_level = sum(row.max() for row in self._levels)
+        num_levels = 1 + int(min(spare / unit, max_level))
+
+        # One table for each layer, shaped (options, levels): the least time up to that layer.
         self._switch_seconds = switch_seconds
         self._tables = list[NDArray[np.float64]]()
-        num_levels = 1 + int(min(spare / unit, sum(row.max() for row in self._levels)))
         for times, levels in zip(seconds, self._levels, strict=True):
             table = np.full((len(times), num_levels), np.inf)
-            for option, before in enumerate(np.broadcast_to(self._min_seconds_of_earlier_layers(), table.shape)):
-                table[option, levels[option] :] = before[: max(0, num_levels - levels[option])] + times[option]
+            earlier = np.broadcast_to(self._min_seconds_of_earlier_layers(), table.shape)
+            for option, level in enumerate(levels):
+                table[option, level:] = earlier[option, : max(0, num_levels - level)] + times[option]
             self._tables.append(table)
+
         best = self._tables[-1].min(axis=0) if self._tables else np.zeros(1)
-        self._improving_levels = np.flatnonzero(-np.diff(best, prepend=np.inf) > _RELATIVE_TOLERANCE * np.abs(best))
-        self.budgets: list[float] = (sum(map(min, memory)) + unit * self._improving_levels).tolist()
+        # The same times added in another order differ in their last bits, which is no improvement.
+        gains = -np.diff(best, prepend=np.inf)
+        self._improving_levels = np.flatnonzero(gains > _RELATIVE_TOLERANCE * np.abs(best))
+        self.budgets: list[float] = (min_memory + unit * self._improving_levels).tolist()
         self.seconds: list[float] = best[self._improving_levels].tolist()
 
     def _min_seconds_of_earlier_layers(self) -> NDArray[np.float64]:
@@ -66,7 +79,8 @@ class PerLayerKnapsackSolver:
             return np.zeros(1)
         if self._switch_seconds is None:
             return np.asarray(self._tables[-1].min(axis=0))
-        return np.asarray((self._tables[-1][:, None, :] + self._switch_seconds[:, :, None]).min(axis=0))
+        with_switch = self._tables[-1][:, None, :] + self._switch_seconds[:, :, None]  # (previous, option, level)
+        return np.asarray(with_switch.min(axis=0))
 
     def memory_budget_index(self, budget: float) -> int:
         """Return the index of the largest of `budgets` that does not exceed `budget`, or -1 if nothing fits."""
@@ -77,7 +91,10 @@ class PerLayerKnapsackSolver:
         level = self._improving_levels[index]
         chosen = list[int]()
         for table, levels in zip(reversed(self._tables), reversed(self._levels), strict=True):
-            switch = self._switch_seconds[:, chosen[-1]] if chosen and self._switch_seconds is not None else 0.0
-            chosen.append(int(np.argmin(table[:, level] + switch)))
-            level -= levels[chosen[-1]]
+            seconds = table[:, level]
+            if chosen and self._switch_seconds is not None:
+                seconds = seconds + self._switch_seconds[:, chosen[-1]]  # going backward, this is the next layer's
+            option = int(np.argmin(seconds))
+            chosen.append(option)
+            level -= levels[option]
         return chosen[::-1]
