@@ -23,8 +23,7 @@ import torch
 from torch import Tensor
 
 from geartrain.calibration.cpu_load import IdleHostWaiter
-from geartrain.calibration.op_recorder import build_op_timing_table
-from geartrain.calibration.op_timing import use_num_threads
+from geartrain.calibration.op_timing import build_op_timing_table, use_num_threads
 from geartrain.calibration.step_recorder import (
     RecordedOp,
     RecordedStep,

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import datetime
+import platform
 import statistics
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
 from torch import nn
 
-from geartrain.calibration.op_recorder import ExecutedOp, OpRecorder, build_op_timing_table
 from geartrain.common.errors import TaskError
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
-from geartrain.perf.capture.op_cost import ZERO_COST
+from geartrain.perf.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
 from geartrain.perf.compute.models import OpCost
 from geartrain.perf.compute.op_table import OpSignature, OpTimingEntry, TimingTable
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 
 _WARMUP_STEPS = 2  # not timed: they fault in memory, select kernels and create optimizer state
+
+
+def build_op_timing_table(
+    *, num_threads: int, description: str, entries: Mapping[OpSignature, OpTimingEntry]
+) -> TimingTable:
+    """Return a table of measured operator times, labeled with this host and today's date."""
+    host = f"{platform.node()} ({platform.machine()}), torch {torch.__version__}"
+    return TimingTable(host, datetime.date.today().isoformat(), num_threads, description, entries)
 
 
 @contextmanager

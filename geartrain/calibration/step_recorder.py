@@ -21,11 +21,10 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from geartrain.calibration.op_recorder import ExecutedOp, OpRecorder
 from geartrain.common.torch_compat import in_backward
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.capture.compute_accounting import is_op_timing_paused
-from geartrain.perf.capture.op_cost import ZERO_COST
+from geartrain.perf.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
 from geartrain.perf.cluster.files import local_cluster
 from geartrain.perf.compute.models import OpCost
 from geartrain.training.core.context import Context

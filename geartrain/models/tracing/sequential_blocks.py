@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
 from geartrain.models.tracing.meta_device import MetaShapeCache
-from geartrain.perf.capture.model_blocks import BlockDataflowTracer, block_names, tied_parameter_names
+from geartrain.perf.capture.block_tracer import trace_forward
+from geartrain.perf.capture.model_blocks import block_names, tied_parameter_names
 from geartrain.perf.workload.spec import Block
 from geartrain.training.task.definition import Task
 
@@ -26,7 +28,8 @@ def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Blo
     if names is None:
         return _infer_sequential_blocks(task, model, inputs)
     submodules = dict(model.named_modules())
-    if unknown := [name for name in names if name not in submodules]:
+    unknown = [name for name in names if name not in submodules]
+    if unknown:
         blocks = ", ".join(block_names(model)) or "none"
         raise TaskError(
             f"split_points of task {task.name!r} names {unknown[0]!r}, but its model has no such submodule.\n"
@@ -38,44 +41,42 @@ def sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Blo
 
 def _infer_sequential_blocks(task: Task, model: nn.Module, inputs: Tensor) -> tuple[Block, ...]:
     names = block_names(model)
+    if not names:
+        return ()
     try:
-        return _trace_block_specs(task, model, names, inputs) if names else ()
+        return _trace_block_specs(task, model, names, inputs)
     except TaskError:
         return ()
 
 
 def _trace_block_specs(task: Task, model: nn.Module, names: Sequence[str], inputs: Tensor) -> tuple[Block, ...]:
+    """Return one block for each module. Raises `TaskError` unless each takes only the previous one's output."""
+    with MetaShapeCache(), torch.no_grad():
+        trace = trace_forward(model, names, lambda: model(inputs), inputs)
+    if not trace.is_chain or [call.name for call in trace.calls] != list(names):
+        raise TaskError(
+            f"the split points of task {task.name!r} do not form a chain: each module must run once, in this order, "
+            "on the output of the previous one (the first on the inputs), "
+            "and the model must return the output of the last.\n"
+            f"  split points: {', '.join(names)}"
+        )
+
     blocks = []
-    depends_on_parameters = False
-    for name, output in zip(names, _trace_sequential_outputs(task.name, model, names, inputs), strict=True):
+    for call in trace.calls:
+        name = call.name
+        output = call.output
         if output.dim() < 1 or len(output) != len(inputs):
             raise TaskError(f"{task.name}: {name!r} returns shape {tuple(output.shape)}; expected the batch in dim 0")
         if name != names[-1] and not output.is_floating_point():
             raise TaskError(f"{task.name}: {name!r} returns {output.dtype}, which cannot have a gradient")
-        depends_on_parameters |= any(True for _ in model.get_submodule(name).parameters())
         block = Block(
             modules=(name,),
             shape=tuple(output.shape[1:]),
             dtype=str(output.dtype).removeprefix("torch."),
             element_size=output.element_size(),
             # Every stage computes a leading `Flatten` or the like from the batch, so there is nothing to send yet.
-            has_single_output=depends_on_parameters,
+            has_single_output=bool(call.dependencies),
             tied_parameters=tied_parameter_names(model, (name,)),
         )
         blocks.append(block)
     return tuple(blocks)
-
-
-def _trace_sequential_outputs(task: str, model: nn.Module, names: Sequence[str], inputs: Tensor) -> list[Tensor]:
-    """Return each module's output. Raises `TaskError` unless each takes only the previous output."""
-    version = inputs._version
-    with MetaShapeCache():
-        flow = BlockDataflowTracer(model, lambda: model(inputs), len(inputs), names)
-    if flow.order != list(names) or not flow.are_blocks_sequential(inputs, version):
-        raise TaskError(
-            f"the split points of task {task!r} do not form a chain: each module must run once, in this order, "
-            "on the output of the previous one (the first on the inputs), "
-            "and the model must return the output of the last.\n"
-            f"  split points: {', '.join(names)}"
-        )
-    return [flow.outputs[name] for name in names]

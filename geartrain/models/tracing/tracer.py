@@ -20,7 +20,6 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import TaskError, UntraceableTaskError
-from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.usercode.stack_frames import as_user_error
 from geartrain.models.tracing.meta_device import MetaShapeCache, build_meta_model, check_models_fit_in_ram
 from geartrain.models.tracing.meta_device import OptimizerFactory as OptimizerFactory
@@ -37,7 +36,7 @@ from geartrain.perf.capture.memory_tracker import (
     tensors_in,
 )
 from geartrain.perf.capture.model_blocks import trace_blocks
-from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, dtype_key, has_cost_formula
+from geartrain.perf.capture.op_cost import ZERO_COST, ExecutedOp, OpCostCache, OpRecorder, dtype_key, has_cost_formula
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
 from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.compute.models import OpCost
@@ -146,7 +145,7 @@ class _TrainingStepTracer:
             stack.enter_context(saved_tensors_hooks(self._pack_saved_tensor, lambda tensor: tensor))
             stack.callback(self.memory.close)
             stack.enter_context(self.memory)
-            stack.enter_context(_OpTracingMode(self))
+            stack.enter_context(OpRecorder(self._record_op, costs=self._costs))
             with _FunctionTracingMode(self):
                 loss = step(self._module, samples)
             self.assign_nodes_to_current_layer(loss)
@@ -185,14 +184,18 @@ class _TrainingStepTracer:
     def assign_nodes_to_current_layer(self, value: Any) -> None:
         self._graph.assign_nodes_to_layer(value, self.current)
 
-    def record_op(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], out: Any) -> None:
-        op_cost = self._costs(func, args, kwargs, out)
-        if op_cost is not ZERO_COST:
-            self.operators[op_cost.name] = func
-            (self.current.backward if self.in_backward else self.current.forward).add(op_cost)
+    def _record_op(self, op: ExecutedOp) -> None:
+        if op.cost is ZERO_COST:
+            return
+        self.operators[op.cost.name] = op.func
+        totals = self.current.backward if self.in_backward else self.current.forward
+        totals.add(op.cost)
 
     def _record_live_bytes(self, nbytes: int) -> None:
-        (self.current.backward_live_bytes if self.in_backward else self.current.forward_live_bytes).append(nbytes)
+        if self.in_backward:
+            self.current.backward_live_bytes.append(nbytes)
+        else:
+            self.current.forward_live_bytes.append(nbytes)
 
     def _pack_saved_tensor(self, tensor: Tensor) -> Tensor:
         """Count each storage saved for backward once, and detach the tensor to avoid a reference cycle.
@@ -205,19 +208,6 @@ class _TrainingStepTracer:
             self._counted_storages.add(ref)
             self.current.activation_bytes += storage.nbytes()
         return tensor.detach()
-
-
-class _OpTracingMode(DispatchMode):
-    """Reports every operator below autograd to the tracer."""
-
-    def __init__(self, tracer: _TrainingStepTracer) -> None:
-        super().__init__()
-        self._tracer = tracer
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        out = func(*args, **(kwargs or {}))
-        self._tracer.record_op(func, args, kwargs or {}, out)
-        return out
 
 
 class _FunctionTracingMode(TorchFunctionMode):
@@ -371,14 +361,17 @@ def _with_optimizer_cost(
     """Add the optimizer's cost to a workload, traced on the second step, when its state exists."""
     parameters = [p for p in module.parameters() if p.requires_grad]
     update = optimizer(parameters)
-    counted = _OpCostTotals()
-    for count in (False, True):
+
+    def step() -> tuple[_OpCostTotals, AllocationTracker]:
         for p in parameters:
             p.grad = torch.empty_like(p) if p.is_meta else torch.ones_like(p)
-        tracker = AllocationTracker()
-        with tracker, _OpCostCounter(costs) as counter:
+        totals = _OpCostTotals()
+        with AllocationTracker() as allocations, OpRecorder(lambda op: totals.add(op.cost), costs=costs):
             update.step()
-        counted = counter.total if count else counted
+        return totals, allocations
+
+    step()
+    counted, tracker = step()
     numel = workload.num_parameters
     nbytes = workload.gradient_bytes
     state = {id(t): t.numel() * t.element_size() for t in tensors_in([*update.state.values()]) if t.numel() > 1}
@@ -393,20 +386,6 @@ def _with_optimizer_cost(
         update_operations=KernelCostFitter(_TRACE_BATCH_SIZES).fit_kernels(counted.op_costs, counted.op_costs),
         memory=workload.memory and replace(workload.memory, update=tracker.peak_bytes),
     )
-
-
-class _OpCostCounter(DispatchMode):
-    """Dispatch mode that sums the costs of all operators."""
-
-    def __init__(self, costs: OpCostCache) -> None:
-        super().__init__()
-        self.total = _OpCostTotals()
-        self._costs = costs
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        out = func(*args, **(kwargs or {}))
-        self.total.add(self._costs(func, args, kwargs or {}, out))
-        return out
 
 
 def trace_workload(

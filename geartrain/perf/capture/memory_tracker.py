@@ -173,6 +173,18 @@ def tensors_in(value: Any) -> Iterator[Tensor]:
             yield from tensors_in(item)
 
 
+def plain_tensors_in(value: Any) -> Iterator[Tensor]:
+    """Yield the tensors in a nested structure that have a storage: neither sparse ones nor tensor subclasses."""
+    for tensor in tensors_in(value):
+        if type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided:
+            yield tensor
+
+
+def tensor_storages_in(value: Any) -> list[torch.UntypedStorage]:
+    """Return the storages of the plain tensors in a nested structure."""
+    return [tensor.untyped_storage() for tensor in plain_tensors_in(value)]
+
+
 def map_tensors(value: Any, fn: Callable[[Tensor], Tensor]) -> Any:
     """Return a copy of a nested structure with `fn` applied to each tensor."""
     if isinstance(value, Tensor):

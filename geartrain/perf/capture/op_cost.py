@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import math
 import re
+import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -354,24 +355,58 @@ def _extend_cache_key_with_list(values: Sequence[Any], key_parts: list[Any]) -> 
         _extend_cache_key(values, key_parts)
 
 
+class ExecutedOp(NamedTuple):
+    """One operator call. It references the live tensors, so keeping it keeps their memory allocated.
+
+    Attributes:
+        inputs: `(args, kwargs)`.
+        input_snapshot: The result of the recorder's `snapshot` function.
+        seconds: Wall-clock time of the call on the host.
+    """
+
+    func: Any
+    inputs: Any
+    input_snapshot: Any
+    output: Any
+    cost: OpCost
+    seconds: float
+
+
+class OpRecorder(DispatchMode):
+    """Passes every operator call below autograd to `on_op`.
+
+    Args:
+        snapshot: Called with `(args, kwargs)` before the operator runs and possibly modifies them.
+        costs: A cache to share with other recorders.
+    """
+
+    def __init__(
+        self,
+        on_op: Callable[[ExecutedOp], None],
+        snapshot: Callable[[Any], Any] | None = None,
+        costs: OpCostCache | None = None,
+    ) -> None:
+        super().__init__()
+        self._on_op = on_op
+        self._snapshot = snapshot
+        self._costs = costs or OpCostCache()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        snapshot = self._snapshot((args, kwargs)) if self._snapshot else None
+        begin = time.perf_counter()
+        output = func(*args, **kwargs)
+        seconds = time.perf_counter() - begin
+        cost = self._costs(func, args, kwargs, output)
+        self._on_op(ExecutedOp(func, (args, kwargs), snapshot, output, cost, seconds))
+        return output
+
+
 ComputeTimeFn = Callable[[Sequence[OpCost]], float]
 """Function that returns the seconds a sequence of operators takes on the slowest worker."""
 
 _OP_COST_CACHE = OpCostCache()
 _recorded_costs_cache: LRUCache[tuple[OpCost, ...]] = LRUCache(4096)
-
-
-class _OpCostRecorder(DispatchMode):
-    def __init__(self) -> None:
-        super().__init__()
-        self.op_costs: list[OpCost] = []
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        out = func(*args, **(kwargs or {}))
-        op_cost = _OP_COST_CACHE(func, args, kwargs, out)
-        if op_cost is not ZERO_COST:
-            self.op_costs.append(op_cost)
-        return out
 
 
 def record_op_costs(run: Callable[[], object], *cache_key: Hashable) -> tuple[OpCost, ...]:
@@ -381,14 +416,13 @@ def record_op_costs(run: Callable[[], object], *cache_key: Hashable) -> tuple[Op
         run: Tensor code to execute.
         cache_key: Everything the costs depend on. If omitted, the result is not cached.
     """
-    return (
-        _recorded_costs_cache.get_or_compute(cache_key, lambda: _record_costs_uncached(run))
-        if cache_key
-        else _record_costs_uncached(run)
-    )
+    if not cache_key:
+        return _record_costs_uncached(run)
+    return _recorded_costs_cache.get_or_compute(cache_key, lambda: _record_costs_uncached(run))
 
 
 def _record_costs_uncached(run: Callable[[], object]) -> tuple[OpCost, ...]:
-    with redirect_op_costs_to(None), _OpCostRecorder() as recorder:
+    costs: list[OpCost] = []
+    with redirect_op_costs_to(None), OpRecorder(lambda op: costs.append(op.cost), costs=_OP_COST_CACHE):
         run()
-    return tuple(recorder.op_costs)
+    return tuple(cost for cost in costs if cost is not ZERO_COST)

@@ -164,8 +164,8 @@ class Block:
         shape: Output shape without the batch dimension. For the last block, that of the model's output.
         dtype: PyTorch name of the output dtype.
         element_size: Bytes per output element.
-        has_single_output: Whether the last module's return value is all that later blocks need from this and earlier
-            blocks. Otherwise `shape` counts the elements of everything they need.
+        has_single_output: Whether one returned tensor is all that later blocks need from this and earlier blocks.
+            Otherwise `shape` counts the elements of everything they need.
         tied_parameters: Names of parameters that other blocks also use, such as an embedding tied to the LM head.
     """
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import StrategyError
 from geartrain.models.tasks.graph.batches import NodeBatch
@@ -15,6 +13,7 @@ from geartrain.models.tasks.graph.data import NodeGraph
 from geartrain.models.tasks.graph.dry_run import build_dry_run_graph, build_dry_run_model, wrap_dry_run_errors
 from geartrain.models.tasks.graph.task import GraphTask
 from geartrain.training.task.definition import Task
+from geartrain.training.task.dropout import DropoutDisabled
 from geartrain.training.task.rng import fork_rng
 
 _RELATIVE_TOLERANCE = 1e-4
@@ -39,7 +38,7 @@ def find_subgraph_output_mismatch(
         graph = build_dry_run_graph(task.unwrap(GraphTask).graph_source.load())
         reference = build_dry_run_model(task, training)
         model = build_dry_run_model(task, training)
-        with _DropoutDisabled():
+        with DropoutDisabled():
             expected = _compute_reference_outputs(task, reference, graph)
             is_random = training and not torch.equal(
                 expected, reference(graph.features, graph.edge_index, **graph.edge_inputs)
@@ -59,8 +58,3 @@ def _compute_reference_outputs(task: Task, model: nn.Module, graph: NodeGraph) -
         outputs: Tensor = model(graph.features, graph.edge_index, **graph.edge_inputs)
         task.unwrap(GraphTask).sum_metrics(model, NodeBatch.from_mask(graph, graph.train_mask))
     return outputs
-
-
-class _DropoutDisabled(TorchFunctionMode):
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return args[0] if func is nn.functional.dropout else func(*args, **(kwargs or {}))

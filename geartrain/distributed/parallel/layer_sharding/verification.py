@@ -9,8 +9,6 @@ from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
-from torch.overrides import TorchFunctionMode
 
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup
@@ -22,6 +20,7 @@ from geartrain.distributed.parallel.layer_sharding.verification_model import (
     copy_sharing_weights,
 )
 from geartrain.perf.capture.memory_tracker import tensors_in
+from geartrain.training.task.dropout import DropoutDisabled
 
 T = TypeVar("T")
 
@@ -136,7 +135,7 @@ def _verify_training_loss(probe: VerificationModel, splits: Sequence[ModuleSplit
 
     def run(model: nn.Module) -> tuple[float, bool]:
         before = probe.rng_state()
-        with torch.no_grad(), _WithoutDropout():
+        with torch.no_grad(), DropoutDisabled():
             return probe.loss(model.train()).item(), torch.equal(before, probe.rng_state())
 
     ((expected, is_deterministic),) = _run_sharded_module_on_threads(probe, probe.model, (), 1, run)
@@ -144,15 +143,6 @@ def _verify_training_loss(probe: VerificationModel, splits: Sequence[ModuleSplit
         actual, _ = _run_sharded_module_on_threads(probe, probe.model, splits, size, run)[0]
         if not math.isclose(actual, expected, rel_tol=_LOSS_TOLERANCE, abs_tol=1e-7):
             raise SplitMismatchError(f"the loss in training mode changes from {expected:.6g} to {actual:.6g}")
-
-
-class _WithoutDropout(TorchFunctionMode):
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        if func is F.scaled_dot_product_attention:
-            positional = dict(zip(("query", "key", "value", "attn_mask", "dropout_p", "is_causal"), args, strict=False))
-            return func(**{**positional, **kwargs, "dropout_p": 0.0})
-        return args[0] if func is F.dropout else func(*args, **kwargs)
 
 
 def verify_same_layers_on_all_ranks(probe: VerificationModel, name: str) -> None:

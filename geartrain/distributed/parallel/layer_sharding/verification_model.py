@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.perf.capture.memory_tracker import tensors_in
 
 _NUM_SHARED_WEIGHT_OFFSETS = 61

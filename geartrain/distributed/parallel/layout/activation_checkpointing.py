@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
-from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.compute.host_work import host_device_copy_cost
 from geartrain.perf.layout import ParallelLayout

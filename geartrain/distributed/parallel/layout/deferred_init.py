@@ -28,9 +28,8 @@ from geartrain.distributed.parallel.layout.lazy_storage import (
     ParameterReplacer,
     WeightLoader,
     is_plain_tensor,
-    tensor_storages_in,
 )
-from geartrain.perf.capture.memory_tracker import tensors_in
+from geartrain.perf.capture.memory_tracker import tensor_storages_in, tensors_in
 
 _OVERWRITING_OPS = {"uniform_", "normal_", "fill_", "zero_", "copy_"}
 _MAX_REPLAYED_OP_CHAIN_LENGTH = 48

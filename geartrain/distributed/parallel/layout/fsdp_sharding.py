@@ -21,7 +21,6 @@ from geartrain.common.torch_compat.modules import (
     run_fsdp_post_backward,
 )
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import uneven_chunk
-from geartrain.distributed.parallel.layout.block_dependencies import BlockCall, ForwardTrace
 from geartrain.distributed.parallel.layout.fsdp_collectives import (
     FSDPUnitAllGather,
     FSDPUnitReduceScatter,
@@ -32,6 +31,7 @@ from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer
 from geartrain.distributed.parallel.layout.mesh_collectives import MeshAxisCollective
 from geartrain.distributed.parallel.layout.mesh_groups import MeshProcessGroups
 from geartrain.distributed.parallel.layout.offloading import OffloadCopyScheduler
+from geartrain.perf.capture.block_tracer import BlockCall, ForwardTrace
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.perf.capture.model_blocks import find_blocks_without_tracing
 from geartrain.perf.graph.fsdp_units import enclosing_module, fsdp_unit_modules

@@ -18,7 +18,7 @@ from torch.overrides import TorchFunctionMode
 
 from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
 from geartrain.common.torch_compat.modules import mutated_arguments
-from geartrain.perf.capture.memory_tracker import tensors_in
+from geartrain.perf.capture.memory_tracker import tensor_storages_in
 
 WeightLoader = Callable[[], Tensor]
 """Returns the full value of a parameter on the CPU. The caller must not modify it."""
@@ -37,12 +37,6 @@ def is_plain_tensor(tensor: Tensor) -> bool:
     """Return whether `tensor` is dense and fully described by its storage, dtype and strides."""
     is_special = tensor.is_nested or tensor.is_quantized or tensor.is_conj() or tensor.is_neg()
     return type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided and not is_special
-
-
-def tensor_storages_in(value: Any) -> list[UntypedStorage]:
-    """Return the storages of the dense tensors in a nested structure."""
-    dense = (t for t in tensors_in(value) if type(t) in (Tensor, nn.Parameter) and t.layout is torch.strided)
-    return [tensor.untyped_storage() for tensor in dense]
 
 
 class EvictingStorageManager(DispatchMode):

@@ -18,11 +18,12 @@ from geartrain.distributed.parallel.layer_sharding.activation_splits import (
     ContextParallelSplit,
 )
 from geartrain.distributed.parallel.layer_sharding.planner import plan_splits
-from geartrain.distributed.parallel.layout.block_dependencies import INTERNAL_TENSOR_INDEX, trace_forward
 from geartrain.distributed.parallel.layout.deferred_init import DeferredInitModel
 from geartrain.distributed.parallel.layout.fsdp_sharding import TORCH_DTYPES, compute_dtypes
 from geartrain.distributed.parallel.layout.lazy_storage import lazily_loaded_parameters
 from geartrain.distributed.parallel.layout.pipeline_stages import StagePartition, verify_partition
+from geartrain.distributed.parallel.side_effects import trace_without_side_effects
+from geartrain.perf.capture.block_tracer import ActivationRef
 from geartrain.perf.capture.memory_tracker import map_tensors
 from geartrain.perf.graph.pipeline_partition import balance_chunks
 from geartrain.perf.layout import ParallelLayout
@@ -104,7 +105,7 @@ class ModelAnalysis:
             model.register_forward_pre_hook(cast_inputs, with_kwargs=True)
         drop_activations = saved_tensors_hooks(lambda _: None, _reject_backward_inside_loss_function)
         with lazily_loaded_parameters(model, deferred.loaders, device, self._dtypes), fork_rng(0), drop_activations:
-            self.trace = trace_forward(model, self.blocks, self._example_batch_loss)
+            self.trace = trace_without_side_effects(model, self.blocks, self._example_batch_loss)
         if layout.pp > 1 and not layout.split_points:
             layout = replace(layout, split_points=self._split_by_parameter_count(num_chunks))
         self.layout = layout
@@ -165,11 +166,13 @@ class ModelAnalysis:
 
         Such uses bypass the collectives at the block's boundary, which gives the right loss but wrong gradients.
         """
-        for name in sorted(self.trace.outside_blocks):
+        for name in sorted(self.trace.params_used_between_blocks):
             if self.layout.plan_for(name).tensor != self.layout.default.tensor:
                 raise StrategyError(f"{name} is also used outside its block.\n  give it the default tensor axes")
-        reads = (read for read in self.trace.loss_dependencies if not isinstance(read, str))
-        leaking = {self.trace.calls[position].name for position, index in reads if index == INTERNAL_TENSOR_INDEX}
+        leaking = set()
+        for dependency in self.trace.loss_dependencies:
+            if isinstance(dependency, ActivationRef) and dependency.is_internal:
+                leaking.add(self.trace.calls[dependency.position].name)
         for split in self.split_plan.splits:
             if (
                 isinstance(split, ActivationSplit)

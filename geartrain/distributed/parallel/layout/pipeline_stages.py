@@ -24,15 +24,13 @@ from torch import Tensor, nn
 from geartrain.common.cache import LRUCache
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat.modules import split_input_and_weight_backward
-from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.distributed.parallel.layer_sharding.verification_model import copy_detached
-from geartrain.distributed.parallel.layout.block_dependencies import (
-    INTERNAL_TENSOR_INDEX,
+from geartrain.distributed.parallel.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.perf.capture.block_tracer import (
     ActivationRef,
     BlockCall,
     ForwardTrace,
     intercept_blocks,
-    preserve_numeric_attributes,
 )
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
@@ -66,56 +64,61 @@ class StagePartition:
     def __init__(self, model: nn.Module, blocks: Sequence[str], trace: ForwardTrace, split_points: Sequence[str]):
         self.blocks = blocks
         self.calls = trace.calls
-        names = [call.name for call in self.calls]
-        self.starts = [0, *(names.index(point) if point in names else -1 for point in split_points), len(names)]
-        if self.starts != sorted(set(self.starts)):
-            raise _pipeline_split_error(
-                f"split_points={'+'.join(split_points)} must be, in order, among {', '.join(names[1:])}"
-            )
         self.num_chunks = len(split_points) + 1
-        inputs = [set[ActivationRef]() for _ in self.starts]
-        users = self._chunks_by_tensor_name(model)
-        for position, reads in enumerate([*(call.dependencies for call in self.calls), trace.loss_dependencies]):
-            for read in reads:
-                if isinstance(read, str):
-                    users[read].add(self.chunk_of_block_call(position))
-                else:
-                    for chunk in range(self.chunk_of_block_call(read[0]), self.chunk_of_block_call(position)):
-                        inputs[chunk + 1].add(read)
-        self.inputs = [sorted(activations) for activations in inputs]
+        self.starts = self._find_chunk_starts(split_points)
+        self.inputs = [trace.activations_crossing(start) for start in self.starts[:-1]]
+        self.inputs.append([])
+
+        users = self._chunks_using_tensors(model, trace)
+        # A tensor that no chunk uses must still be saved by one.
         self.chunks_of = {name: sorted(chunks) or [0] for name, chunks in users.items()}
         for name in trace.changed_buffers:
             if len(users[name]) != 1:
                 raise _pipeline_split_error(
                     f"the buffer {name} changes in training and does not belong to a single stage"
                 )
-        for point, activations in zip(split_points, self.inputs[1:], strict=False):
-            if not activations:
-                raise _pipeline_split_error(f"nothing that is computed before {point} is used after it")
-            if leaks := [names[position] for position, index in activations if index == INTERNAL_TENSOR_INDEX]:
-                raise _pipeline_split_error(
-                    f"a later stage uses a tensor that {leaks[0]} does not return, e.g. an auxiliary loss"
-                )
+        for point, activations in zip(split_points, self.inputs[1:-1], strict=True):
+            self._check_activations_can_be_sent(point, activations)
 
-    def _chunks_by_tensor_name(self, model: nn.Module) -> dict[str, set[int]]:
+    def _find_chunk_starts(self, split_points: Sequence[str]) -> list[int]:
+        names = [call.name for call in self.calls]
+        if set(split_points) <= set(names):
+            starts = [0, *(names.index(point) for point in split_points), len(names)]
+            if starts == sorted(set(starts)):
+                return starts
+        raise _pipeline_split_error(
+            f"split_points={'+'.join(split_points)} must be, in order, among {', '.join(names[1:])}"
+        )
+
+    def _chunks_using_tensors(self, model: nn.Module, trace: ForwardTrace) -> dict[str, set[int]]:
+        """Return, for each parameter and buffer, the chunks that read it or run a block that holds it."""
         names = {id(tensor): name for name, tensor in (*model.named_parameters(), *model.named_buffers())}
         chunks = {name: set[int]() for name in names.values()}
         for position, call in enumerate(self.calls):
             block = model.get_submodule(call.name)
             for tensor in (*block.parameters(), *block.buffers()):
                 chunks[names[id(tensor)]].add(self.chunk_of_block_call(position))
+        for position, dependency in trace.reads():
+            if isinstance(dependency, str):
+                chunks[dependency].add(self.chunk_of_block_call(position))
         return chunks
 
+    def _check_activations_can_be_sent(self, split_point: str, activations: Sequence[ActivationRef]) -> None:
+        if not activations:
+            raise _pipeline_split_error(f"nothing that is computed before {split_point} is used after it")
+        for activation in activations:
+            if activation.is_internal:
+                block = self.calls[activation.position].name
+                raise _pipeline_split_error(
+                    f"a later stage uses a tensor that {block} does not return, e.g. an auxiliary loss"
+                )
+
     def chunk_of_block_call(self, position: int) -> int:
-        """Return the pipeline chunk that runs the `position`-th block call of forward. The loss is in the last
-        chunk.
-        """
+        """Return the chunk that runs the block call at `position`. The loss is in the last chunk."""
         return min(bisect_right(self.starts, position), self.num_chunks) - 1
 
     def check_block_call_order(self, position: int, name: str) -> BlockCall:
-        """Return the traced forward pass's `position`-th block call. Raise `StrategyError` if it is not to block
-        `name`.
-        """
+        """Return the traced call at `position`. Raise `StrategyError` if it is not a call of the block `name`."""
         if position >= len(self.calls) or self.calls[position].name != name:
             raise _pipeline_split_error(f"the order of its blocks varies between batches, at {name}")
         return self.calls[position]
@@ -209,15 +212,17 @@ class PipelineChunkRunner:
             return self._placeholder_output(state, position)
         output = run()
         for index, tensor in enumerate(tensors_in(output)):
-            if (position, index) in state.required_activations:  # cloned, since later code may modify it in place
-                state.activations[position, index] = tensor.clone(memory_format=torch.contiguous_format)
+            activation = ActivationRef(position, index)
+            if activation in state.required_activations:  # cloned, since later code may modify it in place
+                state.activations[activation] = tensor.clone(memory_format=torch.contiguous_format)
         return output
 
     def _placeholder_output(self, state: _ChunkForwardState, position: int) -> Any:
         indices = {id(meta): index for index, meta in enumerate(tensors_in(state.output_templates[position]))}
 
         def substitute(meta: Tensor) -> Tensor:
-            if (received := state.activations.get((position, indices[id(meta)]))) is not None:
+            received = state.activations.get(ActivationRef(position, indices[id(meta)]))
+            if received is not None:
                 return received.clone()
             with uncharged():
                 return make_placeholder_tensor(meta, self._device).contiguous()

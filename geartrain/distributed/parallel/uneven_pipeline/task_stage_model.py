@@ -10,8 +10,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from geartrain.distributed.parallel.buffers import preserved_buffers
-from geartrain.distributed.parallel.layout.block_dependencies import intercept_blocks, preserve_numeric_attributes
 from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer, lazily_loaded_parameters
 from geartrain.distributed.parallel.layout.model_analysis import ModelAnalysis, build_meta_model
 from geartrain.distributed.parallel.layout.pipeline_stages import (
@@ -21,8 +19,10 @@ from geartrain.distributed.parallel.layout.pipeline_stages import (
     check_stage_output_shape,
     make_placeholder_tensor,
 )
+from geartrain.distributed.parallel.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageModel
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import PipelineChunkPlacement
+from geartrain.perf.capture.block_tracer import intercept_blocks
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.perf.layout import BlockPlan, ParallelLayout

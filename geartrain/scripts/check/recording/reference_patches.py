@@ -11,6 +11,8 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.utils.data import BatchSampler, DataLoader
 
+from geartrain.training.task.dropout import disable_dropout_in_process
+
 
 def scale_loader_batches(factor: int) -> None:
     """Multiply the batch size of each `DataLoader`, so that one rank consumes the global batch of `factor` ranks."""
@@ -42,12 +44,6 @@ def set_initial_loss_scale(scale: float) -> None:
 
 def disable_dropout_and_batch_statistics() -> None:
     """Globally disable dropout, and give batch norm mean 0 and variance 1. Both depend on how a batch is split."""
-    attention = F.scaled_dot_product_attention
-
-    def attention_without_dropout(*args: Any, **kwargs: Any) -> Tensor:
-        kwargs.pop("dropout_p", None)
-        arguments: list[Any] = [0.0 if position == 4 else value for position, value in enumerate(args)]
-        return attention(*arguments, **kwargs)
 
     def normalize_with_fixed_statistics(layer: Any, input: Tensor) -> Tensor:
         like = input if layer.weight is None else layer.weight
@@ -55,8 +51,6 @@ def disable_dropout_and_batch_statistics() -> None:
         variance = like.new_ones(layer.num_features)
         return F.batch_norm(input, mean, variance, layer.weight, layer.bias, training=False, eps=layer.eps)
 
-    vars(F)["scaled_dot_product_attention"] = attention_without_dropout
-    for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout"):
-        setattr(F, name, lambda input, *args, **kwargs: input)
+    disable_dropout_in_process()
     for layer_class in (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm):
         setattr(layer_class, "forward", normalize_with_fixed_statistics)  # noqa: B010  (as above)

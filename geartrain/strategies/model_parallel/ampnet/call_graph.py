@@ -15,8 +15,8 @@ from torch import Tensor, fx, nn
 from torch.fx.proxy import GraphAppendingTracer, TraceError
 
 from geartrain.common.torch_compat import FakeTensorMode
-from geartrain.distributed.parallel.buffers import preserved_buffers
-from geartrain.distributed.parallel.layout.block_dependencies import intercept_blocks, preserve_numeric_attributes
+from geartrain.distributed.parallel.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.perf.capture.block_tracer import intercept_blocks
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.strategy_api import Batch, StrategyError, Task
 from geartrain.training.task.rng import fork_rng

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.strategies.model_parallel.ampnet.call_graph import (
     SubmoduleCallGraph,
     trace_submodule_calls,

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
-from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.perf.capture.op_cost import record_op_costs
 from geartrain.strategies.model_parallel.ampnet.call_graph import (
     SubmoduleCallGraph,

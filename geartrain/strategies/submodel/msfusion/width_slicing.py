@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.distributed.parallel.buffers import preserved_buffers
+from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.perf.capture.tp_analysis import is_linear, output_dim
 from geartrain.strategies.submodel.msfusion.channel_tracer import (
     FIXED_CHANNEL_ID,
