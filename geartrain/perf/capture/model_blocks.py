@@ -90,26 +90,26 @@ def trace_blocks(model: nn.Module, run: Callable[[], Any], samples: int) -> tupl
 
     blocks: list[Block] = []
     for name, end in zip(first_calls, boundaries[1:], strict=True):
-        block = _describe_block(trace, name, end, samples)
-        if not blocks or (_has_parameters(model, block) and _has_parameters(model, blocks[-1])):
+        block = _describe_block(model, trace, name, end, samples)
+        if not blocks or (_has_parameters(model, [name]) and _has_parameters(model, blocks[-1].modules)):
             blocks.append(block)
         else:
             blocks[-1] = replace(block, modules=(*blocks[-1].modules, name))
     return tuple(replace(block, tied_parameters=tied_parameter_names(model, block.modules)) for block in blocks)
 
 
-def _has_parameters(model: nn.Module, block: Block) -> bool:
-    return any(list(model.get_submodule(name).parameters()) for name in block.modules)
+def _has_parameters(model: nn.Module, names: Collection[str]) -> bool:
+    return any(list(model.get_submodule(name).parameters()) for name in names)
 
 
-def _describe_block(trace: ForwardTrace, name: str, end: int, samples: int) -> Block:
+def _describe_block(model: nn.Module, trace: ForwardTrace, name: str, end: int, samples: int) -> Block:
     """Describe the module `name` and what it hands to the call at position `end`, or the model's output if none."""
     is_last = end == len(trace.calls)
     single_output = None
     if is_last:
         outputs = [tensor for tensor in trace.result if _is_batch_first(tensor, samples)]
     else:
-        single_output = _single_output(trace, end)
+        single_output = _single_output(model, trace, end)
         if single_output is None:
             outputs = [tensor for tensor in trace.live_tensors(end) if _is_batch_first(tensor, samples)]
         else:
@@ -136,15 +136,15 @@ def _describe_block(trace: ForwardTrace, name: str, end: int, samples: int) -> B
     )
 
 
-def _single_output(trace: ForwardTrace, position: int) -> Tensor | None:
+def _single_output(model: nn.Module, trace: ForwardTrace, position: int) -> Tensor | None:
     """Return the activation that crosses a split before `position`, if it is the only one."""
     crossing = trace.activations_crossing(position)
     if len(crossing) != 1 or crossing[0].is_internal:
         return None
     before = {call.name for call in trace.calls[:position]}
     after = {call.name for call in trace.calls[position:]}
-    if before & after:
-        return None  # training can split here, but a workload assigns all costs of a block to one stage
+    if _has_parameters(model, before & after):
+        return None  # training can split here, but a workload would count the block's weights on one stage only
     return trace.meta_tensor(crossing[0])
 
 
