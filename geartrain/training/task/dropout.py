@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import partial, update_wrapper
 from typing import Any
 
 from torch import Tensor
@@ -39,7 +39,8 @@ class DropoutDisabled(TorchFunctionMode):
 def disable_dropout_in_process() -> None:
     """Disable the same dropout for good, in all threads and in nested calls too. For a process that runs one script."""
     for name in _FUNCTION_NAMES:
-        setattr(F, name, partial(_call_without_dropout, name, getattr(F, name)))
+        original = getattr(F, name)
+        setattr(F, name, update_wrapper(partial(_call_without_dropout, name, original), original))
 
 
 def _call_without_dropout(name: str, function: Callable[..., Tensor], /, *args: Any, **kwargs: Any) -> Any:

@@ -1,0 +1,34 @@
+"""Both scopes turn off the same dropout."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+from geartrain.training.task.dropout import DropoutDisabled, disable_dropout_in_process
+
+
+def assert_no_dropout():
+    x = torch.randn(2, 3, 4, 4)
+    assert nn.Sequential(nn.Dropout(0.9), nn.Dropout2d(0.9), nn.AlphaDropout(0.9))(x).equal(x)
+    expected = F.scaled_dot_product_attention(x, x, x, is_causal=True)
+    assert F.scaled_dot_product_attention(x, x, x, None, 0.9, True).equal(expected)
+    assert F.scaled_dot_product_attention(x, x, x, dropout_p=0.9, is_causal=True).equal(expected)
+
+
+def test_dropout_is_off_only_inside_the_block():
+    with DropoutDisabled():
+        assert_no_dropout()
+    with pytest.raises(AssertionError):
+        assert_no_dropout()
+
+
+def test_dropout_is_off_in_nested_calls_of_the_process(monkeypatch):
+    for name in dir(F):
+        if "dropout" in name or "attention" in name:
+            monkeypatch.setattr(F, name, getattr(F, name))  # restores it after the test
+    disable_dropout_in_process()
+    assert_no_dropout()
+    attention = nn.MultiheadAttention(4, 2, dropout=0.9)
+    x = torch.randn(5, 2, 4)
+    assert attention(x, x, x)[0].equal(attention(x, x, x)[0])
