@@ -1,10 +1,17 @@
 """The public names. Type checkers and lazy-loader both read this file; the latter requires relative imports."""
 
+from .calibration.calibrate import calibrate as calibrate
+from .calibration.doctor.doctor import doctor as doctor
+from .calibration.doctor.report import DoctorReport as DoctorReport
+from .calibration.profile import profile_device as profile_device
+from .calibration.result import Calibration as Calibration
 from .models.tasks.graph.task import GraphTask as GraphTask
 from .models.tasks.sparse_linear.task import SparseLinearTask as SparseLinearTask
 from .models.tasks.spiking.network import LIFNeuron as LIFNeuron
 from .models.tasks.spiking.task import SpikingTask as SpikingTask
 from .models.tracing.traceable_model import Model as Model
+from .papers.reproduce import Reproduction as Reproduction
+from .papers.reproduce import reproduce as reproduce
 from .perf.cluster import Cluster as Cluster
 from .perf.workload.spec import Workload as Workload
 from .planning.operator_analysis import OperatorAnalysis as OperatorAnalysis
@@ -12,6 +19,7 @@ from .planning.operator_analysis import analyze_operators as analyze_operators
 from .planning.plan import plan as plan
 from .planning.plan_many import plan_many as plan_many
 from .planning.result import PlanResult as PlanResult
+from .planning.run_tables.predict_runs import predict_runs as predict_runs
 from .planning.sweep.sweep import sweep as sweep
 from .report.combined_page import combine_reports as combine_reports
 from .report.trackers import export as export
@@ -28,6 +36,8 @@ from .run.train.train_many import train_many as train_many
 from .scripts.check.check import check_script as check_script
 from .scripts.check.report import ScriptCheckReport as ScriptCheckReport
 from .scripts.init import init as init
+from .scripts.result import ScriptRun as ScriptRun
+from .scripts.run_script import run_script as run_script
 from .scripts.simulate import simulate as simulate
 from .strategies.compressed.compressed import Compressed as Compressed
 from .strategies.compressed.gtop_k import GTopK as GTopK

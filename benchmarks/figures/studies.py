@@ -1,4 +1,4 @@
-"""Plots for docs/explanation/studies, drawn with the prediction functions of `geartrain validate`.
+"""Plots for docs/explanation/studies, drawn with the prediction functions of `geartrain reproduce`.
 
 Published values come from geartrain/papers/studies/*.toml.
 """

@@ -32,8 +32,8 @@ class BenchmarkSequence:
         return tuple(program(ctx) for program in self.programs)
 
 
-class BenchmarkInterrupted(Exception):
-    """Raised when Ctrl-C interrupts a benchmark."""
+class BenchmarkInterrupted(KeyboardInterrupt):
+    """Raised when Ctrl-C interrupts the ranks of a benchmark."""
 
 
 class BenchmarkRunner(ABC):

@@ -1,208 +1,202 @@
-"""Build a cluster description from hardware benchmarks, and check how well it predicts collective times.
-
-    devices -> rank pairs -> topology -> collectives -> fitted cluster -> the same collectives, simulated
-                                         (on a single host, also contention between ranks)
-
-Source: the interconnect part of Ren, Yoo and Hoisie, "Performance Analysis of Deep Learning Workloads on Leading-edge
-Systems" (2019, arXiv 1905.08764): collectives by size, reported as bus bandwidth. Differs from the paper: they measured
-all-reduce and broadcast with NCCL's tests from 1 MB to 1 GB, and fitted nothing.
-"""
+"""Implements `geartrain.calibrate`, which measures a cluster's network and devices."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
-from dataclasses import dataclass
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
 
-from geartrain.calibration.benchmark_runners import BenchmarkRunner, BenchmarkSequence
-from geartrain.calibration.budget import VIRTUAL_CLOCK_BUDGET, MeasurementBudget
-from geartrain.calibration.cluster_builder import CalibrationData, build_cluster, round_for_cluster_file
-from geartrain.calibration.collective_benchmark import (
-    CollectiveBenchmark,
-    collectives_to_benchmark,
-    merge_rank_timings,
-)
-from geartrain.calibration.device_benchmark import MEASURED_DTYPES, DeviceBenchmark, DeviceThroughput
-from geartrain.calibration.host_contention import ContentionBenchmark, fit_contention
-from geartrain.calibration.host_info import RankHostInfo, collect_host_info
-from geartrain.calibration.p2p_benchmark import (
-    PingPongBenchmark,
-    RankPair,
-    RoundTripTimes,
-    SharedLinkBenchmark,
-    all_rank_pairs,
-    estimate_links,
-    initial_rank_pairs_to_benchmark,
-)
-from geartrain.calibration.topology_fit import (
-    INFINITE_TOLERANCE,
-    fit_multi_device_nodes,
-    fit_single_device_nodes,
-    tolerance_from_noise,
-)
+from geartrain.calibration.benchmark_runners import BenchmarkRunner, EngineBenchmarkRunner, LauncherBenchmarkRunner
+from geartrain.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET, VIRTUAL_CLOCK_BUDGET, MeasurementBudget
+from geartrain.calibration.measurement import measure_cluster
+from geartrain.calibration.op_timing import measure_op_timing_table
+from geartrain.calibration.result import Calibration
+from geartrain.calibration.stages import stage_progress
+from geartrain.common.aliases import accepts_ranks
+from geartrain.common.errors import ConfigurationError, PlacementError, UnitError, UnknownNameError
+from geartrain.common.options import Option, Placeholder
+from geartrain.common.units import parse_size
+from geartrain.engines.emulated.accuracy import describe_emulation_accuracy
+from geartrain.engines.launch.launcher_env import detect_launcher
+from geartrain.engines.real.engine import RealEngine
+from geartrain.engines.real.script_context import script_context
 from geartrain.engines.simulated.engine import SimulatedEngine
-from geartrain.perf.cluster.fields import DataType
-from geartrain.perf.cluster.measurements import CollectiveTime
-from geartrain.perf.cluster.spec import Cluster
+from geartrain.models.tasks.registry import get_task
+from geartrain.perf.cluster import Cluster, Placement, load_cluster, local_cluster
+from geartrain.perf.compute.models import Roofline
+from geartrain.report.progress import ProgressOption
 
-StageReporter = Callable[[str], AbstractContextManager[object]]
-"""Progress callback: takes the description of a stage and returns a context manager to run it in."""
-
-
-@dataclass(frozen=True)
-class CollectivePrediction:
-    """The measured time of a collective and its simulated time on the fitted cluster, in seconds."""
-
-    measured: CollectiveTime
-    simulated_seconds: float
-
-    @property
-    def relative_error(self) -> float:
-        """Relative error of the simulated time against the measured median."""
-        return self.simulated_seconds / self.measured.time - 1 if self.measured.time else 0.0
-
-    @property
-    def error_vs_fastest_repeat(self) -> float:
-        """Relative error of the simulated time against the fastest measurement, which host load affects least."""
-        return self.simulated_seconds / self.measured.min_time - 1 if self.measured.min_time else 0.0
+_ENGINES = ("real", "emulated", "simulated")
+_DEFAULT_SIZES = "4 KiB,64 KiB,1 MiB,16 MiB"
+_QUICK_SIZES = "64 KiB,1 MiB"
+_DEFAULT_LOCAL_WORKERS = 2
+_MAX_DEFAULT_WORKERS = 8  # for an emulated or simulated cluster
+_NUM_NETWORK_STAGES = 3
+_OP_TIMING_BATCH_SIZE = 32
 
 
-@dataclass(frozen=True)
-class Calibration:
-    """A cluster description fitted to benchmarks, with its predictions of the measured collective times.
-
-    Attributes:
-        cluster: Fitted cluster, including the measurements and the origin of each constant.
-        predictions: One entry per collective and size.
-        notes: Caveats about the measurements.
-    """
-
-    cluster: Cluster
-    predictions: tuple[CollectivePrediction, ...]
-    notes: tuple[str, ...]
-
-
+@accepts_ranks
 def calibrate(
-    site: BenchmarkRunner,
     *,
-    sizes: Sequence[int],
-    budget: MeasurementBudget,
-    name: str,
-    nominal_cluster: Cluster | None,
-    stage: StageReporter,
+    workers: int | None = None,
+    engine: str = "real",
+    cluster: str | Path | Cluster | None = None,
+    sizes: str | Sequence[int] | None = None,
+    quick: bool = False,
+    name: str = "measured",
+    op_timings: bool = False,
+    progress: ProgressOption = None,
 ) -> Calibration:
-    """Benchmark the devices and network links of all ranks, and fit a cluster description to the results.
+    """Measure the network and the devices, and fit a cluster description to them.
 
-    Every process that takes part in the benchmarks must call this with the same arguments.
+    Under a launcher such as torchrun, every process must call this, and all get the result.
 
     Args:
-        site: Runs the benchmarks on all ranks.
-        sizes: Collective sizes in bytes.
-        budget: Measurement budget; use `VIRTUAL_CLOCK_BUDGET` with a virtual clock.
-        name: Name of the fitted cluster.
-        nominal_cluster: Cluster that the engine emulates or simulates, if any.
-        stage: Progress callback.
+        workers: Number of ranks to measure. Default: 2 on this machine, all that a launcher started, or up to 8 of
+            the devices of `cluster`.
+        engine: "real" measures this machine, or the machines of the launch. "emulated" and "simulated" build
+            `cluster` and measure that, which checks the measuring itself.
+        cluster: The cluster to emulate or simulate.
+        sizes: Message sizes of the collectives, in bytes or like "4 KiB,1 MiB". Default: 4 KiB, 64 KiB, 1 MiB and
+            16 MiB; with `quick`, the middle two.
+        quick: Use fewer repeats and sizes. Takes seconds, and is less accurate.
+        name: Name of the fitted cluster. Characters that a name cannot have are replaced.
+        op_timings: Also time operations on one core, if the measured device is this machine's CPU.
+        progress: See `geartrain.compare`.
+
+    Raises:
+        ConfigurationError: If the options are invalid.
+
+    Example:
+        >>> found = calibrate(engine="simulated", cluster="ethernet-1g", workers=2, sizes="64 KiB")
+        >>> found.cluster.measured.ranks
+        2
     """
-    with stage("devices"):
-        results = site.run(
-            BenchmarkSequence((collect_host_info, DeviceBenchmark(budget, _dtypes_to_measure(site, nominal_cluster))))
+    if engine not in _ENGINES:
+        raise UnknownNameError("engine", engine, _ENGINES)
+    if workers is not None and workers < 1:
+        raise ConfigurationError("{}: give at least 1; at least 2 to measure the network", Option("workers", workers))
+    nominal_cluster = _resolve_cluster(engine, cluster)
+    message_sizes = _resolve_sizes(sizes, quick)
+
+    with _open_runner(engine, nominal_cluster, workers) as runner:
+        op_timings = op_timings and runner.is_main_process and not runner.has_virtual_clock
+        num_stages = 1
+        if runner.num_ranks > 1:
+            num_stages += _NUM_NETWORK_STAGES
+        if op_timings:
+            num_stages += 1
+        if not runner.is_main_process:
+            progress = False
+
+        with stage_progress(progress, num_stages) as stage:
+            calibration = measure_cluster(
+                runner,
+                sizes=message_sizes,
+                budget=_choose_budget(runner, quick),
+                name=_valid_cluster_name(name),
+                nominal_cluster=nominal_cluster,
+                stage=stage,
+            )
+            if op_timings and calibration.cluster.nodes[0].device.name == "cpu":
+                repeats = 5 if quick else 20
+                with stage("times of operations, on one core"):
+                    table = measure_op_timing_table(get_task("digits"), [_OP_TIMING_BATCH_SIZE], repeats=repeats)
+                calibration = replace(calibration, op_timings=table)
+
+        if isinstance(runner, EngineBenchmarkRunner):
+            emulation_notes = describe_emulation_accuracy(runner.records[-1].emulation)
+            calibration = replace(calibration, notes=(*calibration.notes, *emulation_notes))
+    return calibration
+
+
+def _resolve_cluster(engine: str, cluster: str | Path | Cluster | None) -> Cluster | None:
+    if engine == "real":
+        if cluster is not None:
+            raise ConfigurationError(
+                "the real engine measures this machine, or the one that torchrun made of several; "
+                "leave out {}, or give {} or {}",
+                Option("cluster"),
+                Option("engine", "emulated"),
+                Option("engine", "simulated"),
+            )
+        return None
+    if cluster is None:
+        raise ConfigurationError(
+            "{} needs the cluster to build: give {}", Option("engine", engine), Option("cluster", Placeholder("NAME"))
         )
-    host_infos: list[RankHostInfo] = [host_info for host_info, _ in results]
-    devices: list[DeviceThroughput] = [rates for _, rates in results]
-    data = CalibrationData(site, host_infos, devices, nominal_cluster)
-    if site.num_ranks > 1:
-        with stage("pairs of ranks, one at a time"):
-            _measure_links(data, budget)
-        with stage(f"collectives of {len(sizes)} size(s)"):
-            specs = collectives_to_benchmark(sizes, site.num_ranks)
-            data.collectives = merge_rank_timings(site.run(CollectiveBenchmark(specs, budget)))
-            if data.is_loopback:
-                _measure_contention(data, budget)
-    cluster = build_cluster(data, name)
-    predictions: tuple[CollectivePrediction, ...] = ()
-    if data.collectives:
-        with stage("the same collectives, simulated on the fitted cluster"):
-            predictions = simulate_collectives(cluster)
-    return Calibration(cluster, predictions, data.measurement_notes())
+    if isinstance(cluster, Cluster):
+        return cluster
+    return load_cluster(cluster)
 
 
-def simulate_collectives(cluster: Cluster) -> tuple[CollectivePrediction, ...]:
-    """Simulate each collective that was benchmarked on `cluster`, and pair the result with its measured time.
-
-    The simulation uses only the link model, not the cluster's measured curves of all-reduce time. Those give the time
-    that an all-reduce adds to compute, which is longer than its time right after a barrier, as benchmarked here.
-    """
-    measured = cluster.measured
-    if measured is None or not measured.collectives:
-        return ()
-    links = cluster.model_copy(update={"measured": None})
-    program = CollectiveBenchmark(
-        tuple((timing.kind, timing.size) for timing in measured.collectives), VIRTUAL_CLOCK_BUDGET
-    )
-    record = SimulatedEngine().run(program, links, workers=measured.ranks, meta=True)
-    simulated = merge_rank_timings(record.results)
-    return tuple(
-        CollectivePrediction(timing, other.time) for timing, other in zip(measured.collectives, simulated, strict=True)
-    )
+def _resolve_sizes(sizes: str | Sequence[int] | None, quick: bool) -> list[int]:
+    if sizes is None:
+        sizes = _QUICK_SIZES if quick else _DEFAULT_SIZES
+    if isinstance(sizes, str):
+        nbytes = {parse_size(item) for item in sizes.split(",")}
+    else:
+        nbytes = set(sizes)
+    if min(nbytes, default=0) < 1:
+        raise UnitError("{}: a collective of no bytes has no bandwidth; give sizes above zero", Option("sizes", sizes))
+    return sorted(nbytes)
 
 
-def _measure_contention(data: CalibrationData, budget: MeasurementBudget) -> None:
-    """Measure how much ranks on one host slow each other down, and fit their all-reduce time against size."""
-    sharing, data.collective_time_curves = fit_contention(data.benchmark_runner.run(ContentionBenchmark(budget)))
-    data.contention = (sharing,)
+def _choose_budget(runner: BenchmarkRunner, quick: bool) -> MeasurementBudget:
+    if runner.has_virtual_clock:
+        return VIRTUAL_CLOCK_BUDGET
+    return QUICK_BUDGET if quick else DEFAULT_BUDGET
 
 
-def _dtypes_to_measure(site: BenchmarkRunner, nominal_cluster: Cluster | None) -> tuple[DataType, ...]:
-    """Return the dtypes to benchmark: all on real hardware, and in simulation those with a known FLOP/s."""
-    if not site.has_virtual_clock or nominal_cluster is None:
-        return MEASURED_DTYPES
-    known = {name for group in nominal_cluster.nodes for name in group.device.flops}
-    return tuple(name for name in MEASURED_DTYPES if name in known)
+def _valid_cluster_name(name: str) -> str:
+    return re.sub(r"[^A-Za-z0-9_.-]", "-", name).lstrip("_.-") or "measured"
 
 
-def _measure_links(data: CalibrationData, budget: MeasurementBudget) -> None:
-    """Measure latency and bandwidth between ranks, and store them in `data`.
+@contextmanager
+def _open_runner(engine: str, cluster: Cluster | None, workers: int | None) -> Iterator[BenchmarkRunner]:
+    """Yield the object that runs the benchmarks on all ranks. `cluster` is None only for the real engine."""
+    if detect_launcher() is not None:
+        yield _launcher_runner(engine, workers)
+        return
+    if cluster is None:
+        yield EngineBenchmarkRunner(RealEngine(), local_cluster(), workers or _DEFAULT_LOCAL_WORKERS)
+        return
+    workers = workers or _default_workers(cluster)
+    Placement(cluster, workers)  # fail early if there are more ranks than devices
+    if engine == "simulated":
+        yield EngineBenchmarkRunner(SimulatedEngine(Roofline()), cluster, workers)
+        return
 
-    A sample of rank pairs is timed first. The others are timed only if a single-switch (star) network cannot explain
-    the sample.
-    """
-    site = data.benchmark_runner
-    times = _time_rank_pairs(site, initial_rank_pairs_to_benchmark(site.num_ranks), budget)
-    _fit_topology(data, times, budget)
-    if data.topology_fit is None:
-        rest = tuple(pair for pair in all_rank_pairs(site.num_ranks) if pair not in times)
-        times.update(_time_rank_pairs(site, rest, budget))
-        _fit_topology(data, times, budget)
+    from geartrain.engines.emulated.engine import EmulatedEngine  # only emulated runs need its Linux modules
+
+    emulated_engine = EmulatedEngine()
+    try:
+        yield EngineBenchmarkRunner(emulated_engine, cluster, workers)
+    finally:
+        emulated_engine.close()
 
 
-def _time_rank_pairs(
-    site: BenchmarkRunner, pairs: Sequence[RankPair], budget: MeasurementBudget
-) -> dict[RankPair, RoundTripTimes]:
-    return {pair: timing for times in site.run(PingPongBenchmark(pairs, budget)) for pair, timing in times.items()}
-
-
-def _fit_topology(data: CalibrationData, times: dict[RankPair, RoundTripTimes], budget: MeasurementBudget) -> None:
-    site = data.benchmark_runner
-    nodes = data.host_infos[0].nodes
-    data.links = estimate_links(times)
-    data.link_tolerance = (
-        INFINITE_TOLERANCE if data.is_loopback else tolerance_from_noise(data.links, site.has_virtual_clock)
-    )
-
-    def rounded(value: float) -> float:
-        return round_for_cluster_file(value, site.has_virtual_clock)
-
-    def share_wire() -> bool:
-        per_node = nodes.count(nodes[0])
-        pair = (0, per_node)
-        size = (
-            times[pair].large_message_bytes
-            if pair in times
-            else max(timing.large_message_bytes for timing in times.values())
+def _launcher_runner(engine: str, workers: int | None) -> LauncherBenchmarkRunner:
+    if engine != "real":
+        raise ConfigurationError(
+            "{} starts its ranks by itself; call it once, without a launcher", Option("engine", engine)
         )
-        results = site.run(SharedLinkBenchmark(pair, (1, per_node + 1), size, budget))
-        alone, together = next(timing for timing in results if timing is not None)
-        return bool(together > 1.5 * alone)
+    ctx = script_context()
+    if workers not in (None, ctx.num_workers):
+        raise ConfigurationError(
+            "{}, but the launcher started {} process(es); leave it out", Option("workers", workers), ctx.num_workers
+        )
+    return LauncherBenchmarkRunner(ctx)
 
-    machines = fit_multi_device_nodes(data.links, nodes, data.link_tolerance, rounded, share_wire)
-    data.topology_fit = machines or fit_single_device_nodes(data.links, site.num_ranks, data.link_tolerance, rounded)
+
+def _default_workers(cluster: Cluster) -> int:
+    """Return the number of devices in the cluster, capped at `_MAX_DEFAULT_WORKERS`."""
+    for workers in range(_MAX_DEFAULT_WORKERS, 1, -1):
+        try:
+            Placement(cluster, workers)
+        except PlacementError:
+            continue
+        return workers
+    return 1

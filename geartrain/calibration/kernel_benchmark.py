@@ -16,7 +16,6 @@ import random
 import statistics
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -35,14 +34,13 @@ from geartrain.calibration.kernel_fit import (
 )
 from geartrain.calibration.op_benchmark import ClockFn, time_call
 from geartrain.calibration.op_timing import use_num_threads
+from geartrain.calibration.stages import StageReporter
 from geartrain.calibration.step_recorder import RecordedOp, RecordedTensor, map_nested_instances
 from geartrain.perf.capture.op_cost import estimate_op_cost
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.device_profile import DeviceProfile, HostOverheads
 from geartrain.perf.compute.kernel_classes import KernelClass
 from geartrain.perf.compute.kernel_curves import KernelTimeCurve, MatmulTimeFit
-
-StageReporter = Callable[[str], AbstractContextManager[object]]
 
 aten: Any = torch.ops.aten
 _CACHE_REUSE_DISTANCE_BYTES = 8 << 20

@@ -11,23 +11,18 @@ from geartrain.cli.command import Command
 from geartrain.cli.commands import (
     calibrate,
     check,
-    clusters,
     compare,
     doctor,
-    emulate,
     export,
     plan,
     predict,
     report,
+    reproduce,
     run,
     simulate,
-    strategies,
-    sweep,
-    tasks,
     train,
-    validate,
-    workloads,
 )
+from geartrain.cli.commands import list as list_command
 from geartrain.cli.errors import CommandGroup
 
 app = typer.Typer(
@@ -55,27 +50,24 @@ def _print_version_or_help(
         raise typer.Exit(2)
 
 
-def _add_command(function: Callable[..., None], epilog: str, *, takes_script: bool = False) -> None:
+def _add_command(
+    function: Callable[..., None], epilog: str, *, name: str | None = None, takes_script: bool = False
+) -> None:
     # Everything after the script name is passed to the script, even if it looks like one of our flags.
     settings = {"allow_interspersed_args": not takes_script}
-    app.command(cls=Command, epilog=epilog, context_settings=settings)(function)
+    app.command(name, cls=Command, epilog=epilog, context_settings=settings)(function)
 
 
 _add_command(calibrate.calibrate, calibrate.HELP_EPILOG)
 _add_command(check.check, check.HELP_EPILOG, takes_script=True)
-_add_command(clusters.clusters, clusters.HELP_EPILOG)
 _add_command(compare.compare, compare.HELP_EPILOG)
 _add_command(doctor.doctor, doctor.HELP_EPILOG)
-_add_command(emulate.emulate, emulate.HELP_EPILOG, takes_script=True)
 _add_command(export.export, export.HELP_EPILOG)
+_add_command(list_command.list_builtins, list_command.HELP_EPILOG, name="list")
 _add_command(plan.plan, plan.HELP_EPILOG)
 _add_command(predict.predict, predict.HELP_EPILOG)
 _add_command(report.report, report.HELP_EPILOG)
+_add_command(reproduce.reproduce, reproduce.HELP_EPILOG)
 _add_command(run.run, run.HELP_EPILOG, takes_script=True)
 _add_command(simulate.simulate, simulate.HELP_EPILOG, takes_script=True)
-_add_command(strategies.strategies, strategies.HELP_EPILOG)
-_add_command(sweep.sweep, sweep.HELP_EPILOG)
-_add_command(tasks.tasks, tasks.HELP_EPILOG)
 _add_command(train.train, train.HELP_EPILOG)
-_add_command(validate.validate, validate.HELP_EPILOG)
-_add_command(workloads.workloads, workloads.HELP_EPILOG)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 
 DetailsFlag = Annotated[bool, typer.Option("--details", help="Show all columns, notes and sources.")]
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print JSON (SI units) instead of text.")]
@@ -51,13 +55,13 @@ WorkloadFlag = Annotated[
     str | None,
     typer.Option(
         metavar="NAME",
-        help="A built-in model (geartrain workloads), NAME:tuning=lora,seq_len=2048,dtype=bf16, "
+        help="A built-in model (geartrain list workloads), NAME:tuning=lora,seq_len=2048,dtype=bf16, "
         "hf:ID or FILE.py:FUNCTION.",
         show_default=False,
     ),
 ]
 TaskFlag = Annotated[
-    str | None, typer.Option(metavar="NAME", help="The model of a task (geartrain tasks, or FILE.py:NAME).")
+    str | None, typer.Option(metavar="NAME", help="The model of a task (geartrain list tasks, or FILE.py:NAME).")
 ]
 BatchFlag = Annotated[
     int | None, typer.Option(metavar="N", help="Global batch size, over all workers; the same in all runs.")
@@ -101,3 +105,26 @@ def given_parameters(context: typer.Context) -> frozenset[str]:
     """Return the names of the parameters given explicitly on the command line."""
     sources = {name: context.get_parameter_source(name) for name in context.params}
     return frozenset(name for name, source in sources.items() if source and source.name == "COMMANDLINE")
+
+
+def reject_flags(context: typer.Context, names: Collection[str], reason: str) -> None:
+    """Raise `ConfigurationError` if any of the parameters `names` was given, even with its default value."""
+    given = given_parameters(context)
+    options = []
+    for param in context.command.params:
+        if param.name in given and param.name in names:
+            flag = max(param.opts, key=len)
+            options.append(Option(flag.removeprefix("--").replace("-", "_")))
+    if options:
+        template = "{}; leave out " + ", ".join(["{}"] * len(options))
+        raise ConfigurationError(template, reason, *options)
+
+
+def reject_other_flags(context: typer.Context, allowed: Collection[str], reason: str) -> None:
+    """Raise `ConfigurationError` if any parameter besides `allowed` was given."""
+    reject_flags(context, set(context.params) - set(allowed), reason)
+
+
+def drop_unset(**options: object) -> dict[str, Any]:
+    """Return the options that are not None, so that the called function uses its own defaults for the others."""
+    return {name: value for name, value in options.items() if value is not None}

@@ -18,25 +18,20 @@ COMMAND_GROUPS = {
     },
     "Plan a job": {
         "plan": "Choose GPUs and a parallel layout, with time and cost.",
-        "predict": "Estimate step time and memory of a given configuration.",
-        "sweep": "Find which strategy wins as bandwidth, batch or workers vary.",
+        "predict": "Estimate step time and memory, for one configuration or a range.",
     },
     "Check a training script": {
         "check": "Verify that a script or strategy trains correctly.",
         "simulate": "Time a script on a simulated cluster.",
-        "run": "Time a script on this machine.",
-        "emulate": "Time a script on this machine, over a throttled network.",
+        "run": "Time a script on real processes, or over an emulated network.",
     },
     "Measure a cluster": {
         "doctor": "Find out whether your machines can train together.",
         "calibrate": "Measure your network and devices, and write a cluster file.",
-        "validate": "Measure how accurate the predictions are.",
+        "reproduce": "Check predictions against published and measured results.",
     },
-    "List what is built in": {
-        "strategies": "Ways to distribute training.",
-        "tasks": "Models with data, to train.",
-        "workloads": "Models without data, to estimate time and memory.",
-        "clusters": "Networks and GPUs.",
+    "See what is built in": {
+        "list": "List strategies, tasks, workloads or clusters, or describe one.",
     },
 }
 

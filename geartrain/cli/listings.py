@@ -1,4 +1,4 @@
-"""Implements the listings of `geartrain strategies`, `clusters`, `tasks` and `workloads`."""
+"""Implements the listings of `geartrain list`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from geartrain.cli.output import print_json, print_text
+from geartrain.common.errors import UnknownNameError
 from geartrain.common.terminal_text import format_two_column_entry
 from geartrain.report.number_format import format_count
 
@@ -82,7 +83,7 @@ def _format_preset_options(options: Mapping[str, Any]) -> str:
     return f"; options: {', '.join(pairs)}" if options else ""
 
 
-ROW_BUILDERS_BY_COMMAND: Mapping[str, Callable[[], list[TableRow]]] = {
+ROW_BUILDERS_BY_KIND: Mapping[str, Callable[[], list[TableRow]]] = {
     "strategies": strategy_rows,
     "clusters": cluster_rows,
     "tasks": task_rows,
@@ -92,7 +93,7 @@ ROW_BUILDERS_BY_COMMAND: Mapping[str, Callable[[], list[TableRow]]] = {
 
 def print_builtin_list(kind: str, as_json: bool, details: bool) -> None:
     """Print the list of strategies, clusters, tasks or workloads."""
-    rows = ROW_BUILDERS_BY_COMMAND[kind]()
+    rows = ROW_BUILDERS_BY_KIND[kind]()
     if as_json:
         print_json(rows)
         return
@@ -104,13 +105,32 @@ def print_builtin_list(kind: str, as_json: bool, details: bool) -> None:
             text = f"{summary}\nsource: {row['source']}" if details else summary.partition("; options: ")[0]
             print_text(format_two_column_entry(f"  {row['name']}", text, width + 2))
         print_text("")
+    if kind == "strategies":
+        from geartrain.strategies.registry import STRATEGY_ALIASES
+
+        aliases = [f"{alias} is {strategy}" for alias, strategy in STRATEGY_ALIASES.items()]
+        print_text(f"Other names: {', '.join(aliases)}.")
     if kind == "strategies" and details:
         fault_tolerant = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
         print_text(f"If a worker fails, these continue with the others: {fault_tolerant}.")
     if kind in ("strategies", "clusters"):
-        print_text(f"`geartrain {kind} NAME` describes one of them.", "dim")
+        print_text(f"`geartrain list {kind} NAME` describes one of them.", "dim")
     elif not details:
         print_text("--details adds sources" + (" and options." if kind == "workloads" else "."), "dim")
+
+
+def print_builtin_entry(kind: str, name: str, as_json: bool, details: bool) -> None:
+    """Print one task or workload. `details` adds its source."""
+    rows = {row["name"]: row for row in ROW_BUILDERS_BY_KIND[kind]()}
+    if name not in rows:
+        raise UnknownNameError(kind.removesuffix("s"), name, rows)
+    row = rows[name]
+    if as_json:
+        print_json(row)
+        return
+    print_text(f"{name}: {row['summary']}")
+    if details:
+        print_text(f"source: {row['source']}", "dim")
 
 
 def _group_rows_by_heading(kind: str, rows: Sequence[TableRow]) -> dict[str, Sequence[TableRow]]:

@@ -13,7 +13,7 @@ from contextlib import contextmanager, nullcontext
 
 __all__ = ["main"]
 
-SCRIPT_COMMANDS = (["emulate"], ["run"], ["simulate"])
+SCRIPT_COMMANDS = (["run"], ["simulate"])
 """Commands that run a user's script, which is trusted to load any file."""
 
 

@@ -10,7 +10,7 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from rich.console import Console
 from rich.text import Text
@@ -20,6 +20,9 @@ from geartrain.common.terminal_text import wrap_text
 from geartrain.perf.trace.progress import ProgressReporter
 from geartrain.report.progress import console_progress
 
+if TYPE_CHECKING:
+    from geartrain.report.result import DisplayItem
+
 _CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
 
 
@@ -27,6 +30,12 @@ _TERMINAL_SIZE_VARS = ("COLUMNS", "LINES", "TERMINAL_WIDTH")
 # the narrowest readable and the widest plausible terminal
 _MIN_TERMINAL_SIZE = 20
 _MAX_TERMINAL_SIZE = 10_000
+
+
+class _Printable(Protocol):
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]: ...
+
+    def as_json(self) -> Any: ...
 
 
 class _EscapingConsole(Console):
@@ -90,6 +99,16 @@ def print_json(value: Any) -> None:
     json.dump(to_jsonable(value), sys.stdout, indent=2, allow_nan=False)
     sys.stdout.write("\n")
     sys.stdout.flush()
+
+
+def print_result(result: _Printable, as_json: bool, details: bool) -> None:
+    """Print a result on stdout, as text or as what its `as_json` method returns."""
+    from geartrain.report.result import print_display_items
+
+    if as_json:
+        print_json(result.as_json())
+    else:
+        print_display_items(stdout_console(), result.display_items(details))
 
 
 def stderr_progress(total: int) -> AbstractContextManager[ProgressReporter]:

@@ -1,4 +1,4 @@
-"""Implements `geartrain clusters NAME`: shows a cluster's or device's hardware parameters and their sources."""
+"""Implements `geartrain list clusters NAME`: shows a cluster's or device's hardware parameters and their sources."""
 
 from __future__ import annotations
 

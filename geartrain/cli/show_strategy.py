@@ -1,4 +1,4 @@
-"""Implements `geartrain strategies NAME`: shows a strategy's update rule, cost, uses, options and source."""
+"""Implements `geartrain list strategies NAME`: shows a strategy's update rule, cost, uses, options and source."""
 
 from __future__ import annotations
 

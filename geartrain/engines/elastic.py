@@ -175,7 +175,7 @@ class ElasticRun:
             f"and {names} will not all come back.\n"
             '  let other machines replace them (action = "dies for 5 min"), '
             "or use a strategy that continues with fewer "
-            "workers, see `geartrain strategies`"
+            "workers, see `geartrain list strategies`"
         )
 
     def _can_run(self, absent_nodes: frozenset[int], checkpoint: CheckpointMetadata | None) -> bool:

@@ -163,7 +163,7 @@ def read_runs(folders: Sequence[Path]) -> list[SavedRun]:
         if not runs and not listed and not (folder / VALIDATION_FILE).is_file():
             raise TaskError(
                 f"there is no run in {str(folder)!r}: neither it nor a folder below holds {RUN_FILE}\n"
-                "  give a folder that `geartrain compare --out` or `geartrain validate --out` wrote"
+                "  give a folder that `geartrain compare --out` or `geartrain reproduce --out` wrote"
             )
         order = {run.config_key: i for i, run in enumerate(listed)}
         # Efficiency depends on other runs, so only compare.json has it.

@@ -96,7 +96,7 @@ def write_report(
 def report_html(runs: Sequence[SavedRun], validations: Sequence[SavedValidation] = ()) -> str:
     """Return an HTML report of saved training runs and simulator validations.
 
-    Runs made by `geartrain validate` appear only in the section on that validation.
+    Runs made by `geartrain reproduce` appear only in the section on that validation.
     """
     validated = {folder for validation in validations for folder in validation.run_folders}
     runs = [run for run in runs if run.folder is None or run.folder.resolve() not in validated]

@@ -48,7 +48,7 @@ class PredictedVsMeasured:
 
 @dataclass(frozen=True, kw_only=True)
 class SavedValidationSection:
-    """One result table saved by `geartrain validate`, with its notes and counts of failed accuracy checks."""
+    """One result table saved by `geartrain reproduce`, with its notes and counts of failed accuracy checks."""
 
     name: str
     title: str
@@ -67,7 +67,7 @@ class SavedValidationSection:
 
 @dataclass(frozen=True)
 class SavedValidation:
-    """The output of `geartrain validate --out`, loaded from its folder."""
+    """The output of `geartrain reproduce --out`, loaded from its folder."""
 
     folder: Path
     missed: int
@@ -92,8 +92,8 @@ def read_validations(folders: Sequence[Path], runs: Sequence[SavedRun]) -> list[
 
 def _read_validation(folder: Path, runs: Mapping[Path, SavedRun]) -> SavedValidation:
     path = folder / VALIDATION_FILE
-    text = read_bytes(path, "result of `validate`", TaskError, MAX_RUN_FILE_BYTES)
-    content = validate_json(ValidationSchema, text, repr(str(path)), "result of `validate`", TaskError)
+    text = read_bytes(path, "result of `reproduce`", TaskError, MAX_RUN_FILE_BYTES)
+    content = validate_json(ValidationSchema, text, repr(str(path)), "result of `reproduce`", TaskError)
     sections = [
         SavedValidationSection(
             name=name,

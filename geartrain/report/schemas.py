@@ -1,4 +1,4 @@
-"""Schemas of the files that `compare --out` and `validate --out` write.
+"""Schemas of the files that `compare --out` and `reproduce --out` write.
 
 They cover the keys that are read back. Other keys are passed through, since strategies may log their own values.
 """
@@ -254,7 +254,7 @@ def _check_row_lengths(section: _ValidationSectionSchema) -> _ValidationSectionS
 
 
 class ValidationSchema(_AllowExtraKeysSchema):
-    """Schema of validation.json, which holds the result tables of `geartrain validate`."""
+    """Schema of validation.json, which holds the result tables of `geartrain reproduce`."""
 
     format: Literal[1]
     missed: _NonNegativeInt

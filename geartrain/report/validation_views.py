@@ -51,7 +51,7 @@ class AccuracyView:
 
 @dataclass(frozen=True, kw_only=True)
 class ValidationSectionView:
-    """Template data for one result table of `geartrain validate`. Notes are collapsible if they have a heading."""
+    """Template data for one result table of `geartrain reproduce`. Notes are collapsible if they have a heading."""
 
     title: str
     accuracy: AccuracyView | None
@@ -65,7 +65,7 @@ class ValidationSectionView:
 
 @dataclass(frozen=True)
 class ValidationView:
-    """Report content for one output folder of `geartrain validate`."""
+    """Report content for one output folder of `geartrain reproduce`."""
 
     name: str
     summary: str
@@ -81,7 +81,7 @@ def validation_view(validation: SavedValidation) -> ValidationView:
 
 
 def section_view(section: SavedValidationSection) -> ValidationSectionView:
-    """Return the HTML template data for one result table of `geartrain validate`.
+    """Return the HTML template data for one result table of `geartrain reproduce`.
 
     If checks failed unexpectedly, the table is initially expanded; if the table is long, its notes are instead.
     """

@@ -10,8 +10,8 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import write_files_atomically
 from geartrain.common.resource_limits import check_int_range
-from geartrain.common.units import format_time
 from geartrain.engines.base import Engine
+from geartrain.engines.emulated.accuracy import describe_emulation_accuracy
 from geartrain.perf.cluster import Cluster, ServicePlacement
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.compute.op_table import TimingTable
@@ -29,12 +29,6 @@ from geartrain.training.core.context import Context
 META_EXECUTION_NOTE = (
     "shapes alone: one walk through the layers is recorded for each number of samples and replayed on every rank"
 )
-
-MAX_HOST_STEAL_FRACTION = 0.02
-"""Fraction of a virtual machine's CPU time lost to the hypervisor above which emulated links are noticeably slow."""
-
-MAX_HOST_CPU_UTILIZATION = 0.8
-"""Host CPU utilization above which OS scheduling distorts emulated timings."""
 
 
 class RealEngineFactory:
@@ -196,44 +190,3 @@ class EmulatedEngineFactory(Engine):
     def close(self) -> None:
         """Tear down the emulated networks."""
         self._engine.close()
-
-
-def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
-    """Return lines that describe how accurately the network and devices were emulated."""
-    if not emulation:
-        return []
-    delay = emulation["delay"]
-    busy = emulation["host_busy"]
-    pings = [
-        f"{ping['from']} to {ping['to']} {format_time(ping['asked'])} asked, {format_time(ping['median'])} measured"
-        for ping in delay["pings"]
-    ]
-    delay_text = (
-        "delay: none added; the host's own path has about as much"
-        if delay["by"] == "nothing"
-        else f"delay by {delay['by']}"
-    )
-    lines = [f"{delay_text}; {'; '.join(pings)}"] if pings else []
-    if delay["relay"] and delay["relay"]["frames"]:
-        relay = delay["relay"]
-        lateness = f"{format_time(relay['late_mean'])} late on average, {format_time(relay['late_most'])} at most"
-        lines.append(
-            f"relay: {relay['frames']} frames, {lateness}, {relay['lost']} lost, {relay['busy']:.0%} of a core"
-        )
-    lines.append(
-        f"host: {busy:.0%} of all cores in use"
-        + ("; the times may reflect the host, not the network" * (busy > MAX_HOST_CPU_UTILIZATION))
-    )
-    if emulation["host_steal"] > MAX_HOST_STEAL_FRACTION:
-        lines.append(
-            f"hypervisor: this virtual machine waited for its cores {emulation['host_steal']:.0%} of the time, "
-            "so links were probably slower than configured; the guide to emulation has a remedy"
-        )
-    if "compute" in emulation:
-        devices = emulation["compute"]
-        lines.append(
-            f"devices ({devices['model']}): {format_time(devices['charged'])} charged over all ranks, "
-            f"{format_time(devices['slept'])} slept; sleeping was {format_time(devices['sleeping_late'])} late, "
-            f"computing {format_time(devices['computing_late'])}"
-        )
-    return lines

@@ -15,6 +15,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.perf.cluster import typical_cluster
 from geartrain.perf.compute.models import ComputeModel
+from geartrain.report.progress import ProgressOption, make_progress
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.run.predict.prediction_list import Predictions, predict_all
@@ -46,6 +47,7 @@ def predict(
     framework: str | None = None,
     measured_step_time: str | float | None = None,
     simulate: bool = False,
+    progress: ProgressOption = False,
 ) -> Predictions:
     """Predict and explain the cost of a step for each cluster, worker count and strategy, without training.
 
@@ -60,6 +62,7 @@ def predict(
         measured_step_time: Your measurement of the first run, in seconds or like "850 ms". All times are scaled to
             match it. Pass a result's `spec.framework` as `framework` to reuse the scale.
         simulate: Simulate a few steps on meta tensors instead of using the analytical models.
+        progress: See `geartrain.compare`. Default: none.
 
     Returns:
         A sequence of predictions. Its `failed` attribute lists the infeasible runs with the reasons.
@@ -83,7 +86,9 @@ def predict(
             batch_split=batch_split,
             framework=framework,
         )
-        return predict_all(rescale_to_measurement(specs, measured_step_time), simulated=simulate)
+        specs = rescale_to_measurement(specs, measured_step_time)
+        with make_progress(progress, len(specs)) as reporter:
+            return predict_all(specs, simulated=simulate, progress=reporter)
 
 
 def build_prediction_specs(

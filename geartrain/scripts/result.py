@@ -8,8 +8,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, ScriptError
+from geartrain.common.options import Option
 from geartrain.common.output_files import check_output_files
 from geartrain.common.resource_limits import check_can_start_ranks
 from geartrain.common.units import format_time
@@ -29,7 +29,7 @@ class ScriptRun(Result):
 
     Attributes:
         record: The logs of all ranks.
-        notes: Notes on how compute time was estimated.
+        notes: Notes on how compute time was estimated, or how accurate the emulation was.
     """
 
     record: RunRecord
@@ -131,28 +131,15 @@ class ScriptRun(Result):
 
     def trace(self, file: str | Path, *, overwrite: bool = False) -> Path:
         """Write a timeline (.json or .json.gz) for https://ui.perfetto.dev and return its path."""
-        with use_argument_names_in_errors():
-            check_output_files([Path(file)], overwrite)
+        check_output_files([Path(file)], overwrite)
         write_trace(file, self.record, self.time_breakdown, {"diagnosis": asdict(self.diagnosis)})
         return Path(file)
 
 
-def validate_script_launch_args(
-    script: str | Path,
-    ranks: int,
-    *,
-    trace: Path | None = None,
-    overwrite: bool = False,
-    module: bool = False,
-    simulated: bool = False,
-) -> None:
-    """Raise `ConfigurationError` if the script is missing, `ranks` is invalid, or `trace` is not writable."""
+def validate_script_launch_args(script: str | Path, workers: int, *, module: bool, simulated: bool) -> None:
+    """Raise `ConfigurationError` if the script is missing, or this machine cannot start that many ranks."""
     if not module and not Path(script).is_file():
         raise ScriptError(f"there is no script {str(script)!r}; give the path of a Python file written for torchrun")
-    if ranks < 1:
-        raise ConfigurationError(f"--workers {ranks}: a run needs at least 1 rank")
-    check_can_start_ranks(ranks, simulated=simulated)
-    if trace:
-        check_output_files([trace], overwrite)
-    elif overwrite:
-        raise ConfigurationError("--overwrite has no effect without --trace")
+    if workers < 1:
+        raise ConfigurationError("{}: a run needs at least 1 rank", Option("workers", workers))
+    check_can_start_ranks(workers, simulated=simulated)

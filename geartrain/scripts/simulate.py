@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.graph.framework_overhead import with_eager_timing
 from geartrain.run import arguments
@@ -61,24 +60,27 @@ def simulate(
     Example:
         >>> simulate("train.py", ["--epochs", 2], cluster="ethernet-10g", workers=8).time  # doctest: +SKIP
     """
-    with use_argument_names_in_errors():
-        ranks = arguments.require_int("workers", workers)
-        validate_script_launch_args(script, ranks, module=module, simulated=True)
-        resolved_cluster = arguments.resolve_cluster_or_gpu(cluster, gpu, ranks)
-        compute_model = resolve_compute_model(compute)
-        record = simulate_script(
-            str(script),
-            [str(arg) for arg in args],
-            resolved_cluster,
-            ranks,
-            compute=with_eager_timing(compute_model, resolved_cluster),
-            real_clock=real_clock,
-            seed=0 if repeatable and seed is None else seed,
-            measure_host=not repeatable,
-            module=module,
-            fake_cuda=fake_cuda,
-            shapes_only=shapes_only,
-            share_ranks=share_ranks,
-            steps=None if steps is None else arguments.require_int("steps", steps),
-        )
-        return ScriptRun(record, compute_model.report() + compute_model.cluster_notes(resolved_cluster))
+    ranks = arguments.require_int("workers", workers)
+    validate_script_launch_args(script, ranks, module=module, simulated=True)
+    resolved_cluster = arguments.resolve_cluster_or_gpu(cluster, gpu, ranks)
+    compute_model = resolve_compute_model(compute)
+    if steps is not None:
+        steps = arguments.require_int("steps", steps)
+    if repeatable and seed is None:
+        seed = 0
+    record = simulate_script(
+        str(script),
+        [str(arg) for arg in args],
+        resolved_cluster,
+        ranks,
+        compute=with_eager_timing(compute_model, resolved_cluster),
+        real_clock=real_clock,
+        seed=seed,
+        measure_host=not repeatable,
+        module=module,
+        fake_cuda=fake_cuda,
+        shapes_only=shapes_only,
+        share_ranks=share_ranks,
+        steps=steps,
+    )
+    return ScriptRun(record, compute_model.report() + compute_model.cluster_notes(resolved_cluster))

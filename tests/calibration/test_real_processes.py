@@ -11,7 +11,7 @@ import pytest
 
 from geartrain.calibration.benchmark_runners import EngineBenchmarkRunner
 from geartrain.calibration.budget import QUICK_BUDGET
-from geartrain.calibration.calibrate import calibrate
+from geartrain.calibration.measurement import measure_cluster
 from geartrain.calibration.p2p_benchmark import PingPongBenchmark, all_rank_pairs, estimate_links
 from geartrain.cli.show_cluster import iter_hardware_constants
 from geartrain.engines.emulated.engine import EmulatedEngine
@@ -41,7 +41,7 @@ TINY_BUDGET = replace(
 
 def run_calibration(engine, given, ranks, budget=TINY_BUDGET):
     site = EngineBenchmarkRunner(engine, given, ranks)
-    return calibrate(
+    return measure_cluster(
         site, sizes=[1 << 16], budget=budget, name="found", nominal_cluster=None, stage=lambda what: nullcontext()
     )
 

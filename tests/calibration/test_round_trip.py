@@ -6,7 +6,7 @@ import pytest
 
 from geartrain.calibration.benchmark_runners import EngineBenchmarkRunner
 from geartrain.calibration.budget import VIRTUAL_CLOCK_BUDGET
-from geartrain.calibration.calibrate import calibrate
+from geartrain.calibration.measurement import measure_cluster
 from geartrain.cli.show_cluster import iter_hardware_constants
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import (
@@ -49,7 +49,7 @@ def cluster(topology, count=4, per_node=1, device=DEVICE, **more):
 
 def calibrated(given, ranks, sizes=(1 << 12, 1 << 20)):
     site = EngineBenchmarkRunner(SimulatedEngine(Roofline()), given, ranks)
-    return calibrate(
+    return measure_cluster(
         site,
         sizes=sizes,
         budget=VIRTUAL_CLOCK_BUDGET,

@@ -45,12 +45,12 @@ def run_cli(capsys, *args):
         (["predict", "--workload", "gpt2:seq_len=99999999999"], "is too large"),
         (["predict", "--workload", "gpt2:seq_len=999999999"], "is too large to allocate"),
         (
-            ["sweep", "--workload", "alexnet", "--vary", "ranks=1..100000000"],
+            ["predict", "--workload", "alexnet", "--vary", "workers=1..100000000"],
             "--vary ranks: 100000000: give an integer",
         ),
         (
             [
-                "sweep",
+                "predict",
                 "--workload",
                 "alexnet",
                 "--vary",
@@ -66,10 +66,9 @@ def run_cli(capsys, *args):
         ([*PREDICT, "--compute", "roofline:efficiency=nan"], "'roofline' accepts only 'efficiency=NUMBER'"),
         (["simulate", "--workers", "100000", __file__], "100,000 ranks need 100,000 threads"),
         (["run", "--workers", "100000", __file__], "100,000 ranks need 600,000 threads"),
-        (["run", "--max-restarts", "-1", __file__], "--max-restarts -1: give an integer"),
         ([*ONE, "--max-restarts", "2"], "--max-restarts 2 is for --engine real"),
         ([*ONE, "--engine", "emulated", "--cluster", FAULTS], "which engine emulated does not support"),
-        (["emulate", "--cluster", FAULTS, "--workers", "2", __file__], "which engine emulated does not support"),
+        (["run", "--cluster", FAULTS, "--workers", "2", __file__], "which engine emulated does not support"),
     ],
 )
 def test_out_of_range_numbers_are_rejected_early(args, words, capsys, workdir):
@@ -97,7 +96,7 @@ topology = { kind = "star", link = { bandwidth = "1 Gbit/s", latency = "50 us" }
 )
 def test_invalid_cluster_file_is_rejected(old, new, words, capsys, workdir):
     (workdir / "c.toml").write_text(CLUSTER)
-    assert run_cli(capsys, "clusters", "c.toml")[0] == 0
+    assert run_cli(capsys, "list", "clusters", "c.toml")[0] == 0
     (workdir / "c.toml").write_text(CLUSTER.replace(old, new))
     code, out, err = run_cli(capsys, "predict", "--workload", "alexnet", "--cluster", "c.toml")
     assert (code, out) == (2, "") and words in err
@@ -190,9 +189,9 @@ def test_report_names_corrupt_run_and_shows_the_rest(capsys, workdir):
 @pytest.mark.parametrize("name", ["COLUMNS", "LINES", "TERMINAL_WIDTH"])
 @pytest.mark.parametrize("value", ["0", "-1", "abc", "99999999999", ""])
 def test_invalid_terminal_size_is_ignored(name, value, capsys, monkeypatch):
-    whole = run_cli(capsys, "clusters")[1]
+    whole = run_cli(capsys, "list", "clusters")[1]
     monkeypatch.setenv(name, value)
-    assert run_cli(capsys, "clusters")[1] == whole and "ethernet-1g" in whole
+    assert run_cli(capsys, "list", "clusters")[1] == whole and "ethernet-1g" in whole
     assert "compare" in run_cli(capsys, "--help")[1]
 
 
@@ -201,13 +200,13 @@ def test_unencodable_character_is_escaped(workdir, monkeypatch):
     out = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     monkeypatch.setattr(sys, "stdout", out)
     with pytest.raises(SystemExit) as left:
-        main(["clusters", "c.toml", "--details"])
+        main(["list", "clusters", "c.toml", "--details"])
     assert not left.value.code and b"source: \\xe9" in out.buffer.getvalue()
 
 
 @pytest.mark.multi
 def test_results_that_cannot_be_written_are_an_error():
-    command = [sys.executable, "-m", "geartrain", "clusters"]
+    command = [sys.executable, "-m", "geartrain", "list", "clusters"]
     with open("/dev/full", "w") as full:
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True)
     assert done.returncode == 1 and "No space left on device" in done.stderr and "Traceback" not in done.stderr

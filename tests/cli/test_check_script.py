@@ -113,8 +113,8 @@ def test_failed_run_reports_its_error_and_output(check_text):
     [
         (["--ignore", "no-shuffle", __file__], "'no-reshuffle'?"),
         (["--workers", "1", __file__], "--workers"),
-        (["--task", "digits", __file__], "does not apply to a script"),
-        (["--ignore", "file-race"], "needs a script"),
+        (["--task", "digits", __file__], "leave out --task"),
+        (["--ignore", "file-race"], "leave out --ignore"),
         (["missing.py"], "there is no script"),
     ],
 )

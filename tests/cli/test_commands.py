@@ -1,67 +1,21 @@
 import json
-import re
 from importlib import resources
 
 import pytest
 
 from geartrain import __version__
 from geartrain.cli import comparison as compare
-from geartrain.cli.main import main
-from geartrain.common.errors import DeadlockError, RankFailed
-from geartrain.perf.trace.rank_log import BlockedInterval
+from geartrain.common.errors import DeadlockError
 from geartrain.run.compare.single_run import RESULT_KEYS
-from tests.perf.trace.logs import rank, record, straggler_run
+from tests.cli.calls import run_cli
 from tests.printed_text import unwrapped
 from tests.run.compare.fakes import FakeEngine, grid
 
 BASE = ["compare", "--task", "digits"]
 
 
-def run_cli(capsys, *args):
-    with pytest.raises(SystemExit) as left:
-        main(args)
-    out, err = capsys.readouterr()
-    return left.value.code or 0, out, err
-
-
 def test_version(capsys):
     assert run_cli(capsys, "--version")[:2] == (0, f"geartrain {__version__}\n")
-
-
-@pytest.mark.parametrize("name", ["strategies", "clusters", "tasks", "workloads"])
-def test_lists_give_a_line_and_a_source_each(name, capsys):
-    code, out, _ = run_cli(capsys, name, "--json")
-    rows = json.loads(out)
-    assert code == 0 and rows == sorted(rows, key=lambda row: (row["summary"].startswith("device: "), row["name"]))
-    keys = ["name", "summary", "source", *(["effect", "lost worker"] if name == "strategies" else [])]
-    assert all(list(row) == keys and all(row.values()) for row in rows)
-    listed = re.findall(r"^  (\S+)", run_cli(capsys, name)[1], re.MULTILINE)
-    assert sorted(listed) == sorted(row["name"] for row in rows)
-    details = unwrapped(run_cli(capsys, name, "--details")[1])
-    assert all(unwrapped(f"source: {row['source']}") in details for row in rows)
-
-
-def test_strategy_list_shows_lost_worker_behavior(capsys):
-    rows = {row["name"]: row["lost worker"] for row in json.loads(run_cli(capsys, "strategies", "--json")[1])}
-    assert (rows["adpsgd"], rows["ddp"]) == ("survives", "restarts from checkpoint")
-
-
-def test_cluster_list_includes_devices(capsys):
-    devices = unwrapped(run_cli(capsys, "clusters")[1]).partition("devices, for --gpu")[2]
-    assert " t4 16 GiB at 320 GB/s, fp32 8.1 TFLOP/s, fp16 65 TFLOP/s, 70 W" in devices
-
-
-def test_a_device_shows_its_constants_and_how_a_cluster_file_names_it(capsys):
-    lines = run_cli(capsys, "clusters", "t4", "--details")[1].splitlines()
-    assert lines[0] == 't4  a device; a cluster file names it: device = "t4"'
-    assert lines[1].startswith("source: NVIDIA T4 data sheet")
-    assert ["memory_bandwidth", "320", "GB/s"] in [line.split() for line in lines]
-    told = json.loads(run_cli(capsys, "clusters", "t4", "--json")[1])
-    assert {"key": "memory_bandwidth", "value": "320 GB/s", "origin": None} in told["constants"]
-
-
-def test_workload_list_shows_parameter_count(capsys):
-    assert "25.6M parameters" in run_cli(capsys, "workloads")[1]
 
 
 @pytest.mark.matrix
@@ -73,7 +27,7 @@ def test_workload_list_shows_parameter_count(capsys):
         (["compare", "--task", "digitz"], "did you mean 'digits'?"),
         (["compare", "--task", "resnet50"], "give --workload resnet50"),
         (["compare", "--workload", "digits"], "unknown workload 'digits'"),
-        ([*BASE, "--strategies", "ring"], "unknown strategy 'ring'"),
+        ([*BASE, "--strategies", "rink"], "unknown strategy 'rink'"),
         ([*BASE, "--strategies", "peer_to_peer:sort=sharded"], "'sort'"),
         ([*BASE, "--strategies", "ddp:bucket_size=25"], "unit"),
         ([*BASE, "--cluster", "ethernet-9g"], "did you mean"),
@@ -97,10 +51,6 @@ def test_workload_list_shows_parameter_count(capsys):
         ([*BASE, "--engine", "real", "--jobs", "2"], "--jobs is for simulated runs"),
         (["compare", "--workload", "resnet50", "--target-loss", "1"], "simulated for timing only"),
         (["compare", "--resume", "none"], "there is no comparison to resume in 'none'"),
-        (["simulate", "none.py"], "there is no script 'none.py'"),
-        (["run", "none.py"], "there is no script 'none.py'"),
-        (["run", "--workers", "0", __file__], "at least 1 rank"),
-        (["simulate", "--trace", "/", __file__], "it is a folder"),
     ],
 )
 def test_user_error_prints_one_message(args, words, capsys):
@@ -165,80 +115,3 @@ def test_ctrl_c_writes_what_was_measured(faked, capsys, tmp_path):
     code, out, _ = run_cli(capsys, *BASE, "--out", str(tmp_path), "--json")
     assert code == 130
     assert len(json.loads(out)) == len(json.loads((tmp_path / "compare.json").read_text())) == 1
-
-
-@pytest.fixture
-def script(tmp_path, monkeypatch):
-    """Return a script path and a dict that sets the fake launcher's result or error and records its arguments."""
-    path = tmp_path / "script.py"
-    path.write_text("")
-    given = {}
-
-    def launch(name, args, *, ranks, timeout, module, max_restarts):
-        given.update(args=list(args), ranks=ranks, timeout=timeout, max_restarts=max_restarts)
-        print("the script's output")
-        if "error" in given:
-            raise given["error"]
-        return given.get("record") or straggler_run()
-
-    monkeypatch.setattr("geartrain.engines.real.engine.launch_script", launch)
-    return str(path), given
-
-
-def test_run_ends_with_a_summary(script, capsys):
-    path, given = script
-    code, out, _ = run_cli(capsys, "run", "--workers", "2", path)
-    lines = [line.rstrip() for line in out.splitlines()]
-    assert code == 0 and given["ranks"] == 2
-    assert lines[0] == "the script's output"
-    assert lines[1].startswith("10 s in total, slowed most by")
-    assert lines[3].startswith("Straggler rank 1 ") and "exposed comm." not in out
-    detailed = run_cli(capsys, "run", "--details", path)[1]
-    assert "exposed comm." in detailed and max(map(len, detailed.splitlines())) <= 80
-
-
-def test_arguments_after_script_are_passed_through(script, capsys):
-    path, given = script
-    rest = ["--workers", "7", "--json", "--", "-x", "--trace=a", "b c"]
-    assert run_cli(capsys, "run", "--workers", "3", path, *rest)[0] == 0
-    assert given == {"args": rest, "ranks": 3, "timeout": 8.0, "max_restarts": 0}
-
-
-def test_json_mode_redirects_script_output_to_stderr(script, capfd):
-    path, _ = script
-    code, out, err = run_cli(capfd, "run", "--json", path)
-    summary = json.loads(out)
-    assert code == 0 and summary["time"] == 10.0 and len(summary["ranks"]) == 2
-    assert "the script's output" in err
-
-
-def test_trace_is_written_where_asked(script, capsys, tmp_path):
-    path, _ = script
-    assert run_cli(capsys, "run", "--trace", str(tmp_path / "t.json"), path)[0] == 0
-    assert json.loads((tmp_path / "t.json").read_text())["traceEvents"]
-
-
-def test_interrupted_script_reports_partial_results(script, capsys, tmp_path):
-    path, given = script
-    given["record"] = record(rank(0, blocked=[BlockedInterval(0.0, 1.0, None, "", "sleep")]))
-    given["record"].interrupted = "SIGINT"
-    code, out, err = run_cli(capsys, "run", "--trace", str(tmp_path / "t.json"), path)
-    assert code == 130 and " s in total" in out and "SIGINT" in err
-    assert (tmp_path / "t.json").exists()
-
-
-def test_failed_rank_prints_one_message(script, capsys):
-    path, given = script
-    given["error"] = RankFailed("rank 1 raised ValueError: [red]no[/red]", rank=1)
-    code, _, err = run_cli(capsys, "run", path)
-    assert code == 1
-    assert err.strip() == "RankFailed: rank 1 raised ValueError: [red]no[/red]"
-
-
-def test_a_failed_run_leaves_its_trace(script, capsys, tmp_path):
-    path, given = script
-    given["error"] = RankFailed("rank 1 was killed", rank=1)
-    given["error"].record = straggler_run()
-    code, out, err = run_cli(capsys, "run", "--trace", str(tmp_path / "t.json"), path)
-    assert code == 1 and out == "the script's output\n" and "rank 1 was killed" in err
-    assert json.loads((tmp_path / "t.json").read_text())["traceEvents"]

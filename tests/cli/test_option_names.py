@@ -7,12 +7,30 @@ from typer.main import get_command
 
 import geartrain as gt
 from geartrain.cli.app import app
+from geartrain.common.errors import ConfigurationError
 from geartrain.strategies import from_table, parse
 
 COMMANDS = get_command(app).commands
 
-CLI_ONLY = {"details", "json", "out", "overwrite", "plot", "runs", "trace", "trust", "verbose"}
+CLI_ONLY = {"clean", "details", "json", "out", "overwrite", "plot", "profile", "trace", "trust", "verbose"}
 """Flags that need no Python parameter: results have methods for output, and callers pass their own code."""
+
+
+FUNCTIONS = {
+    "calibrate": ["calibrate", "profile_device"],
+    "compare": ["compare"],
+    "doctor": ["doctor"],
+    "plan": ["plan", "plan_many"],
+    "predict": ["predict", "sweep", "predict_runs"],
+    "reproduce": ["reproduce"],
+    "run": ["run_script"],
+    "simulate": ["simulate"],
+    "train": ["train", "train_many"],
+}
+"""The functions that each command calls, one in each of its modes."""
+
+PYTHON_ONLY = {"progress", "tasks", "workloads", "name", "op_timings"}
+"""Parameters that commands derive: from a repeated flag, or from the file to write."""
 
 
 def option_names(command):
@@ -20,20 +38,26 @@ def option_names(command):
     return {max(param.opts, key=len).lstrip("-").replace("-", "_") for param in COMMANDS[command].params}
 
 
-@pytest.mark.parametrize("command", ["compare", "predict", "plan", "sweep", "train", "simulate"])
+@pytest.mark.parametrize("command", FUNCTIONS)
 def test_flags_match_python_parameters(command):
-    parameters = set(inspect.signature(getattr(gt, command)).parameters) - {"progress"}
-    if command == "train":  # with several tasks, it calls `train_many`
-        parameters |= set(inspect.signature(gt.train_many).parameters) - {"progress", "tasks"}
-    if command == "plan":
-        parameters |= set(inspect.signature(gt.plan_many).parameters) - {"progress", "workloads"}
-    assert option_names(command) - CLI_ONLY == parameters - CLI_ONLY
+    parameters = set()
+    for name in FUNCTIONS[command]:
+        parameters.update(inspect.signature(getattr(gt, name)).parameters)
+    assert option_names(command) - CLI_ONLY == parameters - CLI_ONLY - PYTHON_ONLY
 
 
-def test_script_commands_use_the_names_of_compare_and_simulate():
-    shared = option_names("compare") | option_names("simulate")
-    assert option_names("run") <= shared
-    assert option_names("emulate") - shared == {"clean", "torchrun"}
+def test_run_uses_the_names_of_compare_and_simulate():
+    assert option_names("run") - option_names("compare") - option_names("simulate") == {"clean", "torchrun"}
+
+
+def test_every_public_function_with_workers_accepts_ranks():
+    functions = [getattr(gt, name) for name in gt.__all__ if name.islower()]
+    with_workers = [item for item in (*functions, gt.Run) if "workers" in inspect.signature(item).parameters]
+    assert gt.simulate in with_workers
+    for function in with_workers:
+        with pytest.raises(ConfigurationError, match="another name"):
+            function(workers=2, ranks=2)
+    assert gt.Run(task="digits", ranks=3).workers == 3
 
 
 def test_run_uses_the_names_of_compare():

@@ -46,12 +46,12 @@ def out(finished, tmp_path, monkeypatch):
         f"{COMPARE} --out out",
         "compare --resume out --overwrite",
         "plan --workload alexnet --cluster ethernet-1g --workers 2 --out out",
-        "sweep --workload alexnet --cluster ethernet-1g --vary ranks=2,4 --out out",
-        "validate --only network --out out",
+        "predict --workload alexnet --cluster ethernet-1g --vary workers=2,4 --out out",
+        "reproduce --only network --out out",
         f"report out/{RUN} --out out/index.html",
         "calibrate --out out/plan.toml",
         "export out --to csv:out",
-        *(f"{name} --trace out/index.html out/plan.toml" for name in ("run", "simulate", "emulate --cluster local")),
+        *(f"{name} --trace out/index.html out/plan.toml" for name in ("run", "simulate", "run --cluster local")),
         "calibrate --profile out/validation.json",
     ],
 )
@@ -62,7 +62,7 @@ def test_results_are_not_replaced_by_default(out, command):
     with pytest.raises(TaskError) as error:
         run(command)
     # The files above are not ours, so only a command that was given their name may offer to replace them.
-    is_ours_or_named = not command.startswith(("plan", "sweep", "validate"))
+    is_ours_or_named = not command.startswith(("plan", "predict", "reproduce"))
     assert (Option("overwrite", True) in error.value.options) == is_ours_or_named
     assert contents(out) == before
 

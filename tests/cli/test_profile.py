@@ -4,18 +4,10 @@ import json
 
 import pytest
 
-from geartrain.cli.main import main
 from geartrain.perf.compute.models import OpCost
 from geartrain.perf.compute.parser import parse_compute
 from tests.calibration.test_trace_import import DEVICE, GPU_EVENTS
-
-
-def run(capsys, *args):
-    """Run `geartrain calibrate` and return the exit code, stdout and stderr."""
-    with pytest.raises(SystemExit) as done:
-        main(["calibrate", *map(str, args)])
-    out, err = capsys.readouterr()
-    return done.value.code or 0, out, " ".join(err.split())
+from tests.cli.calls import named_options, rejection, run_cli
 
 
 @pytest.fixture
@@ -27,34 +19,32 @@ def trace(tmp_path):
 
 def test_a_trace_becomes_a_profile(tmp_path, trace, capsys):
     out = tmp_path / "traced.json"
-    code, text, _ = run(capsys, "--profile", out, "--trace", trace, "--device", "h100-sxm5", "--json")
+    code, text, _ = run_cli(capsys, "calibrate", "--profile", out, "--trace", trace, "--device", "h100-sxm5", "--json")
     assert code == 0
-    told = json.loads(text)
-    assert told["name"] == "traced" and told["queued"]
+    printed = json.loads(text)
+    assert printed["name"] == "traced" and printed["queued"]
     model = parse_compute(f"profile:{out}")
     # The trace's only add moves 3 KiB in 12 us. Host overheads: 20 us between ops, 10 us before launch, 4 us to launch.
     launch = model.launches(OpCost("aten.add.Tensor", 256.0, 3072.0, key=("aten.add.Tensor", (), ())), DEVICE)[0]
     assert (launch.host, launch.device) == (pytest.approx(34e-6), pytest.approx(12e-6))
-    again = run(capsys, "--profile", out, "--trace", trace, "--device", "h100-sxm5")
+    again = run_cli(capsys, "calibrate", "--profile", out, "--trace", trace, "--device", "h100-sxm5")
     assert again[0] == 2 and "--overwrite" in again[2]
 
 
 @pytest.mark.parametrize(
-    ("args", "message"),
+    ("args", "options"),
     [
-        (["--profile", "here.json", "--workers", "2", "--out", "x.toml"], "leave out --workers, --out"),
-        (["--profile", "here.toml"], "ends in .json"),
-        (["--trace", "trace.json"], "give --profile FILE.json"),
-        (["--task", "digits"], "give --profile FILE.json"),
-        (["--profile", "here.json", "--batch", "8"], "give --task, too"),
-        (
-            ["--profile", "here.json", "--task", "digits", "--trace", "t.json", "--device", "t4"],
-            "give one of them",
-        ),
-        (["--profile", "here.json", "--trace", "trace.json"], "--trace and --device need each other"),
+        ("--profile here.json --workers 2 --out x.toml", ["workers", "out"]),
+        ("--profile here.toml", ["profile"]),
+        ("--trace trace.json", ["trace"]),
+        ("--task digits", ["task"]),
+        ("--profile here.json --batch 8", ["batch", "task"]),
+        ("--profile here.json --task digits --batch 0", ["batch"]),
+        ("--profile here.json --task digits --trace t.json --device t4", ["task", "trace"]),
+        ("--profile here.json --trace trace.json", ["trace", "device"]),
+        ("--profile here.json --trace t.json --device t4 --quick", ["quick", "trace"]),
     ],
 )
-def test_invalid_options_are_rejected(args, message, tmp_path, monkeypatch, capsys):
-    monkeypatch.chdir(tmp_path)
-    code, text, told = run(capsys, *args)
-    assert code == 2 and text == "" and message in told
+def test_invalid_options_are_rejected(args, options, workdir):
+    assert named_options(rejection("calibrate", *args.split())) == options
+    assert list(workdir.iterdir()) == []

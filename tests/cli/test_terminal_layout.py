@@ -11,7 +11,7 @@ from typer.main import get_command
 
 from geartrain.cli.app import app
 from geartrain.strategies import STRATEGY_REGISTRY
-from tests.cli.test_commands import run_cli
+from tests.cli.calls import run_cli
 
 COMMANDS = get_command(app).commands
 DIGITS = "--task digits --cluster ethernet-1g"
@@ -26,23 +26,20 @@ FIRST_LINES = {
     f"predict {DIGITS} --workers 2": "A step takes",
     f"predict {DIGITS},ethernet-10g {STRATEGIES} --workers 2,4": "Fastest is",
     "predict --workload alexnet --gpu t4 --workers 1 --batch 8192": "Does not fit in memory",
-    f"sweep {DIGITS} {STRATEGIES} --vary links.bandwidth=1Gbit/s..10Gbit/s:3": "Fastest",
+    f"predict {DIGITS} {STRATEGIES} --vary links.bandwidth=1Gbit/s..10Gbit/s:3": "Fastest",
     f"plan {DIGITS} --workers 1 --batch 8": "digits on ethernet-1g with 1 worker: ",
     f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: accuracy",
     "check --task digits --steps 2": r"\d+ checks passed",
-    "validate --quick --only network": "All checked accuracy targets are met",
+    "reproduce --quick --only network": "All checked accuracy targets are met",
     "calibrate --engine simulated --cluster ethernet-1g --workers 2 --quick": "Links: ",
     "doctor": "Nothing wrong was found",
-    "strategies": "exact: ",
-    "clusters": r"\d+ clusters",
-    "clusters dgx-h100": "dgx-h100",
-    "tasks": r"\d+ tasks",
-    "workloads": r"\d+ workloads",
+    "list strategies": "exact: ",
+    "list clusters": r"\d+ clusters",
+    "list clusters dgx-h100": "dgx-h100",
+    "list tasks": r"\d+ tasks",
+    "list workloads": r"\d+ workloads",
     "predict --workload unknown": "UnknownNameError",
-    **{
-        f"{name} {'missing-' * 6}": r"\w+Error"
-        for name in ("simulate", "run", "emulate", "report", "export --to csv:a")
-    },
+    **{f"{name} {'missing-' * 6}": r"\w+Error" for name in ("simulate", "run", "report", "export --to csv:a")},
 }
 
 
@@ -73,7 +70,7 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
     ("command", "advice"),
     [
         ("simulate --nproc_per_node 2 train.py", "--workers N"),
-        ("simulate --rank 2 train.py", "Possible options: --workers"),
+        ("simulate --rank 2 train.py", "Possible options: --ranks"),
         ("compare --task mine.py", "mine.py:NAME"),
         ("compare --task digits --seeds 0", "--seeds 0,"),
         ("compare --task digits --strategies DILOCO", "did you mean 'diloco'"),
@@ -101,10 +98,11 @@ def test_help_lists_each_command_and_option_once(capsys):
     for name, command in COMMANDS.items():
         options = run_within_80_columns(capsys, name, "--help").partition("Examples:")[0]
         flags = [flag for param in command.params for flag in param.opts if flag.startswith("--")]
+        flags = [flag for flag in flags if flag != "--ranks"]  # shown after --workers
         assert sorted(re.findall(r"^  (?:-\w, )?(--[\w-]+)", options, re.MULTILINE)) == sorted([*flags, "--help"])
 
 
 @pytest.mark.extended
 def test_strategy_descriptions_fit(capsys):
     for name in STRATEGY_REGISTRY:
-        run_within_80_columns(capsys, "strategies", name, "--details")
+        run_within_80_columns(capsys, "list", "strategies", name, "--details")

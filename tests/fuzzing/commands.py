@@ -100,7 +100,7 @@ _device = _toml("device.toml", "geartrain/perf/cluster/devices/*.toml")
 
 
 def cluster(random, folder):
-    return ["clusters", _cluster(random, folder), *random.choice(([], ["--json"]))]
+    return ["list", "clusters", _cluster(random, folder), *random.choice(([], ["--json"]))]
 
 
 def device(random, folder):
@@ -108,7 +108,7 @@ def device(random, folder):
     text += '[topology]\nkind = "star"\nlink = { bandwidth = "1 Gbit/s", latency = "50 us" }\n'
     path = Path(_device(random, folder))
     (folder / "cluster.toml").write_text(text.replace("device.toml", str(path)))
-    return ["clusters", str(folder / "cluster.toml")]
+    return ["list", "clusters", str(folder / "cluster.toml")]
 
 
 def predict_cluster(random, folder):
@@ -140,7 +140,7 @@ def strategy(random, folder):
 
 
 def one_strategy(random, folder):
-    return ["strategies", mutations.text(random, random.choice(STRATEGIES).split(",")[0])]
+    return ["list", "strategies", mutations.text(random, random.choice(STRATEGIES).split(",")[0])]
 
 
 def strategy_file(random, folder):
@@ -219,7 +219,7 @@ def sweep(random, folder):
         _mutate_within_limit(lambda: mutations.text(random, random.choice(VARIED)), r"(\d+)", 9_999) for _ in several
     ]
     flags = [part for text in vary for part in ("--vary", text)]
-    return ["sweep", "--workload", _model(folder), "--strategies", "ddp,dear", "--workers", "2", *flags]
+    return ["predict", "--workload", _model(folder), "--strategies", "ddp,dear", "--workers", "2", *flags]
 
 
 def trace(random, folder):
@@ -239,14 +239,14 @@ def figures(random, folder):
     where = folder / "figures"
     where.mkdir(exist_ok=True)
     _toml("paper.toml", "geartrain/papers/studies/dear.toml", "geartrain/papers/studies/adascale.toml")(random, where)
-    return ["validate", "--only", "published", "--files", str(where)]
+    return ["reproduce", "--only", "published", "--files", str(where)]
 
 
 def grids(random, folder):
     where = folder / "grids"
     where.mkdir(exist_ok=True)
     _toml("emulated-grid.toml", "geartrain/papers/studies/emulated-grid.toml")(random, where)
-    return ["validate", "--only", "no-such-paper,emulated", "--files", str(where), "--quick"]
+    return ["reproduce", "--only", "no-such-paper,emulated", "--files", str(where), "--quick"]
 
 
 RUN = "ddp--local--2"

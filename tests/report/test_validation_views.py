@@ -98,7 +98,7 @@ def test_long_note_list_is_collapsed(tmp_path):
 )
 def test_malformed_validation_file_raises(tmp_path, content):
     (tmp_path / "validation.json").write_text(json.dumps(content))
-    with pytest.raises(TaskError, match="is not a valid result of `validate`"):
+    with pytest.raises(TaskError, match="is not a valid result of `reproduce`"):
         write_report(tmp_path)
 
 

@@ -3,5 +3,6 @@
 machine_info  collects each machine's configuration
 connectivity  tests reachability and bandwidth
 problems      turns the results into error descriptions
-diagnose      runs all checks on all machines
+doctor        runs all checks on all machines
+report        holds and shows their results
 """

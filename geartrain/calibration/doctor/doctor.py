@@ -1,4 +1,4 @@
-"""Runs the configuration and network checks on all machines of a launch."""
+"""Implements `geartrain.doctor`, which runs the configuration and network checks on all machines of a launch."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import statistics
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from geartrain.calibration.doctor.connectivity import (
@@ -16,9 +16,10 @@ from geartrain.calibration.doctor.connectivity import (
     measure_bandwidth,
 )
 from geartrain.calibration.doctor.machine_info import MachineInfo, inspect_machine, requested_interface
-from geartrain.calibration.doctor.problems import find_problems
+from geartrain.calibration.doctor.report import DoctorReport
 from geartrain.engines.launch.host_discovery import LaunchTopology, rendezvous_processes
-from geartrain.engines.launch.launcher_env import LaunchEnv
+from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, LaunchEnv, detect_launcher
+from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS
 from geartrain.perf.cluster.round_robin import round_robin_pairs
 
 _RENDEZVOUS_TIMEOUT = 60.0  # seconds (heuristic)
@@ -26,45 +27,19 @@ _STORE_KEY_PREFIX = "geartrain/calibration/doctor"
 _NUM_CLOCK_OFFSET_SAMPLES = 5  # heuristic
 
 
-@dataclass(frozen=True)
-class DoctorReport:
-    """The results of `geartrain doctor`.
+def doctor() -> DoctorReport | None:
+    """Check the machines of a launch: interfaces, ports, versions, clocks, and the bandwidth between all pairs.
 
-    Attributes:
-        launch_info: The processes of the launch.
-        machines: The machines, ordered by their first rank.
-        unreachable, bandwidths: See `find_problems`.
+    Start the program with your launcher, once on each machine. Without a launcher, only this machine is checked.
+
+    Returns:
+        The report on rank 0, and None on the other ranks.
+
+    Example:
+        >>> doctor().problems  # doctest: +SKIP
+        []
     """
-
-    launch_info: LaunchTopology
-    machines: tuple[MachineInfo, ...]
-    unreachable: Mapping[tuple[int, int], str]
-    bandwidths: Mapping[tuple[int, int], float]
-
-    @property
-    def problems(self) -> list[str]:
-        """One message for each configuration or network problem found on the machines."""
-        return find_problems(self.machines, self.unreachable, self.bandwidths)
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the report as a JSON-compatible dict, with all bandwidths in bytes/s."""
-        return {
-            "processes": self.launch_info.env.size,
-            "launcher": self.launch_info.env.launcher,
-            "machines": [asdict(machine) for machine in self.machines],
-            "unreached": [{"from": a, "to": b, "why": reason} for (a, b), reason in self.unreachable.items()],
-            "bandwidths": [
-                {"from": a, "to": b, "bandwidth": bandwidth} for (a, b), bandwidth in self.bandwidths.items()
-            ],
-            "problems": self.problems,
-        }
-
-
-def diagnose_cluster(launched: LaunchEnv) -> DoctorReport | None:
-    """Check the configuration and connectivity of all machines of a distributed job.
-
-    All ranks must call this; rank 0 gets the report and the others None.
-    """
+    launched = detect_launcher() or _single_process_launch()
     requested = requested_interface()
     store, launch_info = rendezvous_processes(launched, _RENDEZVOUS_TIMEOUT)
     rank = launched.rank
@@ -77,6 +52,12 @@ def diagnose_cluster(launched: LaunchEnv) -> DoctorReport | None:
     for other in range(1, 1 if rank else launched.size):
         store.get(f"{_STORE_KEY_PREFIX}/left/{other}")  # this process may host the store, so it must exit last
     return report
+
+
+def _single_process_launch() -> LaunchEnv:
+    return LaunchEnv(
+        launcher="you", rank=0, size=1, local_rank=0, local_size=1, address=LOOPBACK_ADDRESS, port=DEFAULT_MASTER_PORT
+    )
 
 
 class _MachineDiagnostics:

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from geartrain.cli.flags import JsonFlag
-from geartrain.cli.output import output_to_stderr, print_json, stdout_console
-from geartrain.common.errors import ConfigurationError
+import geartrain
+from geartrain.cli.flags import (
+    JsonFlag,
+    ModuleFlag,
+    ScriptArguments,
+    drop_unset,
+    reject_flags,
+)
+from geartrain.cli.output import (
+    output_to_stderr,
+    print_result,
+)
+from geartrain.cli.startup import import_torch_with_gc_paused
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -19,21 +29,19 @@ HELP_EPILOG = (
 
 
 def check(
+    context: typer.Context,
     script: Annotated[
         str | None, typer.Argument(metavar="[SCRIPT]", help="A Python file written for torchrun.", show_default=False)
     ] = None,
-    args: Annotated[
-        list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments of the script.", show_default=False)
-    ] = None,
-    module: Annotated[
-        bool, typer.Option("-m", "--module", help="SCRIPT is the name of a module, as after python -m.")
-    ] = False,
+    args: ScriptArguments = None,
+    module: ModuleFlag = False,
     ignore: Annotated[
         list[str] | None,
         typer.Option(metavar="LIST", help="A script's findings to suppress: RULE or RULE:TENSOR, comma-separated."),
     ] = None,
     task: Annotated[
-        str | None, typer.Option(metavar="NAME", help="A task (geartrain tasks, or FILE.py:NAME). (default: digits)")
+        str | None,
+        typer.Option(metavar="NAME", help="A task (geartrain list tasks, or FILE.py:NAME). (default: digits)"),
     ] = None,
     strategies: Annotated[
         str | None, typer.Option(metavar="LIST", help="Strategies, comma-separated. (default: ddp)")
@@ -54,34 +62,17 @@ def check(
 
     Options go before SCRIPT. Exit code 1 if a problem is found or a run fails, 2 if the request is invalid.
     """
-    task_options = _drop_unset_options(task=task, strategies=strategies, batch=batch)
-    script_options = _drop_unset_options(module=module or None, ignore=ignore or None)
-    if script is not None and task_options:
-        raise ConfigurationError(
-            f"--{next(iter(task_options))} does not apply to a script; put the script's own options after {script}"
-        )
-    if script is None and script_options:
-        raise ConfigurationError(f"--{next(iter(script_options))} needs a script, as in: geartrain check train.py")
-    from geartrain.cli.startup import import_torch_with_gc_paused
-
-    import_torch_with_gc_paused()
-    from geartrain.report.result import Result, print_display_items
-    from geartrain.run.conformance.check import check as check_task
-    from geartrain.scripts.check.check import check_script
-
-    options = _drop_unset_options(workers=workers, steps=steps, seed=seed, cluster=cluster)
-    report: Result
+    options = drop_unset(workers=workers, steps=steps, seed=seed, cluster=cluster)
+    report: geartrain.CheckReport | geartrain.ScriptCheckReport
     if script is None:
-        report = check_task(**task_options, **options, progress=True)
+        reject_flags(context, ["module", "ignore"], "there is no script to check, as in: geartrain check train.py")
+        import_torch_with_gc_paused()
+        task_options = drop_unset(task=task, strategies=strategies, batch=batch)
+        report = geartrain.check(**task_options, **options, progress=True)
     else:
+        reject_flags(context, ["task", "strategies", "batch"], f"the script's own options go after {script}")
+        import_torch_with_gc_paused()
         with output_to_stderr():  # the script's subprocesses must not corrupt the JSON
-            report = check_script(script, args or (), **script_options, **options)
-    if as_json:
-        print_json(report.as_json())
-    else:
-        print_display_items(stdout_console(), report.display_items())
+            report = geartrain.check_script(script, args or (), module=module, **drop_unset(ignore=ignore), **options)
+    print_result(report, as_json, details=False)
     raise typer.Exit(0 if report else 1)
-
-
-def _drop_unset_options(**options: object) -> dict[str, Any]:
-    return {name: value for name, value in options.items() if value is not None}

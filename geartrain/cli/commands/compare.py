@@ -28,7 +28,7 @@ HELP_EPILOG = (
     "geartrain compare --workload resnet50 --cluster ethernet-1g,ethernet-10g "
     "--strategies parameter_server:servers=4,overlap=true,ddp:exchange=ring\n\n"
     "A strategy is NAME or NAME:KEY=VALUE,KEY=VALUE; between commas, an item with = and no : before it belongs to "
-    "the strategy on its left. `geartrain strategies` lists the names."
+    "the strategy on its left. `geartrain list strategies` lists the names."
 )
 
 
@@ -36,11 +36,11 @@ def compare(
     context: typer.Context,
     task: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Train a task on real data (geartrain tasks, or FILE.py:NAME)."),
+        typer.Option(metavar="NAME", help="Train a task on real data (geartrain list tasks, or FILE.py:NAME)."),
     ] = None,
     workload: Annotated[
         str | None,
-        typer.Option(metavar="NAME", help="Simulate a built-in model, timing only (geartrain workloads)."),
+        typer.Option(metavar="NAME", help="Simulate a built-in model, timing only (geartrain list workloads)."),
     ] = None,
     strategies: Annotated[
         str | None,
@@ -52,7 +52,9 @@ def compare(
     ] = None,
     cluster: Annotated[
         str,
-        typer.Option(metavar="LIST", help="Comma-separated presets (geartrain clusters), TOML or nccl-tests files."),
+        typer.Option(
+            metavar="LIST", help="Comma-separated presets (geartrain list clusters), TOML or nccl-tests files."
+        ),
     ] = "local",
     workers: Annotated[
         str, typer.Option(metavar="LIST", help="Numbers of workers, comma-separated; servers are extra.")

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import typer
 
+import geartrain
 from geartrain.cli.flags import (
     JsonFlag,
+)
+from geartrain.cli.output import (
+    print_notes,
+    print_result,
 )
 
 HELP_EPILOG = (
@@ -20,6 +25,10 @@ def doctor(as_json: JsonFlag = False) -> None:
 
     Start it with your launcher, once on each machine. Exit code 1 when something is wrong.
     """
-    from geartrain.cli import doctor_report as examining
-
-    raise typer.Exit(examining.doctor(as_json))
+    report = geartrain.doctor()
+    if report is None:  # rank 0 prints it
+        return
+    print_result(report, as_json, details=False)
+    if not as_json:
+        print_notes(f"geartrain: {report.launch_info}")
+    raise typer.Exit(1 if report.problems else 0)

@@ -7,13 +7,22 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from geartrain.cli.flags import ComputeModelFlag, DetailsFlag, FrameworkFlag, JsonFlag, OverwriteFlag, TaskFlag
+import geartrain
+from geartrain.cli.flags import (
+    ComputeModelFlag,
+    DetailsFlag,
+    FrameworkFlag,
+    JsonFlag,
+    OverwriteFlag,
+    TaskFlag,
+    reject_flags,
+)
 from geartrain.cli.output import (
-    print_json,
     print_notes,
-    stdout_console,
+    print_result,
     try_write,
 )
+from geartrain.cli.startup import import_torch_with_gc_paused
 from geartrain.cli.world_sizes import parse_int_list, parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import check_output_files, output_folder, write_files_into_folder
@@ -33,12 +42,13 @@ HELP_EPILOG = (
 
 
 def plan(
+    context: typer.Context,
     workload: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="A built-in model (geartrain workloads), NAME:tuning=lora,seq_len=2048, hf:ID or FILE.py:FUNCTION. "
-            "Repeat it to schedule several trials on the same GPUs.",
+            help="A built-in model (geartrain list workloads), NAME:tuning=lora,seq_len=2048, hf:ID or "
+            "FILE.py:FUNCTION. Repeat it to schedule several trials on the same GPUs.",
         ),
     ] = None,
     task: TaskFlag = None,
@@ -52,7 +62,7 @@ def plan(
         str | None,
         typer.Option(
             metavar="NAME|FILE",
-            help="Instead of --gpu: a preset (geartrain clusters) or a TOML file. (default for other models: "
+            help="Instead of --gpu: a preset (geartrain list clusters) or a TOML file. (default for other models: "
             "ethernet-10g)",
         ),
     ] = None,
@@ -114,20 +124,24 @@ def plan(
 
     Exit code 2 if the request is invalid, or nothing fits into memory.
     """
-    from geartrain.cli.startup import import_torch_with_gc_paused
-
     import_torch_with_gc_paused()
     from geartrain.planning.emit.registry import EMIT_TARGETS
-    from geartrain.planning.plan import plan as find_plan
     from geartrain.planning.result import PLAN_FILES
-    from geartrain.report.result import print_display_items
 
     if len(workload or ()) > 1 or completed_steps is not None:
-        if not workload or task or cluster or max_time or price or emit or min_efficiency or statistics or details:
-            raise ConfigurationError(
-                "a schedule of trials needs --workload, and takes only --gpu, --workers, --batch, --tokens, "
-                "--completed-steps, --framework, --compute, --out and --json"
-            )
+        if not workload:
+            raise ConfigurationError("a schedule of trials needs --workload")
+        single_plan_options = [
+            "task",
+            "cluster",
+            "max_time",
+            "price",
+            "emit",
+            "min_efficiency",
+            "statistics",
+            "details",
+        ]
+        reject_flags(context, single_plan_options, "this is a schedule of trials on one set of GPUs")
         options = {"gpu": gpu, "batch": batch, "tokens": tokens, "framework": framework, "compute": compute}
         steps = None if completed_steps is None else parse_int_list("--completed-steps", completed_steps, "900,0")
         _print_trial_schedule(workload, workers, {**options, "completed_steps": steps}, out, overwrite, as_json)
@@ -135,7 +149,7 @@ def plan(
     if out is None and emit in EMIT_TARGETS:
         out = Path(f"plan-{emit}")
     with output_folder(out, PLAN_FILES, overwrite=overwrite):
-        result = find_plan(
+        result = geartrain.plan(
             workload=workload[0] if workload else None,
             task=task,
             gpu=gpu,
@@ -151,43 +165,36 @@ def plan(
             statistics=statistics,
             compute=compute,
         )
-        if as_json:
-            print_json(result.as_json())
-        else:
-            print_display_items(stdout_console(), result.display_items(details))
+        print_result(result, as_json, details)
+        if not as_json:
             if out is None and not details:
                 print_notes("\n--details says why, --out DIR writes a page, --emit NAME a config file")
             if result.plan.request.gpu and tokens and not (workers or max_time):
                 print_notes("to finish sooner on more GPUs, give --max-time or --workers")
-            recipe = result.plan.request.workload.recipe
-            if (
-                workload
-                and recipe.tuning != "full"
-                and recipe.seq_len > _COMMON_SEQ_LEN
-                and "seq_len=" not in workload[0]
-            ):
-                print_notes(f"shorter sequences cost less: set yours, like {workload[0]},seq_len={_COMMON_SEQ_LEN}")
+            if workload:
+                _suggest_shorter_sequences(result, workload[0])
         written = out is None or try_write(lambda: _write_plan_files(result, out, overwrite))
         print_notes(*result.plan.request.compute_model.report())
     raise typer.Exit(0 if written else 1)
 
 
-def _print_trial_schedule(
-    workloads: list[str], ranks: str | None, options: dict[str, Any], out: Path | None, overwrite: bool, as_json: bool
-) -> None:
-    from geartrain.planning.plan_many import plan_many
-    from geartrain.planning.result import PLAN_FILES
-    from geartrain.report.result import print_display_items
+def _suggest_shorter_sequences(result: PlanResult, workload: str) -> None:
+    recipe = result.plan.request.workload.recipe
+    if recipe.tuning != "full" and recipe.seq_len > _COMMON_SEQ_LEN and "seq_len=" not in workload:
+        print_notes(f"shorter sequences cost less: set yours, like {workload},seq_len={_COMMON_SEQ_LEN}")
 
-    counts = parse_worker_counts(ranks) if ranks else ()
+
+def _print_trial_schedule(
+    workloads: list[str], workers: str | None, options: dict[str, Any], out: Path | None, overwrite: bool, as_json: bool
+) -> None:
+    from geartrain.planning.result import PLAN_FILES
+
+    counts = parse_worker_counts(workers) if workers else ()
     if len(counts) != 1 or not options["gpu"]:
         raise ConfigurationError("several workloads share one set of GPUs; give it like --gpu a100 --workers 8")
     with output_folder(out, PLAN_FILES, overwrite=overwrite):
-        result = plan_many(workloads, workers=counts[0], **options)
-        if as_json:
-            print_json(result.as_json())
-        else:
-            print_display_items(stdout_console(), result.display_items())
+        result = geartrain.plan_many(workloads, workers=counts[0], **options)
+        print_result(result, as_json, details=False)
         if out is not None:
             write_files_into_folder(out, result.files())
 

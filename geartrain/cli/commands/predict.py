@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+import geartrain
 from geartrain.cli.flags import (
     BatchFlag,
     BatchPerWorkerFlag,
@@ -16,23 +17,34 @@ from geartrain.cli.flags import (
     DetailsFlag,
     FrameworkFlag,
     JsonFlag,
+    OverwriteFlag,
     SimulateFlag,
     TaskFlag,
     WorkloadFlag,
+    drop_unset,
+    reject_flags,
+    reject_other_flags,
 )
 from geartrain.cli.output import (
-    print_json,
     print_notes,
+    print_result,
     print_warnings_plainly,
-    stderr_progress,
-    stdout_console,
+    try_write,
 )
+from geartrain.cli.startup import import_torch_with_gc_paused
+from geartrain.cli.world_sizes import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.trace.progress import no_progress
+from geartrain.common.options import Option
+from geartrain.common.output_files import (
+    output_folder,
+    remove_outputs,
+    write_files_into_folder,
+)
 
 if TYPE_CHECKING:
-    from geartrain.run.predict.run_spec import RunSpec
+    from geartrain.run.predict.prediction import Prediction
 
+_SWEEP_FILES = ("index.html", "curves.svg", "map.svg", "sweep.json", "sweep.csv")
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -40,17 +52,24 @@ HELP_EPILOG = (
     "geartrain predict --workload bert-large --cluster ethernet-10g --workers 1,2,8,16\n\n"
     "geartrain predict --workload resnet50 --cluster ethernet-10g,ethernet-100g --workers 16 "
     "--strategies ddp,dear,parameter_server:servers=4 --json\n\n"
-    "geartrain predict --task digits --workers 2,4 --simulate"
+    "geartrain predict --task digits --workers 2,4 --simulate\n\n"
+    "geartrain predict --workload vgg16 --strategies ddp,parameter_server:servers=4,dear "
+    "--vary links.bandwidth=1Gbit/s..100Gbit/s --workers 16 --out runs/vgg16\n\n"
+    "geartrain predict --workload resnet50 --vary links.bandwidth=1Gbit/s..100Gbit/s:12 --vary workers=2..256"
 )
 
 
 def predict(
-    ctx: typer.Context,
+    context: typer.Context,
     workload: WorkloadFlag = None,
     task: TaskFlag = None,
     cluster: Annotated[
         str | None,
-        typer.Option(metavar="LIST", help="Presets (geartrain clusters), TOML or nccl-tests files. (default: local)"),
+        typer.Option(
+            metavar="LIST",
+            help="Presets (geartrain list clusters), TOML or nccl-tests files. (default: local; "
+            "ethernet-10g with --vary, which takes only one)",
+        ),
     ] = None,
     gpu: Annotated[
         str | None, typer.Option(metavar="LIST", help="Instead of --cluster: typical servers of these GPUs, like h100.")
@@ -60,11 +79,12 @@ def predict(
         typer.Option(
             metavar="LIST",
             help="Strategies, or DeepSpeed or Accelerate config files, comma-separated. "
-            "(default: ddp; one worker alone: single)",
+            "(default: ddp; one worker alone: single; with --vary: ddp, parameter_server and dear)",
         ),
     ] = None,
     workers: Annotated[
-        str | None, typer.Option(metavar="LIST", help="Numbers of workers; servers are extra. (default: 1,2,4,8)")
+        str | None,
+        typer.Option(metavar="LIST", help="Numbers of workers; servers are extra. (default: 1,2,4,8; 8 with --vary)"),
     ] = None,
     batch: BatchFlag = None,
     batch_per_worker: BatchPerWorkerFlag = None,
@@ -81,64 +101,111 @@ def predict(
             metavar="FILE.csv", help="Predict each row of a table of runs instead (docs/explanation/accuracy.md)."
         ),
     ] = None,
+    vary: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUES",
+            help="Show which strategy wins as this varies; give it once or twice: links.bandwidth=1Gbit/s..100Gbit/s "
+            "(25 values; :N for N of them), workers=2..64 (doubled), batch=32,64, strategy.OPTION=..., or any key "
+            "of a cluster file.",
+        ),
+    ] = None,
     simulate: SimulateFlag = False,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="With --vary: write index.html, curves.svg, map.svg, sweep.json and sweep.csv there."
+        ),
+    ] = None,
+    overwrite: OverwriteFlag = False,
     details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Predict step time, memory, energy and price, what limits the step, and which upgrade helps most.
 
-    Exit code 1 if a run cannot be predicted or does not fit into memory, 2 if the request is invalid.
+    With --vary, show which strategy wins as one or two parameters vary, and at which value that changes.
+
+    Exit code 1 if a run cannot be predicted or does not fit into memory (with --vary: if some point cannot be
+    predicted for any strategy), 2 if the request is invalid.
     """
-    from geartrain.cli.startup import import_torch_with_gc_paused
-
-    import_torch_with_gc_paused()
     if runs is not None:
-        from geartrain.cli.predict_runs import predict_run_table
+        reject_other_flags(context, ["runs", "as_json"], "--runs takes every setting from the table")
+        raise typer.Exit(_predict_runs(runs, as_json))
 
-        _reject_flags_besides_runs(ctx)
-        raise typer.Exit(predict_run_table(runs, as_json))
-    from geartrain.cli.world_sizes import parse_worker_counts
-    from geartrain.run.predict.rescaling import rescale_to_measurement
-    from geartrain.run.predictions import build_prediction_specs
+    counts = None if workers is None else parse_worker_counts(workers)
+    options = drop_unset(
+        workload=workload,
+        task=task,
+        cluster=cluster,
+        strategies=strategies,
+        batch=batch,
+        batch_per_worker=batch_per_worker,
+        compute=compute,
+        batch_split=batch_split,
+        framework=framework,
+        simulate=simulate,
+    )
+    if vary:
+        reject_flags(context, ["gpu"], "--vary needs one --cluster")
+        reject_flags(context, ["measured_step_time"], "--vary takes a scale only as --framework")
+        if counts is not None:
+            if len(counts) > 1:
+                raise ConfigurationError(
+                    "{} takes one number of workers; for several, give {}",
+                    Option("vary"),
+                    Option("vary", f"workers={workers}"),
+                )
+            options["workers"] = counts[0]
+        raise typer.Exit(_sweep(vary, options, out, overwrite, as_json, details))
 
+    reject_flags(context, ["out", "overwrite"], "files are written only with --vary")
+    import_torch_with_gc_paused()
     with print_warnings_plainly():
-        unscaled = build_prediction_specs(
-            workload=workload,
-            task=task,
-            cluster=cluster,
-            gpu=gpu,
-            strategies=strategies,
-            workers=None if workers is None else parse_worker_counts(workers),
-            batch=batch,
-            batch_per_worker=batch_per_worker,
-            compute=compute,
-            batch_split=batch_split,
-            framework=framework,
+        predictions = geartrain.predict(
+            **options, gpu=gpu, workers=counts, measured_step_time=measured_step_time, progress=simulate
         )
-    specs = rescale_to_measurement(unscaled, measured_step_time)
-    if measured_step_time is not None:
-        print_notes(f"to reuse this scale in plan or sweep, give --framework {specs[0].framework}")
-    raise typer.Exit(run_predictions(specs, simulate, as_json, details))
+    if measured_step_time is not None and predictions:
+        print_notes(f"to reuse this scale in plan or with --vary, give --framework {predictions[0].spec.framework}")
+    print_result(predictions, as_json, details)
+    if not as_json:
+        _print_compute_notes(predictions)
+    if predictions.failed or not all(prediction.fits for prediction in predictions):
+        raise typer.Exit(1)
 
 
-def _reject_flags_besides_runs(ctx: typer.Context) -> None:
-    for param in ctx.command.params:
-        if param.name not in ("runs", "as_json") and ctx.params.get(str(param.name)) not in (param.default, None, ()):
-            raise ConfigurationError(f"--runs takes every setting from the table; leave out {param.opts[0]}")
+def _predict_runs(runs: Path, as_json: bool) -> int:
+    import_torch_with_gc_paused()
+    result = geartrain.predict_runs(runs, progress=True)
+    print_result(result, as_json, details=False)
+    print_notes(*result.assumptions)
+    return 1 if result.failed else 0
 
 
-def run_predictions(specs: Sequence[RunSpec], simulated: bool, as_json: bool, details: bool) -> int:
-    """Predict and print all runs, and return the exit code."""
-    from geartrain.report.result import print_display_items
-    from geartrain.run.predict.prediction_list import predict_all
+def _sweep(
+    vary: list[str], options: Mapping[str, Any], out: Path | None, overwrite: bool, as_json: bool, details: bool
+) -> int:
+    import_torch_with_gc_paused()
+    with output_folder(out, _SWEEP_FILES, overwrite=overwrite):
+        result = geartrain.sweep(vary, **options)
+        print_result(result, as_json, details)
+        written = out is None or try_write(lambda: _write_sweep_files(out, result.files()))
+    for point in result.grid.points:
+        predictions = [item for item in point.predictions if not isinstance(item, str)]
+        if predictions:  # all points share the compute model
+            _print_compute_notes(predictions)
+            break
+    all_predicted = all(point.fastest_strategy_index is not None for point in result.grid.points)
+    return 0 if written and all_predicted else 1
 
-    with stderr_progress(len(specs)) if simulated else no_progress() as progress:
-        predictions = predict_all(specs, simulated=simulated, progress=progress)
-    if as_json:
-        print_json(predictions.as_json())
-    else:
-        print_display_items(stdout_console(), predictions.display_items(details))
-        print_notes(
-            *dict.fromkeys(line for prediction in predictions for line in prediction.spec.compute_model.report())
-        )
-    return 0 if not predictions.failed and all(prediction.fits for prediction in predictions) else 1
+
+def _write_sweep_files(out: Path, files: Mapping[str, bytes]) -> None:
+    write_files_into_folder(out, files)
+    remove_outputs(out, set(_SWEEP_FILES) - set(files))  # the map of an earlier two-parameter sweep
+    print_notes(f"page: {out / 'index.html'}")
+
+
+def _print_compute_notes(predictions: Iterable[Prediction]) -> None:
+    notes: list[str] = []
+    for prediction in predictions:
+        notes.extend(prediction.spec.compute_model.report())
+    print_notes(*dict.fromkeys(notes))

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 import typer
 
+import geartrain
 from geartrain.cli.flags import (
     DetailsFlag,
     JsonFlag,
@@ -15,6 +17,7 @@ from geartrain.cli.flags import (
     ScriptPathArgument,
     TraceFileFlag,
 )
+from geartrain.cli.startup import import_torch_with_gc_paused
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -30,7 +33,7 @@ def simulate(
     cluster: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME|FILE", help="A preset (geartrain clusters), TOML or nccl-tests file. (default: local)"
+            metavar="NAME|FILE", help="A preset (geartrain list clusters), TOML or nccl-tests file. (default: local)"
         ),
     ] = None,
     gpu: Annotated[
@@ -84,27 +87,24 @@ def simulate(
 
     Training is real; only time is simulated. Options go before SCRIPT.
     """
-    from geartrain.cli import run_script
+    import_torch_with_gc_paused()
+    from geartrain.cli.script_output import run_and_print
 
-    raise typer.Exit(
-        run_script.simulate(
-            script,
-            args or [],
-            cluster=cluster,
-            ranks=workers,
-            compute=compute,
-            real_clock=real_clock,
-            repeatable=repeatable,
-            seed=seed,
-            module=module,
-            fake_cuda=fake_cuda,
-            shapes_only=shapes_only,
-            share_ranks=share_ranks,
-            gpu=gpu,
-            steps=steps,
-            trace=trace,
-            overwrite=overwrite,
-            as_json=as_json,
-            details=details,
-        )
+    simulate_script = partial(
+        geartrain.simulate,
+        script,
+        args or (),
+        cluster=cluster,
+        gpu=gpu,
+        workers=workers,
+        compute=compute,
+        module=module,
+        real_clock=real_clock,
+        seed=seed,
+        repeatable=repeatable,
+        fake_cuda=fake_cuda,
+        steps=steps,
+        shapes_only=shapes_only,
+        share_ranks=share_ranks,
     )
+    raise typer.Exit(run_and_print(simulate_script, trace=trace, overwrite=overwrite, as_json=as_json, details=details))

@@ -29,11 +29,13 @@ def _typer_option(metavar: str, text: str) -> Any:
 def train(
     task: Annotated[
         list[str],
-        _typer_option("NAME", "A built-in task (geartrain tasks), or FILE.py:NAME. Repeat it to train several."),
+        _typer_option("NAME", "A built-in task (geartrain list tasks), or FILE.py:NAME. Repeat it to train several."),
     ],
     steps: Annotated[int, _typer_option("N", "Total number of training steps.")],
     out: Annotated[Path | None, _typer_option("DIR", "Folder for the checkpoints and the final model.")] = None,
-    strategy: Annotated[str | None, _typer_option("NAME", "A strategy (geartrain strategies). (default: ddp)")] = None,
+    strategy: Annotated[
+        str | None, _typer_option("NAME", "A strategy (geartrain list strategies). (default: ddp)")
+    ] = None,
     workers: Annotated[
         int | None,
         _typer_option("N", "Number of workers. (default: the launcher's processes, else one per GPU, else 1)"),

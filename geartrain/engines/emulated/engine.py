@@ -123,12 +123,13 @@ def emulate_script(
     compute: ComputeModel | None = None,
     timeout: float = DEFAULT_TIMEOUT,
     start: StartMethod = "fork",
+    module: bool = False,
 ) -> RunRecord:
     """Run a script written for torchrun on `ranks` processes of an emulated cluster; see `launch_script`.
 
     The script sees the variables that torchrun would give it, one node per node of the cluster.
     """
-    main = MainModule(str(script), tuple(args))
+    main = MainModule(str(script), tuple(args), module)
     main.check()
     return _run_emulated(
         ScriptProgram(main), Placement(cluster, ranks), compute, 0, timeout, start, prefix_output=ranks > 1

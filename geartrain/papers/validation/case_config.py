@@ -93,7 +93,7 @@ class ValidationGridOptions(FrozenSpec):
     Attributes:
         steps: Steps per run; the first third is warm-up.
         batch_per_worker: Overrides the task's per-worker batch size.
-        quick: Whether the grid belongs to `geartrain validate --quick` instead of the full validation.
+        quick: Whether the grid belongs to `geartrain reproduce --quick` instead of the full validation.
         judged: Whether the thresholds apply. If not, errors are only reported.
         overrides: Per-node link and device overrides.
     """

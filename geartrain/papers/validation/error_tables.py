@@ -1,4 +1,4 @@
-"""The tables of `geartrain validate --runs`: predictions against measured GPU training runs."""
+"""The tables of `geartrain reproduce --runs`: predictions against measured GPU training runs."""
 
 from __future__ import annotations
 

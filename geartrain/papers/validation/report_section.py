@@ -1,6 +1,6 @@
 """The results of one part of a validation, as a table that is both printed and saved.
 
-`geartrain validate --out DIR` writes `DIR/validation.json`:
+`geartrain reproduce --out DIR` writes `DIR/validation.json`:
 
     format      1
     versions    software versions
@@ -19,16 +19,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from rich.console import Console
 from rich.table import Table
 
 from geartrain.perf.trace.run_files import software_versions
 from geartrain.perf.trace.table_format import choose_time_unit
-from geartrain.report.result import DisplayItem, Paragraph, print_display_items
+from geartrain.report.result import DisplayItem, Paragraph
 
 TableValue = str | float | bool | None
 """A table cell. Numbers are in SI units, and fractions are stored as 0.05 rather than 5 %."""
@@ -101,16 +100,19 @@ def section_table(section: ValidationSection) -> Table:
     return table
 
 
-def print_section(console: Console, section: ValidationSection, details: bool = True) -> None:
-    """Print one table of validation results with its notes. Without `details`, only its summary, if any."""
+def section_items(section: ValidationSection, details: bool = True) -> Iterator[DisplayItem]:
+    """Yield one table of validation results with its notes. Without `details`, only its summary, if any."""
     notes = section.notes
-    items: list[DisplayItem] = [Paragraph(section.title, "bold")]
     if section.rows and (details or section.summary is None):
-        items = [section_table(section), Paragraph("")]
-    elif section.rows:
-        notes = section.summary or ()
-    items += [Paragraph(note, "red" if note.endswith("MISSED") else "") for note in notes]
-    print_display_items(console, [Paragraph(""), *items])
+        yield section_table(section)
+        yield Paragraph("")
+    else:
+        yield Paragraph(section.title, "bold")
+        if section.rows:
+            notes = section.summary or ()
+    for note in notes:
+        style = "red" if note.endswith("MISSED") else ""
+        yield Paragraph(note, style)
 
 
 def validation_json(sections: Mapping[str, ValidationSection], *, quick: bool) -> dict[str, Any]:

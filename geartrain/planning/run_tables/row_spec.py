@@ -97,7 +97,7 @@ def _workload_spec_string(run: RunSettings, assumptions: list[str]) -> str:
     else:
         raise ConfigurationError(
             f"cannot build the model {run.model or ''!r} of the family {run.family or ''!r}; "
-            "give a built-in model (geartrain workloads), or family llama, gpt or bert with layers and hidden"
+            "give a built-in model (geartrain list workloads), or family llama, gpt or bert with layers and hidden"
         )
     given = ",".join(f"{key}={value}".lower() for key, value in options.items() if value is not None)
     return f"{name}:{given}" if given else name

@@ -3,8 +3,8 @@
 links.bandwidth=1Gbit/s..100Gbit/s     25 log-spaced values
 links.bandwidth=1Gbit/s..100Gbit/s:7   7 log-spaced values
 links.latency=0us..1ms:5               evenly spaced, because the range starts at zero
-ranks=2..1024                          integers and sizes double from the first to the last
-ranks=2,3,12                           an explicit list
+workers=2..1024                        integers and sizes double from the first to the last
+workers=2,3,12                         an explicit list
 strategy.bucket_size=1MiB..64MiB       an option of every strategy that has it
 """
 
@@ -118,6 +118,8 @@ def parse_sweep_axis(text: str) -> SweepAxis:
         raise ConfigurationError(
             "{} has no values; write it like links.bandwidth=1Gbit/s..100Gbit/s", Option("vary", text)
         )
+    if key == "workers":
+        key = "ranks"  # its name in results
     _check_parameter_name(key)
     if ".." in rest:
         return _parse_range(key, rest)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from geartrain.common.options import Option
-from geartrain.planning.sweep.export import export_files
+from geartrain.planning.sweep.export import as_json, export_files
 from geartrain.planning.sweep.grid import SweepGrid
 from geartrain.planning.sweep.page import sweep_html
 from geartrain.planning.sweep.summary import summarize_sweep
@@ -70,6 +70,10 @@ class Sweep(Result):
             for index, prediction in enumerate(point.predictions)
             if isinstance(prediction, Prediction)
         ]
+
+    def as_json(self) -> dict[str, Any]:
+        """Return what `geartrain predict --vary KEY=VALUES --json` prints."""
+        return as_json(self.grid)
 
     def files(self) -> Mapping[str, bytes]:
         return export_files(self.grid, self.title, self.setup)

@@ -30,12 +30,10 @@ DEFAULT_STRATEGIES = "ddp,parameter_server,dear"
 MAX_POINTS = 20_000
 """Maximum points in a sweep, chosen as about what a plot can show and half an hour can compute."""
 
-_SWEEP_KEY_BY_ARGUMENT = {"workers": "ranks"}
-
 
 @accepts_ranks
 def sweep(
-    vary: str | Mapping[str, str | Iterable[AxisValue]],
+    vary: str | list[str] | Mapping[str, str | Iterable[AxisValue]],
     *,
     workload: WorkloadLike | None = None,
     task: TaskLike | None = None,
@@ -56,7 +54,7 @@ def sweep(
         vary: Maps one or two parameters to their values, e.g. `{"links.bandwidth": "1Gbit/s..100Gbit/s", "workers": [2,
             8, 32]}`. A range has 25 values, or N with the suffix ":N"; integer ranges double at each step. Keys are
             "workers", "batch", "batch_per_worker", "strategy.OPTION", "links.bandwidth", "device.flops", or any other
-            key of a cluster file.
+            key of a cluster file. One or two strings like "workers=2..64" work too.
         workload, task, cluster, strategies, workers, batch, compute, batch_split: Values for the parameters that are
             not varied; see `geartrain.Run`.
         batch_per_worker: Local batch size, as an alternative to `batch`. Default: 32.
@@ -75,7 +73,7 @@ def sweep(
             _format_sweep_axes(vary),
             workload=workload,
             task=task,
-            cluster=arguments.resolve_cluster(cluster),
+            cluster=cluster,
             strategies=strategies,
             workers=arguments.resolve_worker_count(workers),
             batch=batch,
@@ -178,17 +176,18 @@ def prepare_sweep(
     return PreparedSweep(base_specs=base_specs, axes=axes, batch=batch, simulated=simulated)
 
 
-def _format_sweep_axes(vary: str | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
+def _format_sweep_axes(vary: str | list[str] | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
     """Convert `vary` to the `KEY=VALUES` strings that `parse_sweep_axis` accepts."""
     if isinstance(vary, str):
         return [vary]
+    if isinstance(vary, list) and all(isinstance(item, str) for item in vary):
+        return vary
     if not isinstance(vary, Mapping):
         raise arguments.argument_type_error(
             "vary", vary, 'what varies and its values, like {"links.bandwidth": "1Gbit/s..100Gbit/s"}'
         )
     return [
-        f"{_SWEEP_KEY_BY_ARGUMENT.get(key, key)}={values if isinstance(values, str) else ','.join(map(str, values))}"
-        for key, values in vary.items()
+        f"{key}={values if isinstance(values, str) else ','.join(map(str, values))}" for key, values in vary.items()
     ]
 
 

@@ -97,7 +97,7 @@ def test_orphaned_processes_are_found_and_killed(tmp_path):
         program.wait()
         os.kill(station, signal.SIGKILL)
     assert wait_until(lambda: len(list(find_run_processes(run))) == 1), "only what a rank had started by itself"
-    command = [sys.executable, "-m", "geartrain", "emulate", "--clean"]
+    command = [sys.executable, "-m", "geartrain", "run", "--clean"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=30)
     assert f"removed run {run}: 1 process ended" in done.stderr
     assert wait_until(lambda: live_resources() == before)

@@ -18,7 +18,7 @@ from geartrain.papers.validation.case_runner import (
 )
 from geartrain.papers.validation.report_section import (
     ValidationSection,
-    print_section,
+    section_items,
     validation_json,
 )
 from geartrain.papers.validation.simulator_accuracy import (
@@ -27,6 +27,7 @@ from geartrain.papers.validation.simulator_accuracy import (
     describe_outcome,
     run_cases,
 )
+from geartrain.report.result import print_display_items
 from geartrain.run.compare.grid import ComparisonCell
 from tests.papers.validation.outcomes import case, outcome
 from tests.perf.trace.logs import BlockedInterval, rank, record
@@ -111,13 +112,14 @@ def test_table_shows_units_and_percentages():
         title="T", columns=("a [s]", "b [%]", "c"), rows=[(0.0021, 0.5, True), (1.0, None, "[x]")]
     )
     console = Console(width=60, record=True)
-    print_section(console, found)
+    print_display_items(console, section_items(found))
     lines = [line.split() for line in console.export_text().splitlines()]
     assert ["[ms]", "[%]", "c"] in lines and ["2.1", "+50.0", "yes"] in lines and ["1000", "-", "[x]"] in lines
 
 
 def test_a_section_without_rows_says_why(capsys):
-    print_section(Console(), ValidationSection(title="T", columns=("a",), rows=[], notes=["not run: no links here"]))
+    empty = ValidationSection(title="T", columns=("a",), rows=[], notes=["not run: no links here"])
+    print_display_items(Console(), section_items(empty))
     assert capsys.readouterr().out.strip().splitlines() == ["T", "not run: no links here"]
 
 

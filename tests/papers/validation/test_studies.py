@@ -23,7 +23,7 @@ def pictures(page):
 def test_every_paper_has_a_page_and_its_command(paper):
     assert load_published_results(ROOT / "geartrain" / "papers" / "studies" / f"{paper}.toml").paper == paper
     text = (STUDIES / f"{paper}.md").read_text(encoding="utf-8")
-    assert f"geartrain validate --only {paper} --details\n" in text
+    assert f"geartrain reproduce --only {paper} --details\n" in text
     names = re.findall(r"`(geartrain\.[\w.]+)`", text)
     assert names and all((ROOT / "/".join(name.split(".")[:4])).with_suffix(".py").exists() for name in names), names
     assert pictures(paper)

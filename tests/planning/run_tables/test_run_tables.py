@@ -1,4 +1,4 @@
-"""Tests `predict --runs` and `validate --runs` on small hand-written tables."""
+"""Tests `predict --runs` and `reproduce --runs` on small hand-written tables."""
 
 import csv
 import json
@@ -99,12 +99,12 @@ def test_unknown_recomputation_is_the_least_that_fits():
 def test_invalid_requests_exit_with_2(run_cli):
     assert run_cli("predict", [ROW], "--batch", "8")[0] == 2
     assert run_cli("predict", [{"model": "gpt2"}])[0] == 2
-    assert run_cli("validate", [ROW])[0] == 2
+    assert run_cli("reproduce", [ROW])[0] == 2
 
 
 @pytest.mark.parametrize(("slowdown", "exit_code"), [(1.05, 0), (2, 1)])
 def test_validate_fails_if_a_target_is_missed(run_cli, slowdown, exit_code):
-    code, out, _ = run_cli("validate", [ROW | {"step_s": slowdown * predict_row(ROW).step_time}])
+    code, out, _ = run_cli("reproduce", [ROW | {"step_s": slowdown * predict_row(ROW).step_time}])
     assert code == exit_code and ("MISSED" in out) == bool(exit_code)
 
 

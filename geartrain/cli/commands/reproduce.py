@@ -1,4 +1,4 @@
-"""The `geartrain validate` command."""
+"""The `geartrain reproduce` command."""
 
 from __future__ import annotations
 
@@ -7,24 +7,32 @@ from typing import Annotated
 
 import typer
 
+import geartrain
 from geartrain.cli.flags import (
     DetailsFlag,
     JsonFlag,
     OverwriteFlag,
     TrustFlag,
 )
-from geartrain.common.usercode.trust_policy import allow_code_from_data_files
+from geartrain.cli.output import (
+    print_error,
+    print_notes,
+    print_result,
+)
+from geartrain.cli.resume_option import resolve_run_folder
+from geartrain.cli.startup import import_torch_with_gc_paused
+from geartrain.common.errors import ConfigurationError
 
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain validate --quick\n\n"
-    "geartrain validate --only network,hw-scaling\n\n"
-    "geartrain validate --out runs/validation\n\n"
-    "geartrain validate --resume runs/validation"
+    "geartrain reproduce --quick\n\n"
+    "geartrain reproduce --only network,hw-scaling\n\n"
+    "geartrain reproduce --out runs/validation\n\n"
+    "geartrain reproduce --resume runs/validation"
 )
 
 
-def validate(
+def reproduce(
     quick: Annotated[
         bool, typer.Option("--quick", help="Run a small part of the checks, in about two minutes.")
     ] = False,
@@ -63,11 +71,32 @@ def validate(
 
     Exit code 0 if all accuracy targets are met, 1 if one is missed, 2 if the request is invalid.
     """
-    from geartrain.cli.validation import ValidateOptions
-    from geartrain.cli.validation import validate as run_validation
+    import_torch_with_gc_paused()
+    from geartrain.papers.reproduce import RESULT_FILE, has_results
 
-    options = ValidateOptions(
-        quick=quick, only=only, files=files, runs=runs, out=out, resume=resume, overwrite=overwrite
+    folder = resolve_run_folder(out, resume)
+    if resume is not None and out is None and not has_results(resume):
+        raise ConfigurationError(f"there is no validation to resume in {str(resume)!r}; begin one with --out")
+    result = geartrain.reproduce(
+        quick=quick,
+        only=only,
+        files=files,
+        runs=runs,
+        out=folder,
+        resume=resume is not None,
+        overwrite=overwrite,
+        trust=trust,
+        progress=True,
     )
-    with allow_code_from_data_files(trust):
-        raise typer.Exit(run_validation(options, as_json, details))
+    print_result(result, as_json, details)
+    if result.write_error is not None:
+        print_error(result.write_error)
+    elif folder is not None:
+        print_notes(f"results: {folder / RESULT_FILE}")
+    if result.interrupted:
+        raise typer.Exit(130)
+    if not result.checked:
+        print_notes("nothing was checked")
+        raise typer.Exit(2)
+    if result.missed or result.write_error is not None:
+        raise typer.Exit(1)

@@ -1,4 +1,4 @@
-"""Tests of the exit codes, output and validation of `geartrain predict` and `geartrain sweep`."""
+"""Tests of the exit codes, output and validation of `geartrain predict`, with and without `--vary`."""
 
 import json
 
@@ -12,6 +12,7 @@ from geartrain.perf.workload.transforms import with_zipf_embedding_lookups
 from geartrain.run.predict.prediction_list import predict_one
 from geartrain.run.predict.run_spec import RunSpec
 from geartrain.strategies import parse
+from tests.cli.calls import named_options, rejection
 from tests.printed_text import unwrapped
 
 DIGITS = ("--task", "digits", "--cluster", "ethernet-10g")
@@ -44,13 +45,13 @@ def run(capsys):
 
 def test_predict_json(run):
     code, out, _ = run("predict", *DIGITS, "--workers", "1,2", "--json")
-    told = json.loads(out)
-    assert (code, told["format"], told["failed"]) == (0, 1, [])
-    assert [(one["strategy"], one["ranks"], one["batch"]) for one in told["predictions"]] == [
+    printed = json.loads(out)
+    assert (code, printed["format"], printed["failed"]) == (0, 1, [])
+    assert [(one["strategy"], one["ranks"], one["batch"]) for one in printed["predictions"]] == [
         ("single", 1, 32),
         ("ddp", 2, 64),
     ]
-    for one in told["predictions"]:
+    for one in printed["predictions"]:
         parts = ("compute", "exposed_communication", "wait", "bubble", "codec")
         assert sum(one[part] for part in parts) == pytest.approx(one["step_time"])
         assert set(one["explanation"]) == {"bound", "share", "sentence", "helps"}
@@ -97,9 +98,9 @@ def test_predict_labels_simulated_and_analytical_results(run):
 
 def test_infeasible_run_is_reported_and_others_continue(run):
     code, out, _ = run("predict", *DIGITS, "--workers", "1,2", "--strategies", "single", "--json")
-    told = json.loads(out)
-    assert (code, len(told["predictions"]), len(told["failed"])) == (1, 1, 1)
-    assert told["failed"][0]["ranks"] == 2 and "trains in one process" in told["failed"][0]["error"]
+    printed = json.loads(out)
+    assert (code, len(printed["predictions"]), len(printed["failed"])) == (1, 1, 1)
+    assert printed["failed"][0]["ranks"] == 2 and "trains in one process" in printed["failed"][0]["error"]
 
 
 def test_out_of_memory_prediction_exits_with_code_1(run, tmp_path):
@@ -133,7 +134,7 @@ def test_predict_rejects_invalid_options(run, words, message):
 def test_sweep_writes_files_and_prints_winner(run, tmp_path):
     names = "ddp,parameter_server:servers=2,dear"
     words = (
-        "sweep",
+        "predict",
         *DIGITS,
         "--strategies",
         names,
@@ -152,27 +153,41 @@ def test_sweep_writes_files_and_prints_winner(run, tmp_path):
 
 
 def test_sweep_fails_only_if_a_point_has_no_feasible_strategy(run):
-    code, out, _ = run("sweep", *DIGITS, "--strategies", "single,ddp", "--vary", "ranks=1..4", "--json")
-    told = json.loads(out)
+    code, out, _ = run("predict", *DIGITS, "--strategies", "single,ddp", "--vary", "workers=1..4", "--json")
+    printed = json.loads(out)
     assert code == 0  # some strategy could be predicted at every point
-    assert [point["winner"] for point in told["points"]] == ["single", "ddp", "ddp"]
-    code, _, _ = run("sweep", *DIGITS, "--strategies", "single", "--vary", "ranks=1..4", "--json")
+    assert [point["winner"] for point in printed["points"]] == ["single", "ddp", "ddp"]
+    code, _, _ = run("predict", *DIGITS, "--strategies", "single", "--vary", "workers=1..4", "--json")
     assert code == 1
 
 
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("--vary", "ranks=2..4", "--vary", "ranks=8"), "each with another key"),
-        (("--vary", "ranks=2..4", "--vary", "batch=8", "--vary", "links.bandwidth=1Gbit/s,2Gbit/s"), "once or twice"),
+        (("--vary", "workers=2..4", "--vary", "ranks=8"), "each with another key"),
+        (("--vary", "workers=2..4", "--vary", "batch=8", "--vary", "links.bandwidth=1Gbit/s,2Gbit/s"), "once or twice"),
         (("--vary", "batch=8..64", "--batch", "8"), "the batch is varied"),
         (("--vary", "batch=8..64", "--vary", "batch_per_worker=1..2"), "vary one of them"),
         (("--vary", "strategy.periods=1..4"), "has an option 'periods'"),
         (("--vary", "intra_node.bandwidth=1Gbit/s,2Gbit/s"), "no links inside"),
         (("--vary", "links.bandwidth=1..2"), "takes a rate with its unit"),
-        (("--vary", "ranks=2..4", "--cluster", "ethernet-1g,ethernet-10g"), "takes one --cluster"),
+        (("--vary", "workers=2..4", "--cluster", "ethernet-1g,ethernet-10g"), "takes one --cluster"),
     ],
 )
 def test_sweep_rejects_invalid_options(run, words, message):
-    code, _, err = run("sweep", *DIGITS, *words)
+    code, _, err = run("predict", *DIGITS, *words)
     assert (code, message in unwrapped(err)) == (2, True), err
+
+
+@pytest.mark.parametrize(
+    ("args", "options"),
+    [
+        ("--vary batch=8,16 --gpu h100", ["gpu"]),
+        ("--vary batch=8,16 --measured-step-time 1s", ["measured_step_time"]),
+        ("--vary batch=8,16 --workers 2,4", ["vary", "vary"]),
+        ("--out somewhere --overwrite", ["out", "overwrite"]),
+        ("--runs a.csv --vary batch=8,16 --details", ["vary", "details"]),
+    ],
+)
+def test_options_of_another_mode_are_rejected(args, options):
+    assert named_options(rejection("predict", *args.split())) == options

@@ -1,4 +1,4 @@
-"""Tests of `geartrain validate`: section selection, one small end-to-end case, and invalid options."""
+"""Tests of `geartrain reproduce`: section selection, one small end-to-end case, and invalid options."""
 
 import json
 from pathlib import Path
@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from geartrain.cli.main import main
-from geartrain.cli.validation import parse_only_flag
 from geartrain.common.errors import ConfigurationError
+from geartrain.papers.reproduce import parse_selection
 from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE
 
 GRID = """
@@ -44,23 +44,26 @@ def files(tmp_path):
     return folder
 
 
-def validate(*args):
-    with pytest.raises(SystemExit) as left:
-        main(["validate", *map(str, args)])
-    return left.value.code
+def reproduce(*args):
+    with pytest.raises(SystemExit) as system_exit:
+        main(["reproduce", *map(str, args)])
+    return system_exit.value.code
 
 
 def test_only_flag_selects_sections_and_papers():
-    assert parse_only_flag(None) == (("network", "published", "emulated", "real"), ())
-    assert parse_only_flag("emulated, network") == (("network", "emulated"), ())
-    assert parse_only_flag("hw-scaling,universal-perf") == (("published",), ("hw-scaling", "universal-perf"))
-    assert parse_only_flag("hw-scaling,published") == (("published",), ("hw-scaling",))
-    with pytest.raises(ConfigurationError, match="empty name"):
-        parse_only_flag("network,,")
+    assert parse_selection(None) == (("network", "published", "emulated", "real"), ())
+    assert parse_selection("emulated, network") == (("network", "emulated"), ())
+    assert parse_selection("hw-scaling,universal-perf") == (("published",), ("hw-scaling", "universal-perf"))
+    assert parse_selection("hw-scaling,published") == (("published",), ("hw-scaling",))
+    with pytest.raises(
+        ConfigurationError,
+    ) as caught:
+        parse_selection("network,,")
+    assert caught.value.options[0] == Option("only", "network,,")
 
 
 def test_network_section_runs_alone(capsys, tmp_path):
-    assert validate("--quick", "--only", "network", "--out", tmp_path, "--json") == 0
+    assert reproduce("--quick", "--only", "network", "--out", tmp_path, "--json") == 0
     printed = json.loads(capsys.readouterr().out)
     assert list(printed["sections"]) == ["network"] and printed["missed"] == 0
     assert json.loads((tmp_path / "validation.json").read_text()) == printed
@@ -78,7 +81,7 @@ def test_network_section_runs_alone(capsys, tmp_path):
     ],
 )
 def test_invalid_options_are_rejected(args, says, capsys, workdir):
-    assert validate(*args) == 2
+    assert reproduce(*args) == 2
     assert says in " ".join(capsys.readouterr().err.split())
     assert list(Path().iterdir()) == []
 
@@ -87,13 +90,13 @@ def test_checking_nothing_exits_with_code_2(monkeypatch, capsys, tmp_path, files
     monkeypatch.setattr(
         "geartrain.papers.validation.simulator_accuracy.engine_unavailable_reason", lambda engine: "no rights"
     )
-    assert validate("--quick", "--only", "emulated", "--files", files) == 2
+    assert reproduce("--quick", "--only", "emulated", "--files", files) == 2
     assert "nothing was checked" in capsys.readouterr().err
-    assert validate("--quick", "--only", "emulated,network", "--files", files) == 0
+    assert reproduce("--quick", "--only", "emulated,network", "--files", files) == 0
 
 
 def test_resume_requires_existing_validation(capsys, tmp_path):
-    assert validate("--quick", "--only", "network", "--resume", tmp_path) == 2
+    assert reproduce("--quick", "--only", "network", "--resume", tmp_path) == 2
     assert "there is no validation to resume" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
 
@@ -102,7 +105,7 @@ def test_resume_requires_existing_validation(capsys, tmp_path):
 @pytest.mark.xdist_group("processes")
 def test_small_emulated_case_runs_end_to_end(capsys, tmp_path, files):
     out = tmp_path / "out"
-    assert validate("--quick", "--only", "emulated", "--files", files, "--out", out, "--json") == 0
+    assert reproduce("--quick", "--only", "emulated", "--files", files, "--out", out, "--json") == 0
     captured = capsys.readouterr()
     printed = json.loads(captured.out)
     (cell,) = printed["sections"]["emulated"]["details"]["cells"]
@@ -118,7 +121,7 @@ def test_small_emulated_case_runs_end_to_end(capsys, tmp_path, files):
     assert [bar["met"] for bar in printed["sections"]["emulated"]["details"]["thresholds"]] == [True] * 5
     assert "1/1 tiny: ddp" in captured.err and "left" in captured.err
 
-    assert validate("--quick", "--only", "emulated", "--files", files, "--resume", out) == 0
+    assert reproduce("--quick", "--only", "emulated", "--files", files, "--resume", out) == 0
     again = capsys.readouterr()
     assert "(read)" in again.err and "Simulated against emulated" in again.out
     assert json.loads((out / "validation.json").read_text())["sections"] == printed["sections"]
@@ -130,7 +133,7 @@ def test_small_emulated_case_runs_end_to_end(capsys, tmp_path, files):
 def test_missed_threshold_exits_with_code_1(capsys, files):
     strict = GRID.replace("factor = 0.001", "factor = 1e9")
     (files / "emulated-grid.toml").write_text(strict)
-    assert validate("--quick", "--only", "emulated", "--files", files, "--details") == 1
+    assert reproduce("--quick", "--only", "emulated", "--files", files, "--details") == 1
     captured = capsys.readouterr()
     assert "tiny: share of trustworthy cells, at least 0.5: 0   MISSED" in captured.out
     assert "host-bound: the transfer takes" in captured.out

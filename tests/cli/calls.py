@@ -1,0 +1,26 @@
+"""Runs commands in the test's process."""
+
+import pytest
+
+from geartrain.cli.app import app
+from geartrain.cli.main import main
+from geartrain.common.errors import ConfigurationError
+
+
+def run_cli(capture, *args):
+    """Return the exit code, stdout and stderr of a command. `capture` is `capsys` or `capfd`."""
+    with pytest.raises(SystemExit) as system_exit:
+        main([str(arg) for arg in args])
+    out, err = capture.readouterr()
+    return system_exit.value.code or 0, out, err
+
+
+def rejection(*args):
+    """Return the `ConfigurationError` with which a command rejects its arguments."""
+    with pytest.raises(ConfigurationError) as caught:
+        app([str(arg) for arg in args], prog_name="geartrain")
+    return caught.value
+
+
+def named_options(error):
+    return [option.name for option in error.options]
