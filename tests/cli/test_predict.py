@@ -146,7 +146,7 @@ def test_sweep_writes_files_and_prints_winner(run, tmp_path):
     code, out, err = run(*words, "--out", str(tmp_path / "out"))
     assert code == 0
     assert "index.html" in err
-    files = sorted(path.name for path in (tmp_path / "out").iterdir())
+    files = sorted(path.name for path in (tmp_path / "out").glob("[!.]*"))
     assert files == ["curves.svg", "index.html", "sweep.csv", "sweep.json"]
     assert "digits on ethernet-10g, analytical model" in out
     assert any(line.startswith("Fastest") for line in out.splitlines())

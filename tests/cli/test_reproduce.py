@@ -5,10 +5,13 @@ from pathlib import Path
 
 import pytest
 
+import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.papers.reproduce import parse_selection
 from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE
+from tests.cli.calls import rejection
 
 GRID = """
 [trust]
@@ -69,21 +72,31 @@ def test_network_section_runs_alone(capsys, tmp_path):
     assert json.loads((tmp_path / "validation.json").read_text()) == printed
 
 
+@pytest.mark.parametrize("only", ["netwrk", "published,netwrk"])
+def test_unknown_section_is_rejected(only):
+    error = rejection("reproduce", "--only", only)
+    assert error.given == "netwrk" and "network" in error.known
+
+
 @pytest.mark.parametrize(
-    ("args", "says"),
+    ("args", "named"),
     [
-        (["--only", "netwrk"], "did you mean 'network'"),
-        (["--only", "published,netwrk"], "did you mean 'network'"),
-        (["--only", "emulated", "--files", "nowhere"], "cannot read file of grids"),
-        (["--only", "published", "--files", "nowhere"], "no folder 'nowhere'"),
-        (["--resume", "nowhere"], "there is no validation to resume"),
-        (["--out", "a", "--resume", "b"], "two folders"),
+        ("--only emulated --files nowhere", "nowhere/emulated-grid.toml"),
+        ("--only published --files nowhere", "'nowhere'"),
+        ("--resume nowhere", "'nowhere'"),
+        ("--out a --resume b", "--out a"),
     ],
 )
-def test_invalid_options_are_rejected(args, says, capsys, workdir):
-    assert reproduce(*args) == 2
-    assert says in " ".join(capsys.readouterr().err.split())
+def test_invalid_folders_are_rejected(args, named, workdir):
+    assert named in str(rejection("reproduce", *args.split()))
     assert list(Path().iterdir()) == []
+
+
+def test_options_that_do_not_apply_are_rejected():
+    assert Option("quick") in rejection("reproduce", "--runs", "a.csv", "--quick").options
+    with pytest.raises(ConfigurationError) as caught:
+        gt.reproduce(resume=True)
+    assert caught.value.options == (Option("resume", True), Option("out"))
 
 
 def test_checking_nothing_exits_with_code_2(monkeypatch, capsys, tmp_path, files):
