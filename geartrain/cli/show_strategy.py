@@ -77,12 +77,12 @@ def show_strategy(text: str, as_json: bool, details: bool) -> None:
 
 def describe_strategy(strategy: Strategy) -> dict[str, Any]:
     """Return a strategy's documentation as a dict, with the text taken from its class docstring."""
-    body, sections = _split_docstring(strategy)
+    body, sections = _split_docstring(type(strategy))
     cost_start = next((index for index, text in enumerate(body) if text.startswith("Costs")), len(body))
     usage_start = next(
         (index for index, text in enumerate(body) if index > cost_start and text.startswith("Use")), len(body)
     )
-    option_docs = _parse_option_docs(sections.get("Args", ""))
+    option_docs = _collect_option_docs(type(strategy))
     options = {
         name: {"value": value, "meaning": option_docs.get(name, "")} for name, value in format_options(strategy).items()
     }
@@ -104,11 +104,20 @@ def describe_strategy(strategy: Strategy) -> dict[str, Any]:
     }
 
 
-def _split_docstring(strategy: Strategy) -> tuple[list[str], dict[str, str]]:
-    """Split a strategy's docstring into body paragraphs and sections keyed by heading."""
+def _collect_option_docs(strategy_class: type) -> dict[str, str]:
+    """Return the description of each option, from the `Args:` of the class or else of its nearest base class."""
+    option_docs: dict[str, str] = {}
+    for base in reversed(strategy_class.__mro__):
+        _, sections = _split_docstring(base)
+        option_docs.update(_parse_option_docs(sections.get("Args", "")))
+    return option_docs
+
+
+def _split_docstring(strategy_class: type) -> tuple[list[str], dict[str, str]]:
+    """Split a class's docstring into body paragraphs and sections keyed by heading."""
     body = []
     sections = {}
-    for paragraph in (inspect.getdoc(type(strategy)) or "").split("\n\n"):
+    for paragraph in (inspect.getdoc(strategy_class) or "").split("\n\n"):
         heading = _DOCSTRING_HEADING_PATTERN.match(paragraph)
         if heading:
             sections[heading[1]] = paragraph[heading.end() :].lstrip(" ").lstrip("\n")

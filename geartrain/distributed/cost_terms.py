@@ -23,6 +23,7 @@ from geartrain.perf.compute.models import DEFAULT_COMPUTE as DEFAULT_COMPUTE
 from geartrain.perf.compute.models import ComputeModel as ComputeModel
 from geartrain.perf.compute.models import OpCost as OpCost
 from geartrain.perf.compute.models import StepTimes, optimizer_step_op_cost, step_times
+from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 from geartrain.perf.memory import server_memory as server_memory
 from geartrain.perf.memory import worker_memory as worker_memory
@@ -30,7 +31,6 @@ from geartrain.perf.step_cost import Cost as Cost
 from geartrain.perf.step_cost import Traffic as Traffic
 from geartrain.perf.step_cost import sum_traffic as sum_traffic
 from geartrain.perf.workload.spec import Workload as Workload
-from geartrain.training.core.buckets import assign_buckets
 
 
 def local_batch_sizes(

@@ -211,6 +211,16 @@ class ParallelLayout:
         """All sharding plans of the layout: the default, followed by the per-module overrides."""
         return (self.default, *(plan for _, plan in self.overrides))
 
+    @property
+    def is_unsharded(self) -> bool:
+        """Whether every rank keeps the whole model and its training state on its device, and runs all of it."""
+        if self.pp > 1 or self.head:
+            return False
+        for plan in self.plans:
+            if plan.optim_shard or plan.tensor or plan.context or plan.expert or plan.cpu_offload:
+                return False
+        return True
+
     def size(self, axes: Collection[str]) -> int:
         """Return the number of ranks in a group along `axes`. Axes that the mesh lacks have size 1."""
         return math.prod(size for name, size in self.mesh if name in axes)
@@ -343,6 +353,11 @@ class ParallelLayout:
                 f"schedule={self.schedule} needs a multiple of pp={pp} micro-batches, got {count}.\n"
                 f"  give num_microbatches={pp * -(-count // pp)}"
             )
+
+
+def single_rank_layout(activation_checkpoint: ActivationCheckpoint) -> ParallelLayout:
+    """Return the layout of a whole model on one rank."""
+    return ParallelLayout(mesh=(("dp_replicate", 1),), default=BlockPlan(activation_checkpoint=activation_checkpoint))
 
 
 def schedule_accepts_microbatches(schedule: str, stages: int, count: int) -> bool:

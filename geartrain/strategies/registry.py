@@ -186,8 +186,9 @@ def parse(text: str) -> Strategy:
         StrategyError: If a value or the file is invalid.
 
     Example:
-        >>> parse("ddp:overlap=false,bucket_size=none")
-        DDP(overlap=False, bucket_size=None, exchange='native', num_microbatches=1)
+        >>> strategy = parse("ddp:overlap=false,bucket_size=none")
+        >>> strategy.overlap, strategy.bucket_size
+        (False, None)
     """
     path, separator, rest = text.strip().partition(".py:")
     if separator:

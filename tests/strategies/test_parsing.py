@@ -197,7 +197,7 @@ def test_more_colocated_servers_than_workers_raises():
 
 def test_describe_lists_options_with_defaults():
     assert describe_options(DDP)["bucket_size"].endswith("or none (25MiB)")
-    assert list(describe_options(Single)) == ["num_microbatches"]
+    assert list(describe_options(Single)) == ["num_microbatches", "activation_checkpoint"]
 
 
 @pytest.mark.parametrize("name", STRATEGY_REGISTRY)

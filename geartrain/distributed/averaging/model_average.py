@@ -27,7 +27,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.distributed.averaging.elastic_group import ElasticGroup
-from geartrain.training.core.buckets import assign_buckets, trainable_parameters
+from geartrain.perf.gradient_buckets import assign_buckets
+from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 
 _FULL_PRECISION_DTYPES = (torch.float32, torch.float64)

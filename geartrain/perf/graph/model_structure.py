@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from typing import Literal, NamedTuple
@@ -42,9 +42,7 @@ class TracedLayer(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class BlockLayerCosts:
-    """The layer costs of a model block. Identical blocks, e.g. transformer layers, share one so results can be
-    cached.
-    """
+    """The layer costs of a model block. Identical blocks share one object, so that results can be cached."""
 
     layers: tuple[TracedLayer, ...]
     seq_len: int
@@ -52,19 +50,27 @@ class BlockLayerCosts:
 
 @dataclass(frozen=True, eq=False)
 class ModelBlock:
-    """A model block, e.g. a transformer layer, with its layer costs and all its parameters, even frozen and
-    tied ones.
+    """A model block, such as a transformer layer.
+
+    Attributes:
+        template: Its layer costs. They carry the layer and parameter names of the first identical block.
+        parameters: All its parameters, even frozen and tied ones.
+        layer_indices: Index in the workload of each of its own layers, in the order of `template.layers`.
     """
 
     block: Block
     template: BlockLayerCosts
     parameters: tuple[ParameterSpec, ...]
+    layer_indices: tuple[int, ...]
 
     @cached_property
     def name(self) -> str:
         """The block's name: that of the submodule that owns its parameters, or of its first submodule if none does."""
-        owners = (enclosing_module(parameter.name, self.block.modules) for parameter in self.parameters)
-        return next(filter(None, owners), self.block.modules[0])
+        for parameter in self.parameters:
+            owner = enclosing_module(parameter.name, self.block.modules)
+            if owner:
+                return owner
+        return self.block.modules[0]
 
 
 @dataclass(frozen=True, eq=False)
@@ -75,157 +81,235 @@ class ModelStructure:
     layer_by_parameter: dict[str, TracedLayer]
 
 
+def block_index_by_module(blocks: Sequence[Block]) -> dict[str, int]:
+    """Return the index of the block that each module belongs to."""
+    index_of = {}
+    for index, block in enumerate(blocks):
+        for module in block.modules:
+            index_of[module] = index
+    return index_of
+
+
+def tied_parameter_names(workload: Workload) -> set[str]:
+    """Return the names of the parameters that several blocks use."""
+    names: set[str] = set()
+    for block in workload.blocks:
+        names.update(block.tied_parameters)
+    return names
+
+
 @lru_cache(maxsize=16)
 def analyze_structure(workload: Workload) -> ModelStructure:
     """Group a workload's layers and parameters by block. A workload without blocks becomes a single block."""
     blocks = workload.blocks or (Block(modules=("",), shape=()),)
-    index_of = {module: index for index, block in enumerate(blocks) for module in block.modules}
-    traced = list(_assign_layer_sharding_roles(workload, list(_strip_checkpointing_and_casts(workload))))
+    index_of = block_index_by_module(blocks)
+    used = [index for index, layer in enumerate(workload.layers) if layer.name != UNUSED_PARAMS_LAYER]
+    stripped = list(_strip_checkpointing_and_casts(workload, [workload.layers[index] for index in used]))
+    traced = list(_assign_layer_sharding_roles(workload, stripped))
+
     layers: list[list[TracedLayer]] = [[] for _ in blocks]
+    layer_indices: list[list[int]] = [[] for _ in blocks]
+    first_use: dict[str, int] = {}
     current = 0
-    first_use = dict[str, int]()
-    for item in traced:
+    for layer_index, item in zip(used, traced, strict=True):
+        # A layer outside all blocks, such as the loss, joins the block before it.
         current = index_of.get(enclosing_module(item.layer.name, index_of), current)
         layers[current].append(item)
-        first_use.update((parameter.name, current) for parameter in item.layer.parameters)
-    known = {parameter.name: parameter for parameter in (*workload.parameters, *workload.frozen_parameters)}
-    parameters = [{name: known[name] for name in block.tied_parameters if name in known} for block in blocks]
-    for name, parameter in known.items():
-        parameters[index_of.get(enclosing_module(name, index_of), first_use.get(name, 0))][name] = parameter
+        layer_indices[current].append(layer_index)
+        for parameter in item.layer.parameters:
+            first_use[parameter.name] = current
     _subtract_tied_gradient_memory(workload, layers)
-    seq_len = next((block.shape[0] for block in blocks[1:] if len(block.shape) == 2), 0)
-    templates = dict[Hashable, BlockLayerCosts]()
-    shared = [
-        templates.setdefault(tuple(map(_layer_cost_cache_key, row)), BlockLayerCosts(tuple(row), seq_len))
-        for row in layers
-    ]
+
+    known = {parameter.name: parameter for parameter in (*workload.parameters, *workload.frozen_parameters)}
+    parameters = []
+    for block in blocks:
+        parameters.append({name: known[name] for name in block.tied_parameters if name in known})
+    for name, parameter in known.items():
+        owner = index_of.get(enclosing_module(name, index_of), first_use.get(name, 0))
+        parameters[owner][name] = parameter
+
+    seq_len = _sequence_length(blocks)
+    templates: dict[Hashable, BlockLayerCosts] = {}
+    model_blocks = []
+    for index, block in enumerate(blocks):
+        key = tuple(_layer_cost_cache_key(item) for item in layers[index])
+        template = templates.setdefault(key, BlockLayerCosts(tuple(layers[index]), seq_len))
+        own_parameters = tuple(parameters[index].values())
+        model_blocks.append(ModelBlock(block, template, own_parameters, tuple(layer_indices[index])))
+    return ModelStructure(tuple(model_blocks), _layer_by_parameter(traced, known))
+
+
+def _sequence_length(blocks: Sequence[Block]) -> int:
+    """Return the length of the first `(sequence, features)` output after that of the first block, or 0 if none."""
+    for block in blocks[1:]:
+        if len(block.shape) == 2:
+            return block.shape[0]
+    return 0
+
+
+def _layer_by_parameter(traced: Sequence[TracedLayer], names: Iterable[str]) -> dict[str, TracedLayer]:
+    # Layers list only their trainable parameters, so frozen ones are matched by the name of their module.
     by_module = {item.layer.name: item for item in traced}
-    owners = {name: by_module[module] for name in known if (module := name.rpartition(".")[0]) in by_module}
-    owners |= {parameter.name: item for item in traced for parameter in item.layer.parameters}
-    return ModelStructure(tuple(map(ModelBlock, blocks, shared, (tuple(row.values()) for row in parameters))), owners)
+    owners = {}
+    for name in names:
+        module = name.rpartition(".")[0]
+        if module in by_module:
+            owners[name] = by_module[module]
+    for item in traced:
+        for parameter in item.layer.parameters:
+            owners[parameter.name] = item
+    return owners
 
 
 def _layer_cost_cache_key(item: TracedLayer) -> Hashable:
+    """Return a key that is equal for layers that differ only in their names."""
     layer = item.layer
-    totals = layer.forward_flop, layer.backward_flop, layer.forward_bytes, layer.backward_bytes, layer.activation
-    fixed = layer.forward_fixed_flop, layer.backward_fixed_flop, layer.forward_fixed_bytes, layer.backward_fixed_bytes
-    shapes = tuple(parameter.shape for parameter in layer.parameters)
-    held = tuple(slope for _, slope in layer.backward_held)
-    return item[1:], totals, fixed, layer.num_kernels, layer.num_backward_kernels, shapes, held, layer.fixed_activation
+    return (
+        (item.role, item.num_slices, item.recomputed, item.has_fused_projection),
+        (layer.forward_flop, layer.backward_flop, layer.forward_bytes, layer.backward_bytes),
+        (layer.forward_fixed_flop, layer.backward_fixed_flop, layer.forward_fixed_bytes, layer.backward_fixed_bytes),
+        (layer.num_kernels, layer.num_backward_kernels, layer.activation, layer.fixed_activation),
+        tuple(parameter.shape for parameter in layer.parameters),
+        tuple(per_sample for _, per_sample in layer.backward_held),
+    )
 
 
-def _strip_checkpointing_and_casts(workload: Workload) -> Iterator[TracedLayer]:
+def _strip_checkpointing_and_casts(workload: Workload, layers: Sequence[Layer]) -> Iterator[TracedLayer]:
     """Yield each layer's costs without activation recomputation and mixed-precision weight casts.
 
     Both depend on the parallel layout and are added back later. A layer's peak memory no longer includes the
     activations saved by earlier layers.
     """
-    layers = [layer for layer in workload.layers if layer.name != UNUSED_PARAMS_LAYER]
-    segments = {end - layer.recomputed_layers: end for end, layer in enumerate(layers, 1) if layer.recomputed_layers}
+    segment_ends = {}  # of the checkpointed segments, by their start
+    for end, layer in enumerate(layers, 1):
+        if layer.recomputed_layers:
+            segment_ends[end - layer.recomputed_layers] = end
     start = 0
-    saved = 0.0
-    fixed = 0.0
+    saved_per_sample = 0.0
+    saved_fixed = 0.0
     while start < len(layers):
-        segment = layers[start : segments.get(start, start + 1)]
-        recomputed = start in segments
-        rebuilt = 0.0
+        recomputed = start in segment_ends
+        segment = layers[start : segment_ends.get(start, start + 1)]
+        rebuilt_per_sample = 0.0
         for layer in segment:
             activation = layer.recomputed_activation if recomputed else layer.activation
-            rebuilt += activation
-            plain = replace(
-                _without_recomputation(layer, segment) if layer.recomputed_layers else layer,
-                activation=activation,
-                forward_held=_subtract_from_peak_memory(layer.forward_held, fixed, saved),
-                backward_held=_subtract_from_peak_memory(
-                    layer.backward_held, fixed + layer.fixed_activation, saved + rebuilt
-                ),
-            )
-            fixed += layer.fixed_activation
-            plain = _without_weight_casts(plain) if workload.has_master_weights else plain
+            forward_held = _subtract_from_peak_memory(layer.forward_held, saved_fixed, saved_per_sample)
+            rebuilt_per_sample += activation
+            saved_fixed += layer.fixed_activation
+            held_per_sample = saved_per_sample + rebuilt_per_sample
+            backward_held = _subtract_from_peak_memory(layer.backward_held, saved_fixed, held_per_sample)
+            plain = replace(layer, activation=activation, forward_held=forward_held, backward_held=backward_held)
+            if layer.recomputed_layers:
+                plain = _without_recomputation(plain, segment)
+            if workload.has_master_weights:
+                plain = _without_weight_casts(plain)
             yield TracedLayer(remove_quantization_kernels(plain), recomputed=recomputed)
-        start = start + len(segment)
-        saved = saved + sum(layer.activation for layer in segment)
+        start += len(segment)
+        saved_per_sample += sum(layer.activation for layer in segment)
 
 
 def _subtract_from_peak_memory(peak: PeakMemory, fixed: float, per_sample: float) -> PeakMemory:
-    return tuple([(max(0.0, line[0] - fixed), line[1] - per_sample) for line in peak])
+    return tuple((max(0.0, intercept - fixed), slope - per_sample) for intercept, slope in peak)
 
 
-def _without_recomputation(layer: Layer, segment: Sequence[Layer]) -> Layer:
-    totals = {
-        f"backward_{name}": getattr(layer, f"backward_{name}") - sum(getattr(x, f"forward_{name}") for x in segment)
-        for name in ("flop", "bytes", "fixed_flop", "fixed_bytes")
-    }
+def _without_recomputation(last: Layer, segment: Sequence[Layer]) -> Layer:
+    """Return the last layer of a checkpointed segment without the segment's forward pass, which leads its backward."""
+    num_recomputed_kernels = sum(len(layer.forward_kernels) for layer in segment)
     return replace(
-        layer,
-        **totals,
-        num_backward_kernels=layer.num_backward_kernels - sum(item.num_kernels for item in segment),
-        backward_kernels=layer.backward_kernels[sum(len(item.forward_kernels) for item in segment) :],
+        last,
+        backward_flop=last.backward_flop - sum(layer.forward_flop for layer in segment),
+        backward_bytes=last.backward_bytes - sum(layer.forward_bytes for layer in segment),
+        backward_fixed_flop=last.backward_fixed_flop - sum(layer.forward_fixed_flop for layer in segment),
+        backward_fixed_bytes=last.backward_fixed_bytes - sum(layer.forward_fixed_bytes for layer in segment),
+        num_backward_kernels=last.num_backward_kernels - sum(layer.num_kernels for layer in segment),
+        backward_kernels=last.backward_kernels[num_recomputed_kernels:],
     )
 
 
 def _without_weight_casts(layer: Layer) -> Layer:
+    """Undo `with_weight_casts`, which puts one kernel per parameter first in forward and last in backward."""
     count = len(layer.parameters)
     if not (count and layer.forward_kernels and layer.backward_kernels):
         return layer
     return with_kernels(layer, layer.forward_kernels[count:], layer.backward_kernels[:-count])
 
 
-def _subtract_tied_gradient_memory(workload: Workload, layers: Sequence[list[TracedLayer]]) -> None:
-    """Subtract the gradients of tied weights from each layer's traced peak memory, to avoid counting them twice."""
-    tied = {name for block in workload.blocks for name in block.tied_parameters}
-    for parameter in (parameter for parameter in workload.parameters if parameter.name in tied):
+def _subtract_tied_gradient_memory(workload: Workload, layers_by_block: Sequence[list[TracedLayer]]) -> None:
+    """Subtract the gradients of tied weights from each layer's traced peak memory, to avoid counting them twice.
+
+    Such a gradient exists from the backward of the last block that uses the weight to that of the first.
+    """
+    tied = tied_parameter_names(workload)
+    for parameter in workload.parameters:
+        if parameter.name not in tied:
+            continue
         users = [index for index, block in enumerate(workload.blocks) if parameter.name in block.tied_parameters]
         nbytes = parameter.numel * workload.compute_element_size
-        for row in layers[users[0] : users[-1]]:
-            row[:] = [
-                item._replace(
-                    layer=replace(
-                        item.layer, backward_held=_subtract_from_peak_memory(item.layer.backward_held, nbytes, 0.0)
-                    )
-                )
-                for item in row
-            ]
+        for items in layers_by_block[users[0] : users[-1]]:
+            for position, item in enumerate(items):
+                held = _subtract_from_peak_memory(item.layer.backward_held, nbytes, 0.0)
+                items[position] = item._replace(layer=replace(item.layer, backward_held=held))
 
 
 def _assign_layer_sharding_roles(workload: Workload, traced: Sequence[TracedLayer]) -> Iterator[TracedLayer]:
-    layers = {item.layer.name: item.layer for item in traced}
-    members = dict[str, TracedLayer]()
-    for pair in workload.tp_pairs:
-        column, row = (
-            find_matmul(layers[name]) if name in layers else None for name in (pair.columns[0], pair.rows[0])
-        )
-        if column and row:
-            fused = len(pair.columns) == 1 and column.shapes[-1][-1] != row.shapes[-3][-1]
-            member = TracedLayer(layers[pair.rows[0]], "rows", pair.num_slices, has_fused_projection=fused)
-            members |= dict.fromkeys(pair.columns, member._replace(role="columns")) | dict.fromkeys(pair.rows, member)
-    special = _find_vocab_and_expert_layers([item.layer for item in traced])
-    inside = None
+    pair_members = _find_tensor_parallel_layers(workload, traced)
+    special_roles = _find_vocab_and_expert_layers([item.layer for item in traced])
+    between = None  # set from a column-parallel layer until its row-parallel one
     for index, item in enumerate(traced):
-        if like := members.get(item.layer.name.partition("#")[0], inside):
-            inside = None if like.role == "rows" else like._replace(role="between")
-            yield like._replace(layer=item.layer, recomputed=item.recomputed)
-        else:
-            role, num_slices = special.get(index, ("other", 1))
+        module = item.layer.name.partition("#")[0]
+        member = pair_members.get(module, between)
+        if member is None:
+            role, num_slices = special_roles.get(index, ("other", 1))
             yield item._replace(role=role, num_slices=num_slices)
+            continue
+        between = None if member.role == "rows" else member._replace(role="between")
+        yield member._replace(layer=item.layer, recomputed=item.recomputed)
+
+
+def _find_tensor_parallel_layers(workload: Workload, traced: Sequence[TracedLayer]) -> dict[str, TracedLayer]:
+    """Return the role and slices of each column- and row-parallel module, by name. Their `layer` is a placeholder."""
+    matmuls = {item.layer.name: find_matmul(item.layer) for item in traced}
+    members = {}
+    for pair in workload.tp_pairs:
+        column = matmuls.get(pair.columns[0])
+        row = matmuls.get(pair.rows[0])
+        if not (column and row):
+            continue
+        # A single projection that is wider than the next layer's input computes several tensors, like Q, K and V.
+        is_fused = len(pair.columns) == 1 and column.shapes[-1][-1] != row.shapes[-3][-1]
+        for name in pair.columns:
+            members[name] = TracedLayer(Layer(name=name), "columns", pair.num_slices, has_fused_projection=is_fused)
+        for name in pair.rows:
+            members[name] = TracedLayer(Layer(name=name), "rows", pair.num_slices, has_fused_projection=is_fused)
+    return members
 
 
 def _find_vocab_and_expert_layers(layers: Sequence[Layer]) -> dict[int, tuple[LayerRole, int]]:
     """Find embeddings, the LM head, the loss and MoE experts: layer index to role and shardable row or expert count."""
-    roles = dict[int, tuple[LayerRole, int]]()
+    roles: dict[int, tuple[LayerRole, int]] = {}
+    last_linear = None
     for index, layer in enumerate(layers):
         stacked = [parameter.shape[0] for parameter in layer.parameters if len(parameter.shape) == 3]
         for kernel in layer.forward_kernels:
             if kernel.lookup:
-                roles[index] = "table", kernel.lookup.rows
+                roles[index] = ("table", kernel.lookup.rows)
             elif op_base_name(kernel.op) == "_grouped_mm":
-                roles[index] = "experts", kernel.shapes[1][0][0]
+                roles[index] = ("experts", kernel.shapes[1][0][0])
             elif stacked and op_base_name(kernel.op) == "bmm" and not all(map(has_batch_dim, kernel.shapes)):
-                roles[index] = "experts", stacked[0]
-    head = next((index for index in reversed(range(len(layers))) if find_matmul(layers[index])), None)
-    if head is not None and (matmul := find_matmul(layers[head])):
-        vocab_size = matmul.shapes[-1][-1][0]
-        if embeddings := [index for index, role in roles.items() if role == ("table", vocab_size)]:
-            roles |= {index: ("loss", vocab_size) for index in range(head, len(layers))}
-            roles |= {embeddings[0]: ("embedding", vocab_size), head: ("head", vocab_size)}
+                roles[index] = ("experts", stacked[0])
+        matmul = find_matmul(layer)
+        if matmul:
+            last_linear = (index, matmul)
+    if last_linear is None:
+        return roles
+
+    # The last linear layer is an LM head if it has one output for each row of an embedding table.
+    head, matmul = last_linear
+    vocab_size = matmul.shapes[-1][-1][0]
+    embeddings = [index for index, role in roles.items() if role == ("table", vocab_size)]
+    if embeddings:
+        for index in range(head, len(layers)):
+            roles[index] = ("loss", vocab_size)
+        roles[embeddings[0]] = ("embedding", vocab_size)
+        roles[head] = ("head", vocab_size)
     return roles

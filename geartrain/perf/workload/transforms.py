@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import accumulate
 
@@ -202,11 +202,12 @@ def with_master_weights(workload: Workload) -> Workload:
             backward_kept=_adjust_peak_memory(memory.backward_kept, fixed=2 * numel),
             update=2 * memory.update,
         )
-    layers = tuple(_with_weight_casts(layer, workload.dtype) for layer in workload.layers)
+    layers = tuple(with_weight_casts(layer, workload.dtype) for layer in workload.layers)
     return replace(workload, layers=layers, element_size=4, gradient_dtype="fp32", memory=memory, update_operations=())
 
 
-def _with_weight_casts(layer: Layer, dtype: str) -> Layer:
+def with_weight_casts(layer: Layer, dtype: str) -> Layer:
+    """Return `layer` with kernels that cast each fp32 parameter to the 16-bit `dtype`, and its gradient back."""
     if not layer.parameters or not layer.num_kernels:
         return layer
     half_dtype = _TORCH_DTYPE_NAMES[dtype]
@@ -245,6 +246,21 @@ def with_zipf_embedding_lookups(workload: Workload, skew: float) -> Workload:
     return replace(workload, layers=tuple(_map_kernels(layer, skewed) for layer in workload.layers))
 
 
+@dataclass(frozen=True)
+class RecomputeSegment:
+    """Consecutive layers that save only their input, and are recomputed together before their backward.
+
+    Attributes:
+        layers: Their indices in the workload.
+        skipped: Those that do not run again, because their output is saved or backward does not need it.
+        saved_output_bytes: Bytes per sample that are saved besides the input.
+    """
+
+    layers: range
+    skipped: frozenset[int] = frozenset()
+    saved_output_bytes: float = 0.0
+
+
 def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
     """Return the workload with activation checkpointing applied.
 
@@ -275,19 +291,25 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
             f"{workload.name} has no blocks to checkpoint: "
             "expected numbered submodules, like layers.0, that contain several layers"
         )
+    layers = checkpointed_layers(workload, [RecomputeSegment(segment) for segment in segments])
+    return replace(workload, layers=layers, memory=_memory_with_activation_checkpointing(workload, segments))
+
+
+def checkpointed_layers(workload: Workload, segments: Sequence[RecomputeSegment]) -> tuple[Layer, ...]:
+    """Return the layers with activation checkpointing of the given segments, which must be in forward order."""
     layers = list(workload.layers)
-    # bytes per sample that the segments so far no longer hold
     done = 0
-    freed = 0.0
-    for segment in [*segments, range(len(layers), len(layers))]:
-        layers[done : segment.stop] = [
-            _lower_peak_memory_per_sample(layer, freed) for layer in layers[done : segment.stop]
-        ]
-        if segment_layers := layers[segment.start : segment.stop]:
-            layers[segment.start : segment.stop] = _with_recomputation(segment_layers)
-            done = segment.stop
-            freed = freed + sum(layer.activation for layer in segment_layers) - input_bytes(segment_layers[0])
-    return replace(workload, layers=tuple(layers), memory=_memory_with_activation_checkpointing(workload, segments))
+    freed = 0.0  # bytes per sample that the segments so far no longer hold
+    for segment in segments:
+        start = segment.layers.start
+        stop = segment.layers.stop
+        layers[done:stop] = [_lower_peak_memory_per_sample(layer, freed) for layer in layers[done:stop]]
+        activations = sum(layer.activation for layer in layers[start:stop])
+        layers[start:stop] = _with_recomputation(layers, segment)
+        freed = freed + activations - layers[start].activation
+        done = stop
+    layers[done:] = [_lower_peak_memory_per_sample(layer, freed) for layer in layers[done:]]
+    return tuple(layers)
 
 
 def is_checkpointing_mode(text: str) -> bool:
@@ -355,7 +377,9 @@ def _lower_peak_memory_per_sample(layer: Layer, per_sample: float) -> Layer:
     return replace(layer, forward_held=forward, backward_held=backward)
 
 
-def _with_recomputation(layers: Sequence[Layer]) -> list[Layer]:
+def _with_recomputation(workload_layers: Sequence[Layer], segment: RecomputeSegment) -> list[Layer]:
+    layers = [workload_layers[index] for index in segment.layers]
+    rerun = [workload_layers[index] for index in segment.layers if index not in segment.skipped]
     before = accumulate((layer.activation for layer in layers), initial=0.0)
     changed = [
         replace(
@@ -366,18 +390,18 @@ def _with_recomputation(layers: Sequence[Layer]) -> list[Layer]:
         )
         for layer, held in zip(layers, before, strict=False)
     ]
-    changed[0] = replace(changed[0], activation=input_bytes(layers[0]))
+    changed[0] = replace(changed[0], activation=input_bytes(layers[0]) + segment.saved_output_bytes)
     last = changed[-1]
-    flop = sum(layer.forward_flop for layer in layers)
-    kernels = tuple(kernel for layer in layers for kernel in layer.forward_kernels)
-    known = all(layer.forward_kernels or not layer.num_kernels for layer in layers)
+    flop = sum(layer.forward_flop for layer in rerun)
+    kernels = tuple(kernel for layer in rerun for kernel in layer.forward_kernels)
+    known = all(layer.forward_kernels or not layer.num_kernels for layer in rerun)
     changed[-1] = replace(
         last,
         backward_flop=last.backward_flop + flop,
-        backward_bytes=last.backward_bytes + sum(layer.forward_bytes for layer in layers),
-        backward_fixed_flop=last.backward_fixed_flop + sum(layer.forward_fixed_flop for layer in layers),
-        backward_fixed_bytes=last.backward_fixed_bytes + sum(layer.forward_fixed_bytes for layer in layers),
-        num_backward_kernels=last.num_backward_kernels + sum(layer.num_kernels for layer in layers),
+        backward_bytes=last.backward_bytes + sum(layer.forward_bytes for layer in rerun),
+        backward_fixed_flop=last.backward_fixed_flop + sum(layer.forward_fixed_flop for layer in rerun),
+        backward_fixed_bytes=last.backward_fixed_bytes + sum(layer.forward_fixed_bytes for layer in rerun),
+        num_backward_kernels=last.num_backward_kernels + sum(layer.num_kernels for layer in rerun),
         backward_kernels=(*kernels, *last.backward_kernels) if known else (),
         recomputed_flop=last.recomputed_flop + flop,
         recomputed_layers=len(layers),

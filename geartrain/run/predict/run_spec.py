@@ -14,6 +14,7 @@ from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.framework_overhead import with_framework_timing
 from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework, with_framework_options
+from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.transforms import with_param_dtype
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -85,8 +86,10 @@ class RunSpec:
             automatic = getattr(self.strategy, "split_points", "") is None
             return replace(parallel, split_points=None) if automatic else parallel
         count = getattr(resolved, "num_microbatches", None) or 1
-        if resolved in (Single(num_microbatches=count), DDP(num_microbatches=count)):
-            return Parallel(num_microbatches=count)
+        mode: ActivationCheckpoint = getattr(resolved, "activation_checkpoint", "none")
+        for unsharded in (Single, DDP):
+            if resolved == unsharded(num_microbatches=count, activation_checkpoint=mode):
+                return Parallel(num_microbatches=count, activation_checkpoint=mode)
         raise StrategyError(
             f"{self.strategy} is predicted only for geartrain's own worker, not for {self.framework_spec_string}.\n"
             "  leave out --framework, or give a parallel layout such as ddp, fsdp or parallel"

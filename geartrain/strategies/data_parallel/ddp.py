@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from geartrain.distributed import cost_terms
@@ -17,17 +17,23 @@ from geartrain.distributed.cost_terms import (
     sum_traffic,
 )
 from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
+from geartrain.distributed.parallel.checkpointing_worker import CheckpointingWorker
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.models.tasks.workload_cache import cached_task_workload
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
+from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.strategies.options import AccumulationOptions, CheckpointOptions
 from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
     BucketExchange,
     Context,
-    Count,
     Equivalence,
     Requirements,
     Size,
     StepHooks,
     Strategy,
+    StrategyError,
     Task,
     TaskWorker,
     TrainingLoop,
@@ -39,7 +45,35 @@ AllReduceAlgorithm = Literal["native", "ring", "halving_doubling", "tree", "hier
 
 
 @dataclass(frozen=True, kw_only=True)
-class DDP(Strategy):
+class WholeModelStrategy(AccumulationOptions, CheckpointOptions, Strategy):
+    """Base class of `DDP` and `Single`, whose workers train the task's whole model in the ordinary training step."""
+
+    @property
+    def has_layout_independent_state(self) -> bool:
+        return True
+
+    def bind(self, ctx: Context, task: Task) -> Worker:
+        num_microbatches = self.num_microbatches if self.num_microbatches > 1 else None
+        if self.activation_checkpoint == "none":
+            return TaskWorker(ctx, task, self.attach, num_microbatches=num_microbatches)
+        attach = replace(self, activation_checkpoint="none").attach
+        if not ctx.uses_meta_tensors:
+            return CheckpointingWorker(ctx, task, attach, num_microbatches, self.activation_checkpoint)
+        workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
+        timing_task = TimingOnlyTask(checkpointed_workload(workload, self.activation_checkpoint))
+        return TaskWorker(ctx, timing_task, attach, num_microbatches=num_microbatches)
+
+    def _reject_checkpointing_in_attach(self) -> None:
+        """Raise `StrategyError` if `activation_checkpoint` is set, which step hooks cannot apply."""
+        if self.activation_checkpoint != "none":
+            raise StrategyError(
+                f"{self.name}: activation_checkpoint={self.activation_checkpoint} applies only if {self.name} builds "
+                "the model.\n  in your own loop, use torch.utils.checkpoint; with replicate=, give it to parallel"
+            )
+
+
+@dataclass(frozen=True, kw_only=True)
+class DDP(WholeModelStrategy):
     """All workers sum their gradients and take the same step.
 
         g <- sum_i weight_i * g_i          bucket by bucket, as soon as a bucket's gradients are ready
@@ -58,8 +92,6 @@ class DDP(Strategy):
         exchange: "native": the backend's all-reduce. The others are geartrain's own, built from sends and receives, and
             identical on every engine: "ring"; "halving_doubling" and "tree" for small buckets; "hierarchical" for nodes
             with several workers. Only the ring is in the paper.
-        num_microbatches: number of gradient accumulation steps before the exchange, each on a part of the worker's
-            batch; saves memory. In your own loop, set it with `attach(num_microbatches=...)`.
 
     Costs, per worker and step, for M bytes of gradients on W workers: the ring sends 2 M (W - 1)/W bytes in 2 (W - 1)
     messages per bucket, with uneven chunks counted exactly. See `geartrain.distributed.collectives` for the other
@@ -74,6 +106,7 @@ class DDP(Strategy):
     Use it first: its traffic does not grow with W. If latency dominates (many small buckets, distant machines), use
     larger buckets. Batch-norm statistics stay local to each worker unless the task sets `sync_batch_norm`. Parameters
     that no worker used are not updated; in your own loop they get a zero gradient unless you pass `skip_unused=True`.
+    There, gradient accumulation is set with `attach(num_microbatches=...)`.
 
     Example:
         >>> str(DDP(bucket_size=None, exchange="ring"))
@@ -97,20 +130,12 @@ class DDP(Strategy):
     }
 
     overlap: bool = True
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     exchange: AllReduceAlgorithm = "native"
-    num_microbatches: Count = 1
-
-    @property
-    def has_layout_independent_state(self) -> bool:
-        return True
-
-    def bind(self, ctx: Context, task: Task) -> Worker:
-        return TaskWorker(
-            ctx, task, self.attach, num_microbatches=self.num_microbatches if self.num_microbatches > 1 else None
-        )
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        self._reject_checkpointing_in_attach()
+
         def make_exchange(layouts: Sequence[BucketLayout]) -> BucketExchange:
             return make_grad_reducer(ctx, self.exchange, overlap=self.overlap)
 
@@ -127,33 +152,45 @@ class DDP(Strategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
+        workload = checkpointed_workload(workload, self.activation_checkpoint)
         microbatches = cost_terms.split_microbatches(placement, batch, self.num_microbatches)
-        compute = cost_terms.slowest_worker_compute(
-            workload, placement, batch, compute_model, batch_sizes=microbatches[-1][1]
-        )
+        _, first_sizes = microbatches[0]  # the largest, which set the peak memory
+        _, last_sizes = microbatches[-1]  # the ones whose backward overlaps with the all-reduces
+        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, batch_sizes=last_sizes)
         accumulation_seconds = cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
+
         groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
-        bucket_costs = [self._bucket_cost(numel, workload, placement, compute_model) for numel in numels]
-        seconds = [bucket_cost[0] for bucket_cost in bucket_costs]
+        seconds = []
+        traffic = []
+        for numel in numels:
+            bucket_seconds, bucket_traffic = self._bucket_cost(numel, workload, placement, compute_model)
+            seconds.append(bucket_seconds)
+            traffic.append(bucket_traffic)
         exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=self.overlap)
+
+        # Gradients move into the buckets only in the last micro-batch, so until then their sum is a second copy.
+        accumulates = self.num_microbatches > 1
+        memory = cost_terms.worker_memory(
+            workload,
+            max(first_sizes),
+            gradients="kept" if self.overlap or accumulates else "moved",
+            added=workload.gradient_bytes if accumulates else 0,
+        )
         return Cost(
             compute=accumulation_seconds + compute.forward_backward + compute.update_after(exposed),
             exposed_communication=exposed,
             hidden_communication=sum(seconds) - exposed,
-            sent=sum_traffic((traffic for _, traffic in bucket_costs), placement.num_ranks),
-            memory=cost_terms.worker_memory(
-                workload,
-                max(microbatches[0][1]),
-                gradients="kept" if self.overlap or self.num_microbatches > 1 else "moved",
-                added=workload.gradient_bytes if self.num_microbatches > 1 else 0,
-            ),
+            sent=sum_traffic(traffic, placement.num_ranks),
+            memory=memory,
             notes=(f"{len(groups)} bucket(s), exchanged one after another",),
         )
 
     def _bucket_cost(
-        self, numel: int, workload: Workload, place: Placement, model: ComputeModel
+        self, numel: int, workload: Workload, placement: Placement, compute_model: ComputeModel
     ) -> tuple[float, Sequence[Traffic]]:
         """Return the seconds and per-rank traffic of one bucket's all-reduce."""
         if self.exchange != "native":
-            return cost_terms.p2p_collective_cost(place, "all_reduce", self.exchange, numel, workload, model)
-        return cost_terms.backend_all_reduce_cost(place, numel, workload)
+            return cost_terms.p2p_collective_cost(
+                placement, "all_reduce", self.exchange, numel, workload, compute_model
+            )
+        return cost_terms.backend_all_reduce_cost(placement, numel, workload)

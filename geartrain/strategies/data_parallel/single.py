@@ -6,37 +6,30 @@ from dataclasses import dataclass
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.strategies.data_parallel.ddp import DDP, WholeModelStrategy
 from geartrain.training.strategy_api import (
     Context,
-    Count,
     NoOpHooks,
     Requirements,
     Roles,
     StepHooks,
-    Strategy,
     StrategyError,
     Task,
-    TaskWorker,
     TrainingLoop,
-    Worker,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class Single(Strategy):
+class Single(WholeModelStrategy):
     """Trains in a single process.
 
         w <- w - lr * g(w)        with the task's optimizer in place of the plain rule
 
-    Args:
-        num_microbatches: number of gradient accumulation steps, each on a part of the batch; saves memory. In your own
-            loop, set it with `attach(num_microbatches=...)`.
-
     Costs no communication: a step is forward, backward and the optimizer update.
 
     Use it as the reference for all other strategies. It runs with one worker only, because several would train separate
-    models.
+    models. In your own loop, gradient accumulation is set with `attach(num_microbatches=...)`.
 
     Example:
         >>> str(Single())
@@ -47,42 +40,37 @@ class Single(Strategy):
     paper = DDP.paper
     requirements = Requirements(attachable=True)
 
-    num_microbatches: Count = 1
-
     def roles(self, num_workers: int) -> Roles:
         _require_single_worker(num_workers)
         return Roles()
 
-    @property
-    def has_layout_independent_state(self) -> bool:
-        return True
-
     def samples_per_step(self, task: Task, batch: int) -> int:
-        return task.example_batch(batch).num_samples if task.kind else batch  # a graph task yields the whole graph
-
-    def bind(self, ctx: Context, task: Task) -> Worker:
-        return TaskWorker(
-            ctx, task, self.attach, num_microbatches=self.num_microbatches if self.num_microbatches > 1 else None
-        )
+        if task.kind:  # a graph task yields the whole graph
+            return task.example_batch(batch).num_samples
+        return batch
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         _require_single_worker(ctx.num_workers)
+        self._reject_checkpointing_in_attach()
         return NoOpHooks()
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         _require_single_worker(placement.num_workers)
+        workload = checkpointed_workload(workload, self.activation_checkpoint)
         microbatches = cost_terms.split_microbatches(placement, batch, self.num_microbatches)
+        _, first_sizes = microbatches[0]  # the largest, which set the peak memory
+        _, last_sizes = microbatches[-1]
         compute = cost_terms.slowest_worker_compute(
-            workload, placement, batch, compute_model, buckets=False, batch_sizes=microbatches[-1][1]
+            workload, placement, batch, compute_model, buckets=False, batch_sizes=last_sizes
         )
         accumulation_seconds = cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
         return Cost(
             compute=accumulation_seconds + compute.forward_backward + compute.update,
             sent=(Traffic(),) * placement.num_ranks,
             memory=cost_terms.worker_memory(
-                workload, max(microbatches[0][1]), gradients="kept" if self.num_microbatches > 1 else "fresh"
+                workload, max(first_sizes), gradients="kept" if self.num_microbatches > 1 else "fresh"
             ),
         )
 

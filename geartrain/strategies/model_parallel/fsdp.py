@@ -7,16 +7,15 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.layout import ActivationCheckpoint, FloatDtype
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.strategies.model_parallel.preset import ParallelPreset
+from geartrain.strategies.model_parallel.preset import ShardedPreset
+from geartrain.strategies.options import ReshardOptions
 from geartrain.training.core.strategy import Equivalence, Paper
-from geartrain.training.core.strategy_options import Count
 
 
 @dataclass(frozen=True, kw_only=True)
-class FSDP(ParallelPreset):
+class FSDP(ReshardOptions, ShardedPreset):
     """Shards parameters, gradients and optimizer state; a block is unsharded only while it runs.
 
         forward     for each block: all-gather it, compute, reshard             the next block is prefetched
@@ -28,30 +27,10 @@ class FSDP(ParallelPreset):
     the model's structure. Parameters shared between blocks, such as an embedding tied to the LM head, stay unsharded
     throughout a step.
 
-    Args:
-        dp_shard: number of workers that one replica is sharded across; 0: all. Fewer is hybrid sharding: all-gathers
-            stay among adjacent ranks, such as a node, and gradient shards are all-reduced across replicas.
-        reshard_after_forward: free a block after its forward and all-gather it again in backward; otherwise all blocks
-            stay unsharded until backward, which saves a third of the traffic.
-        prefetch: number of blocks that are all-gathered ahead, 1 or more.
-        param_dtype: dtype in which parameters are gathered and used; none: their own.
-        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        tp: tensor-parallel degree, as in `tensor_parallel`; FSDP further shards each TP shard. 1: off.
-        num_microbatches: number of gradient accumulation steps; saves memory. Each one all-gathers the blocks and
-            reduce-scatters the gradients.
-        cpu_offload: keep the shards of parameters, gradients and optimizer state in host memory and step the optimizer
-            on the CPU, with PyTorch's `CPUOffloadPolicy`. It has no effect when training on CPUs.
-        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
-        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
-        delayed_update: with `cpu_offload`, step the optimizer during the next step, which changes the result.
-        sequence_parallel: also split the sequence over `tp` between attention and MLP.
-        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
-        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
-
-    Costs, per worker and step, for M bytes of parameters sharded across S workers: 2 M (S - 1)/S for all-gathers, M (S
-    - 1)/S for reduce-scatters, and 2 M/S (C - 1)/C between C replicas. Mixed-precision workloads gather two bytes per
-    element, their compute dtype. Memory for model state: (parameters + gradients + optimizer)/S, plus the unsharded
-    blocks.
+    Costs, per worker and micro-batch, for M bytes of parameters sharded across S workers: 2 M (S - 1)/S for all-gathers
+    and M (S - 1)/S for reduce-scatters. Between C replicas: 2 M/S (C - 1)/C per step. Mixed-precision workloads gather
+    two bytes per element, their compute dtype. Memory for model state: (parameters + gradients + optimizer)/S, plus the
+    unsharded blocks.
 
         step time: predicted by scheduling the kernels and collectives; see `geartrain.perf.graph`
 
@@ -77,21 +56,6 @@ class FSDP(ParallelPreset):
         venue="arXiv 2304.11277",
         section="sections 3 and 4",
     )
-
-    dp_shard: int = 0
-    reshard_after_forward: bool = True
-    prefetch: Count = 1
-    param_dtype: FloatDtype | None = None
-    reduce_dtype: FloatDtype | None = None
-    tp: Count = 1
-    num_microbatches: Count = 1
-    cpu_offload: bool = False
-    activation_offload: bool = False
-    nvme_path: str | None = None
-    delayed_update: bool = False
-    sequence_parallel: bool = False
-    vocab_parallel: bool = False
-    activation_checkpoint: ActivationCheckpoint = "none"
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -30,19 +30,6 @@ class HSDP(FSDP):
 
     Args:
         dp_shard: number of workers that share one copy of the sharded state; 0: those of one node.
-        reshard_after_forward: free a block after its forward and all-gather it again in backward.
-        prefetch: number of blocks that are all-gathered ahead.
-        param_dtype: dtype in which parameters are gathered and used; none: their own.
-        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        tp: tensor-parallel degree, as in `tensor_parallel`.
-        num_microbatches: number of gradient accumulation steps.
-        cpu_offload: keep the shards in host memory and step the optimizer there.
-        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
-        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
-        delayed_update: with `cpu_offload`, step the optimizer during the next step, which changes the result.
-        sequence_parallel: also split the sequence over `tp` between attention and MLP.
-        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
-        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: those of `fsdp` within a node of S workers, and 1/S of an all-reduce across nodes.
 
@@ -75,7 +62,11 @@ class HSDP(FSDP):
         return FSDP.bind(self._with_intra_node_sharding(ctx.nodes[: ctx.num_workers]), ctx, task)
 
     def _with_intra_node_sharding(self, nodes: Sequence[int]) -> HSDP:
-        return replace(self, dp_shard=self.dp_shard or max(1, math.gcd(*Counter(nodes).values()) // self.tp))
+        if self.dp_shard:
+            return self
+        # With unequal nodes, only a common divisor of their sizes keeps every group inside one node.
+        group_size = math.gcd(*Counter(nodes).values())
+        return replace(self, dp_shard=max(1, group_size // self.tp))
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(HSDP(dp_shard=2), "close", DDP(), num_workers=4),)

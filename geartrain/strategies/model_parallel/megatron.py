@@ -9,17 +9,17 @@ from typing import Any, ClassVar
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.preset import ParallelPreset
+from geartrain.strategies.options import PipelineOptions
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, kw_only=True)
-class Megatron(ParallelPreset):
+class Megatron(PipelineOptions, ParallelPreset):
     """Combines tensor, sequence and pipeline parallelism with a sharded optimizer, as Megatron-LM does.
 
         pp    blocks of the model on different devices, micro-batches in 1F1B order
@@ -36,10 +36,6 @@ class Megatron(ParallelPreset):
         microbatch_size: its `--micro-batch-size`, in samples; the number of micro-batches follows from the global
             batch.
         num_microbatches: replaces the number that follows from `microbatch_size`.
-        split_points: first module of each stage but the first, joined by +; none: balance the layers.
-        sequence_parallel: its `--sequence-parallel`.
-        vocab_parallel: shard the embedding, the LM head and the loss over `tp`.
-        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
         framework: the training framework whose kernels and buffers a prediction assumes; "eager" for those that
             geartrain trains with.
 
@@ -68,11 +64,9 @@ class Megatron(ParallelPreset):
     ep: Count = 1
     microbatch_size: Count = 1
     num_microbatches: Count | None = None
-    split_points: str | None = None
+    framework: str = "megatron"
     sequence_parallel: bool = True
     vocab_parallel: bool = True
-    activation_checkpoint: ActivationCheckpoint = "none"
-    framework: str = "megatron"
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
         return {
@@ -92,15 +86,16 @@ class Megatron(ParallelPreset):
         task: Task | None = None,
     ) -> Megatron:
         workers = placement.num_workers
-        per_pass = self.data_shard(0, workers)[1] * self.microbatch_size
+        _, num_replicas = self.data_shard(0, workers)
+        per_pass = num_replicas * self.microbatch_size
         if batch % per_pass and not self.num_microbatches:
             raise StrategyError(
                 f"megatron: a global batch of {batch} does not divide into micro-batches of {self.microbatch_size} "
                 f"sample(s) on each data-parallel rank; give a multiple of {per_pass}"
             )
         resolved = replace(self, num_microbatches=self.num_microbatches or batch // per_pass)
-        points = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model).split_points
-        return replace(resolved, split_points=str(points) if points else None)
+        parallel = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model)
+        return replace(resolved, split_points=parallel.split_points or None)
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(Megatron(num_microbatches=1), "close", DDP()),)

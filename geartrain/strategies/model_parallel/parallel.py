@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from functools import lru_cache
 from importlib import import_module
 from typing import Any
@@ -23,10 +23,8 @@ from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
 from geartrain.perf.graph.pipeline_partition import balanced_split_points
 from geartrain.perf.layout import (
-    ActivationCheckpoint,
     BlockPlan,
     CommOverlap,
-    FloatDtype,
     MixedPrecision,
     ParallelLayout,
     PipelineScheduleName,
@@ -45,6 +43,15 @@ from geartrain.strategies.model_parallel.layout_options import (
     parse_mesh_axes,
     parse_rank_order,
 )
+from geartrain.strategies.options import (
+    CheckpointOptions,
+    OffloadOptions,
+    PipelineOptions,
+    PrecisionOptions,
+    PrefetchOptions,
+    ReshardOptions,
+    TensorParallelOptions,
+)
 from geartrain.training.core.context import Context
 from geartrain.training.core.sharded_replicas import check_supports_sharded_replicas, is_sharding_invariant
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
@@ -54,14 +61,41 @@ from geartrain.training.core.strategy_options import Count, Size
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
-"""The attributes of a `Strategy` that `delayed_update=true` overrides."""
-
 _MICROBATCHES_PER_STAGE = 4
 """Default cap on the micro-batches per pipeline stage. It keeps the 1F1B bubble below a fifth of a step."""
 
+_SEQUENCE_OPTIONS = ("param_shard", "grad_shard", "optim_shard", "split_points", "rank_order")
+
 
 @dataclass(frozen=True, kw_only=True)
-class Parallel(Strategy):
+class LayoutStrategy(TensorParallelOptions, CheckpointOptions, OffloadOptions, PrecisionOptions, Strategy):
+    """Base class of `Parallel` and its presets, with the options that all of them accept."""
+
+    attach_unsupported_reason = "it builds and splits the model itself; in your own loop, use PyTorch's `fully_shard`"
+
+    def __post_init__(self) -> None:
+        # A sequence is stored in its text form, so that equal layouts compare, hash and print alike.
+        for field in fields(self):
+            value = getattr(self, field.name)
+            if field.name in _SEQUENCE_OPTIONS and isinstance(value, list | tuple | range):
+                object.__setattr__(self, field.name, format_option_value(value))
+        super().__post_init__()
+
+    @property
+    def effect(self) -> TrainingEffect:
+        return "late" if self.delayed_update else "exact"
+
+    @property
+    def matches_single_process(self) -> bool:
+        return not self.delayed_update
+
+    @property
+    def on_resize(self) -> OnResize:
+        return "refused" if self.delayed_update else "parts"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy):
     """Combines data, sharded, tensor, pipeline, context and expert parallelism on one device mesh.
 
         mesh        pp x dp_replicate x dp_shard x cp x tp          adjacent ranks differ in the last axis
@@ -82,28 +116,13 @@ class Parallel(Strategy):
             gradients unsharded during a step.
         grad_shard: axes that shard the gradients.
         optim_shard: axes that shard the optimizer state and master weights. They must include the other two.
-        sequence_parallel: also split the sequence over `tp` between attention and MLP.
-        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
-        reshard_after_forward: free a block's parameters after forward and gather them again in backward.
-        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
-        cpu_offload: keep the shards in host memory and step the optimizer there.
-        activation_offload: keep the inputs that `activation_checkpoint=full` saves in host memory.
-        nvme_path: with `cpu_offload`, keep the optimizer state in memory-mapped files in this folder.
-        delayed_update: with `cpu_offload`, step the optimizer during the next forward and backward. Gradients are
-            then one step stale, which changes the result.
-        param_dtype: dtype in which parameters are gathered and used; none: their own.
-        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        prefetch: number of blocks that are all-gathered ahead.
         weight_slices: above 1, each linear layer all-gathers its own weight in this many slices, to save memory.
         two_level_chunks: run collectives over several axes within groups and across them, overlapping this many
             chunks; 0: flat collectives.
         two_level_min_size: smaller collectives stay flat.
         num_microbatches: micro-batches per step; none: 1, or up to 4 per pipeline stage.
-        schedule: pipeline schedule.
         pipeline_rounds: split the micro-batches over this many runs of the schedule, and accumulate gradients. Each
             run adds a bubble, but PyTorch holds receive buffers only for the micro-batches of one.
-        virtual_stages: model chunks per stage, 2 or more with `interleaved`.
-        split_points: first module of each chunk but the first, joined by +; none: balance the work.
         overrides: changes to the `BlockPlan` of the blocks that match a pattern, as a dict or like
             `layers.0:param_shard=off/layers.1-9:activation_checkpoint=full`.
         rank_order: the rank at each mesh position, like 0+2+1+3.
@@ -131,7 +150,6 @@ class Parallel(Strategy):
         venue="arXiv 2410.06511",
         section="section 2",
     )
-    attach_unsupported_reason = "it builds and splits the model itself; in your own loop, use PyTorch's `fully_shard`"
 
     dp_replicate: int = 0
     dp_shard: int = 1
@@ -142,34 +160,17 @@ class Parallel(Strategy):
     param_shard: str | Sequence[str] = "dp_shard+cp"
     grad_shard: str | Sequence[str] = "dp_shard+cp"
     optim_shard: str | Sequence[str] = "dp_shard+cp"
-    sequence_parallel: bool = False
-    vocab_parallel: bool = False
-    reshard_after_forward: bool = True
-    activation_checkpoint: ActivationCheckpoint = "none"
-    cpu_offload: bool = False
-    activation_offload: bool = False
-    nvme_path: str | None = None
-    delayed_update: bool = False
-    param_dtype: FloatDtype | None = None
-    reduce_dtype: FloatDtype | None = None
-    prefetch: Count = 1
     weight_slices: Count = 1
     two_level_chunks: int = 0
     two_level_min_size: Size = CommOverlap.two_level_min_size
     num_microbatches: Count | None = None
-    schedule: PipelineScheduleName = "1f1b"
     pipeline_rounds: Count = 1
-    virtual_stages: Count = 1
-    split_points: str | Sequence[str] | None = None
     overrides: str | Mapping[str, Any] | None = None
     rank_order: str | Sequence[int] | None = None
     replicate: Strategy | None = None
     framework: str = "eager"
 
     def __post_init__(self) -> None:
-        for key in ("param_shard", "grad_shard", "optim_shard", "split_points", "rank_order"):
-            if isinstance(getattr(self, key), list | tuple | range):
-                object.__setattr__(self, key, format_option_value(getattr(self, key)))
         if isinstance(self.overrides, Mapping):
             object.__setattr__(self, "overrides", format_block_overrides(self.overrides) or None)
         replicate: object = self.replicate
@@ -186,7 +187,8 @@ class Parallel(Strategy):
             raise StrategyError("schedule and split_points apply to pipelines; give pp=2 or more")
         if self.pipeline_rounds > 1 and (self.pp == 1 or self.num_microbatches is None):
             raise StrategyError("pipeline_rounds splits a pipeline's micro-batches; also give pp and num_microbatches")
-        if (inner := self.replicate) is not None:
+        inner = self.replicate
+        if inner is not None:
             if not isinstance(inner, Strategy):
                 raise StrategyError(f"replicate={inner!r} is not a strategy; give one like geartrain.DiLoCo(period=50)")
             check_supports_sharded_replicas(inner)

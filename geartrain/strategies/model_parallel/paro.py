@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Equivalence, Paper, Roles
 from geartrain.training.core.strategy_options import Count
 
@@ -23,7 +23,7 @@ _CHUNKS_BY_COLLECTIVE = {"flat": 0, "two_level": 1, "overlapped": 4}
 
 
 @dataclass(frozen=True, kw_only=True)
-class PaRO(LayoutSearch):
+class PaRO(CheckpointOptions, LayoutSearch):
     """Shards parameters, gradients and optimizer state separately: not (N), intra-group (I) or globally (G).
 
         each micro-batch    all-gather parameters, reduce-scatter gradients     over the ranks that shard them
@@ -35,16 +35,10 @@ class PaRO(LayoutSearch):
     next forward pass. HO-Ring overlaps four chunks of the backend's collectives instead of single ring steps.
 
     Args:
-        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
-        num_microbatches: micro-batches per step; none: search.
-        param_dtype: dtype in which parameters are gathered and used; none: their own.
-        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        framework: the training framework whose kernels the search assumes.
         sharding: one letter each for parameters, gradients and optimizer state; none: the fastest that fits.
         group_size: workers per group; none: those of one node.
         collectives: global collectives are "flat", run within and across groups in turn ("two_level"), or do both at
             once ("overlapped", the paper's HO-Ring); none: the fastest.
-        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, between groups: one reduction and one all-gather per step, or per micro-batch for the states marked G.
 
@@ -67,7 +61,6 @@ class PaRO(LayoutSearch):
     sharding: PaROSharding | None = None
     group_size: Count | None = None
     collectives: Literal["flat", "two_level", "overlapped"] | None = None
-    activation_checkpoint: ActivationCheckpoint = "none"
 
     def roles(self, num_workers: int) -> Roles:
         if num_workers % (self.group_size or 1):

@@ -10,20 +10,20 @@ from geartrain.distributed import cost_terms
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.pipeline_actions import choose_num_microbatches
-from geartrain.perf.layout import ActivationCheckpoint, PipelineScheduleName
 from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.parallel import check_virtual_stages
 from geartrain.strategies.model_parallel.preset import ParallelPreset
+from geartrain.strategies.options import PipelineOptions
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
 from geartrain.training.core.strategy_options import Count
 from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pipeline(ParallelPreset):
+class Pipeline(PipelineOptions, ParallelPreset):
     """Gives each worker a stage of the model, and passes activations forward and gradients back.
 
         gpipe         all forwards, then all backwards
@@ -40,15 +40,9 @@ class Pipeline(ParallelPreset):
         pp: number of stages per pipeline; 0: as many as the workers and blocks allow.
         num_microbatches: upper limit on the micro-batches per pipeline; the largest number that gives equal sizes is
             used.
-        schedule: see above.
-        virtual_stages: model chunks per worker, 2 or more with `interleaved`.
-        split_points: first module of each (virtual) stage but the first, joined by +; none: balance the work.
         tp: tensor-parallel degree within a stage, as in `tensor_parallel`; 1: off.
         fsdp: shard each stage's parameters and optimizer state across the pipelines, as the `fsdp` strategy does.
             Parameters are all-gathered once per step.
-        sequence_parallel: also split the sequence over `tp` between attention and MLP.
-        vocab_parallel: also split the embedding, the LM head and the loss over `tp`.
-        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: its stage's output activations and their gradients, for all samples; between C
     pipelines, 2 M/N (C - 1)/C for M bytes of gradients on N stages. Model state takes 1/N of the memory; with `fsdp`,
@@ -81,29 +75,33 @@ class Pipeline(ParallelPreset):
 
     pp: int = 0
     num_microbatches: Count = 8
-    schedule: PipelineScheduleName = "1f1b"
-    virtual_stages: Count = 1
-    split_points: str | None = None
     tp: Count = 1
     fsdp: bool = False
-    sequence_parallel: bool = False
-    vocab_parallel: bool = False
-    activation_checkpoint: ActivationCheckpoint = "none"
 
     def __post_init__(self) -> None:
         super().__post_init__()
         check_virtual_stages(self.schedule, self.virtual_stages)
 
     def parallel_options(self, num_workers: int) -> dict[str, Any]:
-        options = {"pp": self._num_stages(num_workers, num_workers), "dp_shard": 0 if self.fsdp else 1}
         if num_workers == 1:
             return {"num_microbatches": 1}
-        return options if options["pp"] > 1 else {**options, "schedule": "1f1b", "virtual_stages": 1}
+        stages = self._num_stages(num_workers, max_stages=num_workers)
+        options: dict[str, Any] = {"pp": stages, "dp_shard": 0 if self.fsdp else 1}
+        if stages == 1:  # `Parallel` accepts a schedule only for a pipeline
+            options.update(schedule="1f1b", virtual_stages=1)
+        return options
 
-    def _num_stages(self, num_workers: int, limit: int) -> int:
-        if self.pp or self.split_points:
-            return self.pp or max(1, (str(self.split_points).count("+") + 2) // self.virtual_stages)
-        return next((count for count in range(limit, 0, -1) if num_workers % (count * self.tp) == 0), 1)
+    def _num_stages(self, num_workers: int, max_stages: int) -> int:
+        """Return the number of stages that the options imply, or else the most that divide the workers."""
+        if self.pp:
+            return self.pp
+        if self.split_points:
+            num_chunks = len(str(self.split_points).split("+")) + 1
+            return max(1, num_chunks // self.virtual_stages)
+        for stages in range(max_stages, 1, -1):
+            if num_workers % (stages * self.tp) == 0:
+                return stages
+        return 1
 
     def resolve_options(
         self,
@@ -113,17 +111,18 @@ class Pipeline(ParallelPreset):
         compute_model: ComputeModel = DEFAULT_COMPUTE,
         task: Task | None = None,
     ) -> Pipeline:
-        limit = workers = placement.num_workers
+        workers = placement.num_workers
         if workers == 1:
             return self
+        max_stages = workers
         if workload is not None:
-            limit = len(with_sequential_blocks(workload).blocks) // self.virtual_stages
-        resolved = replace(self, pp=self._num_stages(workers, limit))
+            max_stages = len(with_sequential_blocks(workload).blocks) // self.virtual_stages
+        resolved = replace(self, pp=self._num_stages(workers, max_stages))
         samples = cost_terms.local_batch_sizes(placement, batch, resolved.data_shard)
         count = choose_num_microbatches(self.schedule, resolved.pp, samples, self.num_microbatches)
         resolved = replace(resolved, num_microbatches=count)
-        points = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model).split_points
-        return replace(resolved, split_points=str(points) if points else None)
+        parallel = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model)
+        return replace(resolved, split_points=parallel.split_points or None)
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (

@@ -11,9 +11,11 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
-from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.parallel import LayoutStrategy, Parallel
+from geartrain.strategies.options import AccumulationOptions, PrefetchOptions
 from geartrain.training.core.context import Context
-from geartrain.training.core.strategy import OnResize, Roles, Strategy, TrainingEffect
+from geartrain.training.core.strategy import Roles
+from geartrain.training.core.strategy_options import Count
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
@@ -32,26 +34,8 @@ _SINGLE_WORKER_OPTIONS = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class ParallelPreset(Strategy):
+class ParallelPreset(LayoutStrategy):
     """Base class for shorthands, such as FSDP, that expand to a `Parallel` strategy with the same-named options."""
-
-    attach_unsupported_reason = Parallel.attach_unsupported_reason
-
-    @property
-    def _delays_update(self) -> bool:
-        return bool(getattr(self, "delayed_update", False))
-
-    @property
-    def effect(self) -> TrainingEffect:
-        return "late" if self._delays_update else "exact"
-
-    @property
-    def matches_single_process(self) -> bool:
-        return not self._delays_update
-
-    @property
-    def on_resize(self) -> OnResize:
-        return "refused" if self._delays_update else "parts"
 
     @cached_property
     def _expansions(self) -> dict[int, Parallel]:
@@ -69,11 +53,18 @@ class ParallelPreset(Strategy):
         """
         expansions = self._expansions
         if num_workers not in expansions:
-            options = {field.name: getattr(self, field.name) for field in fields(Parallel) if hasattr(self, field.name)}
-            options |= self.parallel_options(num_workers)
-            kept = {key: value for key, value in options.items() if num_workers > 1 or key in _SINGLE_WORKER_OPTIONS}
-            expansions[num_workers] = Parallel(**kept)
+            expansions[num_workers] = self._expand(num_workers)
         return expansions[num_workers]
+
+    def _expand(self, num_workers: int) -> Parallel:
+        options = {}
+        for field in fields(Parallel):
+            if hasattr(self, field.name):
+                options[field.name] = getattr(self, field.name)
+        options.update(self.parallel_options(num_workers))
+        if num_workers == 1:
+            options = {key: value for key, value in options.items() if key in _SINGLE_WORKER_OPTIONS}
+        return Parallel(**options)
 
     def roles(self, num_workers: int) -> Roles:
         return self.parallel(num_workers).roles(num_workers)
@@ -103,3 +94,17 @@ class ParallelPreset(Strategy):
     ) -> Cost:
         resolved = self.resolve_options(workload, placement, batch, compute_model)
         return resolved.parallel(placement.num_workers).cost(workload, placement, batch, compute_model)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardedPreset(PrefetchOptions, AccumulationOptions, ParallelPreset):
+    """Base class of FSDP and ZeRO, which shard training state over the data-parallel workers.
+
+    Args:
+        dp_shard: number of workers that share one copy of the sharded state; 0: all. Fewer is hybrid sharding:
+            all-gathers stay among adjacent ranks, such as a node, and gradient shards are all-reduced across replicas.
+        tp: tensor-parallel degree, as in `tensor_parallel`. Each of its shards is sharded further.
+    """
+
+    dp_shard: int = 0
+    tp: Count = 1

@@ -93,9 +93,10 @@ class CandidateLayout:
         if self.uses_model_parallelism:
             return parallel
         if self.dp_shard == 1:
-            if self.cpu_offload or self.activation_checkpoint != "none":
+            if self.cpu_offload:
                 return parallel
-            return (DDP if self.ranks > 1 else Single)(num_microbatches=self.num_microbatches)
+            unsharded = DDP if self.ranks > 1 else Single
+            return unsharded(num_microbatches=self.num_microbatches, activation_checkpoint=self.activation_checkpoint)
         presets: dict[str, ZeRO1 | FSDP] = {"zero1": ZeRO1(), "zero2": ZeRO2()}
         return replace(
             presets.get(self.sharding, FSDP(reshard_after_forward=parallel.reshard_after_forward)),

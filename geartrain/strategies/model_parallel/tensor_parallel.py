@@ -7,16 +7,15 @@ from dataclasses import dataclass
 from typing import Any, ClassVar
 
 from geartrain.common.errors import StrategyError
-from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.preset import ParallelPreset
+from geartrain.strategies.options import AccumulationOptions
 from geartrain.training.core.strategy import Equivalence, Paper
-from geartrain.training.core.strategy_options import Count
 
 
 @dataclass(frozen=True, kw_only=True)
-class TensorParallel(ParallelPreset):
+class TensorParallel(AccumulationOptions, ParallelPreset):
     """Shards each pair of linear layers across a group of workers that process the same samples.
 
         forward     y = f(x W1) W2:  each worker has columns of W1 and rows of W2;  all-reduce y
@@ -32,11 +31,6 @@ class TensorParallel(ParallelPreset):
 
     Args:
         tp: number of workers that one replica is sharded across; 0: all. They should have fast links.
-        sequence_parallel: shard activations along the sequence between the pairs of linear layers: same traffic, less
-            memory and time. For transformers whose sequence length is a multiple of S.
-        vocab_parallel: also shard the embedding, the LM head and the loss by vocabulary.
-        num_microbatches: number of gradient accumulation steps, each on a part of the group's batch; saves memory.
-        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: four all-reduces of the hidden states per transformer block, none of them overlapped.
     With `sequence_parallel`, each becomes an all-gather and a reduce-scatter, and two all-gathers and a small
@@ -68,10 +62,6 @@ class TensorParallel(ParallelPreset):
     )
 
     tp: int = 0
-    sequence_parallel: bool = False
-    vocab_parallel: bool = False
-    num_microbatches: Count = 1
-    activation_checkpoint: ActivationCheckpoint = "none"
 
     def __post_init__(self) -> None:
         super().__post_init__()

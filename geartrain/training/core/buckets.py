@@ -15,7 +15,7 @@ made positive. In IEEE 754 a sum is negative zero only if all its terms are; see
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -26,6 +26,7 @@ from torch.utils.hooks import RemovableHandle
 from geartrain.common.errors import RunError
 from geartrain.perf.capture.compute_accounting import pause_op_cost_cache, uncharged
 from geartrain.perf.capture.meta_ops import copy_or_simulate_copy
+from geartrain.perf.gradient_buckets import assign_buckets
 
 
 @dataclass(frozen=True)
@@ -100,32 +101,6 @@ def even_split_offsets(numel: int, count: int) -> tuple[int, ...]:
     """Return offsets that split `numel` elements into `count` chunks; the first `numel % count` get one extra."""
     size, remainder = divmod(numel, count)
     return tuple(part * size + min(part, remainder) for part in range(count + 1))
-
-
-def assign_buckets(sizes: Sequence[int], keys: Sequence[Hashable], limit: int | None) -> list[list[int]]:
-    """Assign tensors to buckets in reverse order, the order in which backward produces gradients.
-
-    As in DDP, a bucket is closed once it holds at least `limit` bytes; a hard cap would leave a small bucket after
-    every large tensor. Unlike in DDP, the first bucket is not smaller than the others.
-
-    Args:
-        sizes: Size of each tensor in bytes.
-        keys: Tensors with different keys (dtype and device) never share a bucket.
-        limit: Bucket size in bytes, or None for no limit.
-
-    Returns:
-        The tensor indices of each bucket, with buckets in order of creation.
-    """
-    buckets: list[list[int]] = []
-    current: dict[Hashable, tuple[list[int], int]] = {}
-    for index in reversed(range(len(sizes))):
-        bucket, bucket_bytes = current.get(keys[index], ([], 0))
-        if not bucket:
-            buckets.append(bucket)
-        bucket.append(index)
-        bucket_bytes += sizes[index]
-        current[keys[index]] = ([], 0) if limit is not None and bucket_bytes >= limit else (bucket, bucket_bytes)
-    return buckets
 
 
 def bucket_layouts(parameters: Sequence[nn.Parameter], limit: int | None) -> list[BucketLayout]:

@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
-from geartrain.training.core.buckets import assign_buckets
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop
 from geartrain.training.core.local_shards import local_tensor

@@ -134,9 +134,18 @@ def _build_pydantic_validator(option: OptionType) -> pydantic.TypeAdapter[Any]:
     return pydantic.TypeAdapter(bounded)
 
 
+class OptionGroup:
+    """Direct base class of a dataclass of options that several strategies inherit."""
+
+
 def option_fields(strategy_cls: type) -> Sequence[Field[Any]]:
-    """Return the dataclass fields of a strategy class."""
-    return fields(strategy_cls)
+    """Return the options of a strategy class: its own first, then those of its groups in the listed order."""
+    by_name = {field.name: field for field in fields(strategy_cls)}
+    for base in strategy_cls.__mro__:
+        if OptionGroup in base.__bases__:
+            for field in fields(base):
+                by_name[field.name] = by_name.pop(field.name)  # moves it to the end
+    return list(by_name.values())
 
 
 def option_types(strategy_cls: type) -> Mapping[str, OptionType]:

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
+from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.training.core.backward import find_nonfinite_flag_param, is_nonfinite
 from geartrain.training.core.buckets import (
     BucketLayout,
     GradientBuckets,
-    assign_buckets,
     bucket_layouts,
     even_split_offsets,
     flatten_parameters,

@@ -42,11 +42,6 @@ class DTFM(PipelineLayoutSearch):
     Replicas use the backend's collectives instead of a sharded parameter server.
 
     Args:
-        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
-        num_microbatches: micro-batches per step; none: search.
-        param_dtype: dtype in which parameters are gathered and used; none: their own.
-        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        framework: the training framework whose kernels the search assumes.
         pp: number of pipeline stages; none: search.
         schedule: pipeline schedule; none: the fastest.
         trials: number of offspring in the genetic algorithm.

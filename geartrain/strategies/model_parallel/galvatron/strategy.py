@@ -31,11 +31,6 @@ class Galvatron(PipelineLayoutSearch):
     The global batch stays as given; `search_batch_size` varies it. Degrees need not be powers of two.
 
     Args:
-        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
-        num_microbatches: micro-batches per step; none: search.
-        param_dtype: dtype in which parameters are gathered and used; none: their own.
-        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        framework: the training framework whose kernels the search assumes.
         pp: number of pipeline stages; none: search.
         schedule: pipeline schedule; the paper uses "gpipe".
         extended: add per-layer activation checkpointing and ZeRO-1, and use sequence parallelism.

@@ -11,13 +11,13 @@ from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.common.units import format_memory
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.layout import FloatDtype
 from geartrain.perf.memory import TIGHT_MEMORY_FRACTION, usable_memory
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.search_space import divisors
+from geartrain.strategies.options import PrecisionOptions
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.strategy_options import Count, Size
@@ -28,16 +28,20 @@ _MAX_PIPELINE_STAGES = 32
 
 
 @dataclass(frozen=True, kw_only=True)
-class LayoutSearch(Strategy):
-    """A strategy that resolves to the fastest `Parallel` layout that its search finds within a memory limit."""
+class LayoutSearch(PrecisionOptions, Strategy):
+    """A strategy that resolves to the fastest `Parallel` layout that its search finds within a memory limit.
+
+    Args:
+        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
+        num_microbatches: micro-batches per step; none: search.
+        framework: the training framework whose kernels the search assumes.
+    """
 
     on_resize = "parts"
     attach_unsupported_reason = Parallel.attach_unsupported_reason
 
     memory_limit: Size | None = None
     num_microbatches: Count | None = None
-    param_dtype: FloatDtype | None = None
-    reduce_dtype: FloatDtype | None = None
     framework: str = "eager"
 
     @abstractmethod

@@ -6,7 +6,6 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, with_microbatches
@@ -14,6 +13,7 @@ from geartrain.strategies.model_parallel.osdp.partial_replication import (
     PartiallyReplicatedLayouts,
 )
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Equivalence, Paper
 from geartrain.training.core.strategy_options import Count
 
@@ -21,7 +21,7 @@ _DEFAULT_WEIGHT_SLICES = 4
 
 
 @dataclass(frozen=True, kw_only=True)
-class OSDP(LayoutSearch):
+class OSDP(CheckpointOptions, LayoutSearch):
     """Chooses for each operator whether to replicate or to shard it, to be fastest within a memory limit.
 
         replicated      one all-reduce per step                                     all its state on each rank
@@ -32,14 +32,8 @@ class OSDP(LayoutSearch):
     as given; `search_batch_size` varies it. All slices of an operator are sharded.
 
     Args:
-        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
-        num_microbatches: micro-batches per step; none: search.
-        param_dtype: dtype in which parameters are gathered and used; none: their own.
-        reduce_dtype: dtype in which gradients are reduced; none: that of the master weights.
-        framework: the training framework whose kernels the search assumes.
         weight_slices: operator splitting: sharded linear layers gather their weight in this many slices; none: 4
             where nothing fits otherwise.
-        activation_checkpoint: recompute each layer in backward; "selective" keeps the outputs of matmuls.
 
     Costs, per worker and step: (2 + q)(N - 1)/N times the model's size, if a fraction q of it is sharded.
 
@@ -60,7 +54,6 @@ class OSDP(LayoutSearch):
     )
 
     weight_slices: Count | None = None
-    activation_checkpoint: ActivationCheckpoint = "none"
 
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
         base = self.base_layout(activation_checkpoint=self.activation_checkpoint)
