@@ -7,9 +7,8 @@ from contextlib import contextmanager
 
 import torch
 
-from geartrain.distributed.parallel.buffers import preserved_buffers
 from geartrain.distributed.parallel.layout.activation_checkpointing import apply_activation_checkpointing
-from geartrain.distributed.parallel.layout.block_dependencies import preserve_numeric_attributes
+from geartrain.distributed.parallel.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.layout import ActivationCheckpoint, single_rank_layout
 from geartrain.training.core.context import Context

@@ -197,7 +197,7 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
     def effect(self) -> TrainingEffect:
         if self.replicate is not None:
             return self.replicate.effect
-        return "late" if self.delayed_update else "exact"
+        return super().effect
 
     @property
     def requirements(self) -> Requirements:
@@ -206,12 +206,10 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         return replace(self.replicate.requirements, attachable=False)
 
     @property
-    def matches_single_process(self) -> bool:
-        return not self.delayed_update
-
-    @property
     def on_resize(self) -> OnResize:
-        return "refused" if self.delayed_update or self.replicate is not None else "parts"
+        if self.replicate is not None:
+            return "refused"
+        return super().on_resize
 
     def degrees(self, num_workers: int) -> dict[str, int]:
         """Return the size of each device mesh axis for `num_workers` ranks.
