@@ -119,7 +119,7 @@ def draw_accuracy(trials: Sequence[SeedGroup], bandwidth: str) -> alt.LayerChart
             accuracies = [metrics["accuracy"] for _, metrics in evaluations]
             points.append((seconds, fmean(accuracies)))
             band.append((seconds, min(accuracies), max(accuracies)))
-        name = trial.cell.strategy.name.replace("ddp", "ddp")
+        name = trial.cell.strategy.name
         series.append(LineSeries(name=name, points=points, band=band, color=color))
     axes = ChartAxis(title="training time", quantity="time", log=True), ChartAxis(title="test accuracy")
     return line_chart(series, *axes, f"{bandwidth}: mean and range of three seeds").properties(width=680, height=260)
@@ -184,7 +184,7 @@ def time_to_accuracy(quick: bool) -> Outputs:
     fast_trials = compare_strategies(fast, quick)
     yield Header("strategy", "100 Mbit/s", "ms per step", "1 Gbit/s", "ms per step")
     for on_slow, on_fast in zip(slow_trials, fast_trials, strict=True):
-        name = on_slow.cell.strategy.name.replace("ddp", "ddp")
+        name = on_slow.cell.strategy.name
         yield f"`{name}`", *format_trial(on_slow), *format_trial(on_fast)
     gear = gt.Gear().resolve_options(task_workload(EncoderAndHead()), Placement(fast, WORKERS), BATCH)
     yield File("docs/images/gear-accuracy-100mbit.svg", render_svg(draw_accuracy(slow_trials, "100 Mbit/s")))

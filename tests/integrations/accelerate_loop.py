@@ -23,10 +23,10 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
     model = nn.Sequential(nn.Linear(8, 16), nn.GELU(), nn.Linear(16, 2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 20, 0.9)
-    model = accelerator.prepare_model(model, evaluation_mode=strategy != "ddp")  # in this mode without DDP
+    model = accelerator.prepare_model(model, evaluation_mode=strategy != "torch-ddp")  # in this mode without DDP
     optimizer, data, schedule = accelerator.prepare(optimizer, data, schedule)
     block = nullcontext(optimizer)
-    if strategy != "ddp":
+    if strategy != "torch-ddp":
         block = geartrain.attach(
             parse(strategy), model, optimizer, geartrain.init(), last_backward=lambda: accelerator.sync_gradients
         )
@@ -53,7 +53,7 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
                     optimizer.zero_grad()
                 total += loss.detach()
             losses.append(accelerator.reduce(total).item())
-            if strategy != "ddp" and epoch == 0:
+            if strategy != "torch-ddp" and epoch == 0:
                 folder.mkdir(parents=True, exist_ok=True)
                 strategy_state = geartrain.attached(optimizer).state_dict()
                 parts = {"model": model, "optimizer": optimizer, "schedule": schedule}

@@ -17,7 +17,7 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
     fabric = lightning.Fabric(
         accelerator="cpu",
         devices=int(os.environ.get("WORLD_SIZE", 1)),
-        strategy=strategy if strategy == "ddp" else GeartrainFabricStrategy(strategy),
+        strategy="ddp" if strategy == "torch-ddp" else GeartrainFabricStrategy(strategy),
     )
     fabric.launch()
     fabric.seed_everything(0, verbose=False)
@@ -42,7 +42,7 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None):
             total += loss.detach()
         losses.append(fabric.all_reduce(total).item())
         fabric.save(folder / f"{epoch}.ckpt", {**state, "epoch": epoch + 1})
-    if strategy != "ddp":
+    if strategy != "torch-ddp":
         fabric.strategy.finish()
     return fabric.global_rank, losses, model
 

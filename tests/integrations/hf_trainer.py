@@ -31,8 +31,8 @@ def fit(strategy, folder, *, steps=8, accumulate=1, checkpoint=None, bf16=0):
         report_to=[],
         disable_tqdm=True,
     )
-    kind = Trainer if strategy == "ddp" else GeartrainTrainer
-    more = {} if strategy == "ddp" else {"strategy": strategy}
+    kind = Trainer if strategy == "torch-ddp" else GeartrainTrainer
+    more = {} if strategy == "torch-ddp" else {"strategy": strategy}
     model = GPT2LMHeadModel(GPT2Config(eos_token_id=0, **CONFIG))
     trainer = kind(model=model, args=args, train_dataset=rows[:50], eval_dataset=rows[50:], **more)
     trainer.train(resume_from_checkpoint=checkpoint)

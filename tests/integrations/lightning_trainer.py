@@ -1,6 +1,6 @@
 """Trains with Lightning on the launched processes and prints one JSON line per case.
 
-The arguments are an output folder and cases such as "ddp" or "ddp accumulate=4". With "resume=1", training
+The arguments are an output folder and cases such as "torch-ddp" or "ddp accumulate=4". With "resume=1", training
 stops after one epoch and resumes from its checkpoint.
 """
 
@@ -47,7 +47,7 @@ def fit(strategy, folder, *, epochs=3, accumulate=1, checkpoint=None, precision=
     trainer = lightning.Trainer(
         accelerator="cpu",
         devices=int(os.environ.get("WORLD_SIZE", 1)),
-        strategy=strategy if strategy == "ddp" else GeartrainStrategy(strategy),
+        strategy="ddp" if strategy == "torch-ddp" else GeartrainStrategy(strategy),
         max_epochs=epochs,
         accumulate_grad_batches=accumulate,
         gradient_clip_val=1.0,

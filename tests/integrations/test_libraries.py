@@ -12,10 +12,10 @@ import pytest
 pytestmark = [pytest.mark.multi, pytest.mark.extended, pytest.mark.timeout(1200)]
 HERE = Path(__file__).parent
 CASES = {
-    "lightning_trainer": ["ddp", "ddp accumulate=4"],
-    "fabric_loop": ["ddp", "ddp accumulate=2"],
-    "hf_trainer": ["ddp", "ddp accumulate=4 bf16=1"],
-    "accelerate_loop": ["ddp", "ddp accumulate=4"],
+    "lightning_trainer": ["torch-ddp", "torch-ddp accumulate=4"],
+    "fabric_loop": ["torch-ddp", "torch-ddp accumulate=2"],
+    "hf_trainer": ["torch-ddp", "torch-ddp accumulate=4 bf16=1"],
+    "accelerate_loop": ["torch-ddp", "torch-ddp accumulate=4"],
 }
 LIBRARIES = dict.fromkeys(CASES, "lightning") | {"hf_trainer": "transformers", "accelerate_loop": "accelerate"}
 
@@ -26,7 +26,7 @@ def test_a_library_trains_with_strategies(script, tmp_path):
     if importlib.util.find_spec(LIBRARIES[script]) is None:
         pytest.skip(f"{LIBRARIES[script]} is not installed; the extra 'libraries' has it")
     own = CASES[script]
-    equal = [case.replace("ddp", "ddp") for case in own]
+    equal = [case.removeprefix("torch-") for case in own]
     methods = ["diloco:period=3", "powersgd"]
     resumed = [f"{method} resume=1" for method in methods]
     command = [

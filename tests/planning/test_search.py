@@ -57,7 +57,7 @@ def test_plan_ranks_one_candidate_per_strategy():
     found = plan(builders.plan_request(batch=8))
     few = [found.best, *found.runners_up]
     names = [one.strategy.name for one in few]
-    exact = ["bytescheduler", "dear", "fsdp", "mg_wfbp", "parameter_server", "pbox", "peer_to_peer", "ddp"]
+    exact = ["bytescheduler", "ddp", "dear", "fsdp", "mg_wfbp", "parameter_server", "pbox", "peer_to_peer"]
     assert sorted(names) == exact
     assert [one.effective_time_per_sample for one in few] == sorted(one.effective_time_per_sample for one in few)
     assert len(found.explanations) == len(found.runners_up)

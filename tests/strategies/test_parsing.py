@@ -102,7 +102,7 @@ def test_bare_option_belongs_to_preceding_strategy():
 @pytest.mark.parametrize(
     ("text", "error", "words"),
     [
-        ("synchronos", UnknownNameError, ["unknown strategy 'synchronos'", "did you mean 'ddp'"]),
+        ("ddpp", UnknownNameError, ["unknown strategy 'ddpp'", "did you mean 'ddp'"]),
         ("", UnknownNameError, ["unknown strategy"]),
         (
             "ddp:overlp=true",
@@ -163,7 +163,7 @@ def test_toml_path_parses_as_strategy(workdir):
         (None, "cannot read strategy file 'plan.toml'"),
         ("name = ", "plan.toml is not valid TOML"),
         ('name = "ddp"\noverlp = true', "plan.toml describes no strategy.*did you mean 'overlap'"),
-        ('name = "synchronos"', "plan.toml describes no strategy.*did you mean 'ddp'"),
+        ('name = "ddpp"', "plan.toml describes no strategy.*did you mean 'ddp'"),
         ('cluster = "local"', "plan.toml describes no strategy.*needs a name"),
         ('rank = 2\n[strategy]\nname = "single"', "unknown top-level key 'rank' of a plan file.*did you mean 'ranks'"),
     ],

@@ -62,7 +62,7 @@ class UserLoop:
     """A rank's entry point that runs a few steps of a training loop and returns the values under test.
 
     Attributes:
-        strategy: A strategy string, "ddp" for PyTorch's DDP, or "none" for no synchronization.
+        strategy: A strategy string, "torch-ddp" for PyTorch's DDP, or "none" for no synchronization.
         num_microbatches: Backward passes per step.
         keep_grads: Zero the gradients in place instead of setting them to None.
         weighted: Use local batches of different sizes.
@@ -107,7 +107,7 @@ class UserLoop:
         }
 
     def wrapped(self, model: nn.Module) -> nn.Module:
-        if self.strategy != "ddp":
+        if self.strategy != "torch-ddp":
             return model
         return DistributedDataParallel(model, bucket_cap_mb=1e-4, find_unused_parameters=self.skip_unused)
 
@@ -118,7 +118,7 @@ class UserLoop:
         return torch.optim.Adam(groups, lr=0.01) if self.adam else torch.optim.SGD(groups, lr=0.1, momentum=0.9)
 
     def attached(self, model: nn.Module, optimizer: torch.optim.Optimizer, ctx: Context) -> Any:
-        if self.strategy in ("ddp", "none"):
+        if self.strategy in ("torch-ddp", "none"):
             return contextlib.nullcontext(optimizer)
         weight = (lambda: batch_fraction(ctx.rank, ctx.num_workers)) if self.weighted else None
         return geartrain.attach(

@@ -130,7 +130,7 @@ def test_traffic_factor_and_bus_bandwidth_match_ring_formulas():
     ("changes", "error", "words"),
     [
         ({"rank": 4}, UnknownNameError, "unknown setting key 'rank'; did you mean 'ranks'"),
-        ({"strategy": "synchronos"}, UnknownNameError, "did you mean 'ddp'"),
+        ({"strategy": "ddpp"}, UnknownNameError, "did you mean 'ddp'"),
         ({"workload": "resnet51"}, UnknownNameError, "did you mean 'resnet50'"),
         ({"strategy": "single"}, StrategyError, "one process"),
     ],

@@ -64,7 +64,7 @@ LOOPS = {
 @pytest.mark.parametrize("name", LOOPS)
 def test_weights_match_ddp(name):
     train = LOOPS[name]
-    ours, ddp = run(train), run(replace(train, strategy="ddp"))
+    ours, ddp = run(train), run(replace(train, strategy="torch-ddp"))
     for result in ours:
         assert_equal(result, ddp[0])
         assert result["norms"] == ddp[0]["norms"]  # what clipping saw
@@ -76,7 +76,7 @@ def test_weights_match_ddp(name):
 
 def test_three_workers_match_ddp_within_rounding():
     """Results are not bitwise equal: DDP scales by 1/3 before summing, and its buckets and summation order differ."""
-    ours, ddp = run(UserLoop(BUCKETS, clip=1.0), 3), run(UserLoop("ddp", clip=1.0), 3)
+    ours, ddp = run(UserLoop(BUCKETS, clip=1.0), 3), run(UserLoop("torch-ddp", clip=1.0), 3)
     for result in ours:
         assert_equal(result, ours[0])
         torch.testing.assert_close(result["weights"], ddp[0]["weights"], rtol=1e-5, atol=1e-6)
@@ -112,7 +112,7 @@ def test_real_engine_matches_ddp_and_simulator():
         return RealEngine("cpu").run(main, CLUSTER, workers=2).results
 
     train = UserLoop(BUCKETS, clip=0.05, num_microbatches=2)
-    ours, ddp, simulated = real(train), real(replace(train, strategy="ddp")), run(train)
+    ours, ddp, simulated = real(train), real(replace(train, strategy="torch-ddp")), run(train)
     uneven_real, uneven_simulated = real(LOOPS["own ring"]), run(LOOPS["own ring"])
     for rank in range(2):
         assert_equal(ours[rank], ddp[rank])
