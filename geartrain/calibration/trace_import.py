@@ -35,6 +35,7 @@ from geartrain.calibration.kernel_fit import (
 )
 from geartrain.calibration.profiler_trace import COMPILED_KERNEL_PREFIXES, ProfiledOp, read_profiler_trace
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.perf.cluster.device import Device, find_device_preset
 from geartrain.perf.compute.device_profile import DeviceProfile, HostOverheads
 from geartrain.perf.compute.kernel_classes import KernelClass, kernel_class
@@ -110,7 +111,11 @@ def _check_traced_gpu(gpu_names: Sequence[str], device: Device, path: Path) -> N
     given = find_device_preset(device.name)
     if given and traced and all(traced) and given not in traced:
         raise ConfigurationError(
-            f"{str(path)!r} was recorded on {', '.join(gpu_names)}, not on {device.name}; give --device {traced[0]}"
+            "{!r} was recorded on {}, not on {}; give {}",
+            str(path),
+            ", ".join(gpu_names),
+            device.name,
+            Option("device", traced[0]),
         )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.perf.cluster.injected_faults import FaultKind
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
@@ -67,7 +68,12 @@ def check_faults_supported(cluster: Cluster, engine: str) -> None:
         actions = " and ".join(dict.fromkeys(f'"{event.action}"' for event in unsupported))
         hint = f" (only {', '.join(sorted(supported))})" if supported else ""
         raise ConfigurationError(
-            f"cluster {cluster.name!r} has injected faults ([[events]]), {actions}, "
-            f"which engine {engine} does not support{hint}; the simulated one does.\n"
-            "  use --engine simulated or `geartrain simulate`, or remove the events from the cluster file"
+            "cluster {!r} has injected faults ([[events]]), {}, "
+            "which engine {} does not support{}; the simulated one does.\n"
+            "  use {} or `geartrain simulate`, or remove the events from the cluster file",
+            cluster.name,
+            actions,
+            engine,
+            hint,
+            Option("engine", "simulated"),
         )

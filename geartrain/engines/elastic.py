@@ -19,6 +19,7 @@ from math import inf
 from pathlib import Path
 
 from geartrain.common.errors import RankFailed
+from geartrain.common.options import Option
 from geartrain.common.units import format_time
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, MembershipChange, list_fault_events
 from geartrain.perf.cluster.placement import Placement
@@ -140,10 +141,12 @@ class ElasticRun:
             and last[0].lost_work > 0
         ):
             raise RankFailed(
-                f"training with {self._main.strategy} restarted {MAX_RESTARTS_WITHOUT_PROGRESS} times from step "
-                f"{last[0].step}: machines fail before the next checkpoint is saved.\n"
-                "  save more often (--checkpoint-every), make the faults less frequent, "
-                "or use a fault-tolerant strategy"
+                "training with {} restarted {} times from step {}: machines fail before the next checkpoint is saved.\n"
+                "  save more often ({}), make the faults less frequent, or use a fault-tolerant strategy",
+                str(self._main.strategy),
+                MAX_RESTARTS_WITHOUT_PROGRESS,
+                last[0].step,
+                Option("checkpoint_every"),
             )
 
     # Membership and restart times

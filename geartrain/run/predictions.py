@@ -86,9 +86,9 @@ def predict(
             batch_split=batch_split,
             framework=framework,
         )
-        specs = rescale_to_measurement(specs, measured_step_time)
-        with make_progress(progress, len(specs)) as reporter:
-            return predict_all(specs, simulated=simulate, progress=reporter)
+        scaled = rescale_to_measurement(specs, measured_step_time)
+        with make_progress(progress, len(scaled)) as reporter:
+            return predict_all(scaled, simulated=simulate, progress=reporter)
 
 
 def build_prediction_specs(

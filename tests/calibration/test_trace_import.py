@@ -133,7 +133,7 @@ def test_trace_of_another_gpu_is_rejected(tmp_path):
     path = tmp_path / "trace.json"
     path.write_text(json.dumps({"traceEvents": GPU_EVENTS, "deviceProperties": [{"name": "NVIDIA H100 80GB HBM3"}]}))
     assert profile_from_trace(path, device=load_device("h100"), name="same").queued
-    with pytest.raises(ConfigurationError, match="give --device h100-sxm5"):
+    with pytest.raises(ConfigurationError, match='device="h100-sxm5"'):
         profile_from_trace(path, device=load_device("a100"), name="other")
 
 

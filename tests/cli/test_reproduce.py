@@ -58,9 +58,7 @@ def test_only_flag_selects_sections_and_papers():
     assert parse_selection("emulated, network") == (("network", "emulated"), ())
     assert parse_selection("hw-scaling,universal-perf") == (("published",), ("hw-scaling", "universal-perf"))
     assert parse_selection("hw-scaling,published") == (("published",), ("hw-scaling",))
-    with pytest.raises(
-        ConfigurationError,
-    ) as caught:
+    with pytest.raises(ConfigurationError) as caught:
         parse_selection("network,,")
     assert caught.value.options[0] == Option("only", "network,,")
 

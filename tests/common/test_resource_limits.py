@@ -4,6 +4,7 @@ import pytest
 
 from geartrain.common import resource_limits
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import (
     MAX_RANKS,
     available_memory_bytes,
@@ -52,9 +53,10 @@ def test_free_memory_respects_cgroup_limits(monkeypatch):
 
 
 def test_out_of_range_integers_raise():
-    check_int_range("--steps", 5)
+    check_int_range(Option("steps"), 5)
     for value in (0, -1, 2**31, 10**30):
-        with pytest.raises(ConfigurationError, match=r"--steps -?\d+: give an integer from 1 to 2,147,483,647"):
-            check_int_range("--steps", value)
+        with pytest.raises(ConfigurationError, match="2,147,483,647") as caught:
+            check_int_range(Option("steps"), value)
+        assert caught.value.options == (Option("steps", value),)
     with pytest.raises(ConfigurationError, match="131,072"):
         check_can_start_ranks(MAX_RANKS + 1, simulated=True)

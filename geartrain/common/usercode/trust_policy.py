@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,9 @@ def check_code_trusted(description: str, file: Path | None = None) -> None:
     if file is not None and (policy.allowed_files is None or file.resolve() in policy.allowed_files):
         return
     if not policy.trust_all:
-        raise ConfigurationError(f"an input file asks to run {description}; review it, and pass --trust to allow this")
+        raise ConfigurationError(
+            "an input file asks to run {}; review it, and pass {} to allow this", description, Option("trust", True)
+        )
     policy.notify(f"running {description}, as an input file requests")
 
 

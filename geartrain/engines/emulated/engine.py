@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from typing import Any, ClassVar
 
 from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.common.options import Option
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.base import Engine, check_faults_supported
 from geartrain.engines.emulated import supervisor_client, traffic_shaping
@@ -176,9 +177,11 @@ def _check_speed_overrides(placement: Placement, compute: ComputeModel | None) -
     if (cluster.overrides.nodes or slowed) and compute is None:
         field_name = "overrides.nodes" if cluster.overrides.nodes else "events"
         raise ConfigurationError(
-            f"cluster {cluster.name!r} sets the compute speed of its devices ({field_name}), "
-            "but computation runs at the speed of this host; "
-            f"pass a compute model (--compute roofline), or remove {field_name}"
+            "cluster {0!r} sets the compute speed of its devices ({1}), "
+            "but computation runs at the speed of this host; pass a compute model ({2}), or remove {1}",
+            cluster.name,
+            field_name,
+            Option("compute", "roofline"),
         )
 
 

@@ -28,6 +28,7 @@ from pydantic_core import ErrorDetails
 
 from geartrain.common.errors import ConfigurationError, GeartrainError, UnitError, UnknownNameError, closest_name
 from geartrain.common.input_files import read_toml
+from geartrain.common.options import Option
 from geartrain.common.units import QUANTITIES
 from geartrain.common.usercode.trust_policy import treat_code_as_untrusted
 from geartrain.papers.validation.allow_list import resolve_function
@@ -302,8 +303,10 @@ def _published_result_as_json(paper: PaperResults, figure: PublishedResult) -> d
 def _load_papers(folder: Path) -> dict[str, PaperResults]:
     if not folder.is_dir():
         raise ConfigurationError(
-            f"there is no folder {str(folder)!r} with published figures\n"
-            "  give --files a folder with TOML files of figures, or leave it out for those that come with geartrain"
+            "there is no folder {!r} with published figures\n"
+            "  give {} a folder with TOML files of figures, or leave it out for those that come with geartrain",
+            str(folder),
+            Option("files"),
         )
     papers: dict[str, PaperResults] = {}
     for path in sorted(folder.glob("*.toml")):

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
@@ -28,7 +28,6 @@ _DEFAULT_CLUSTER = "dgx-h100"
 """Without GPUs, scripts skip their CUDA code, and Transformers and Accelerate do not even join a process group."""
 
 
-@use_argument_names_in_errors()
 @accepts_ranks
 def check_script(
     script: str | Path,
@@ -68,10 +67,10 @@ def check_script(
     Example:
         >>> check_script("train.py", ["--epochs", 2], workers=4).findings  # doctest: +SKIP
     """
-    check_int_range("--workers", arguments.require_int("workers", workers), minimum=2)
-    check_int_range("--seed", arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
+    check_int_range(Option("workers"), arguments.require_int("workers", workers), minimum=2)
+    check_int_range(Option("seed"), arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)
     if steps is not None:
-        check_int_range("--steps", arguments.require_int("steps", steps), minimum=2)
+        check_int_range(Option("steps"), arguments.require_int("steps", steps), minimum=2)
     validate_script_launch_args(script, workers, module=module, simulated=True)
     ignored = parse_ignored_rules(ignore)
     main = MainModule(str(script), tuple(map(str, args)), module)

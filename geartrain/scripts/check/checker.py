@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option, Placeholder
 from geartrain.perf.trace.script_findings import FINDING_RULES, Finding, FindingRule
 from geartrain.scripts.check.recorded_run import RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.scripts.check.recording.data_loader_observer import SHORT_EPOCH_BATCHES
@@ -22,6 +23,7 @@ from geartrain.scripts.check.rules.replica_groups import ReplicaGroups
 DEFAULT_BOUNDS = RecordingOptions(max_steps=100, max_cpu_seconds=60.0, shorten_epochs=True)
 _COMPARISON_STEPS = 10
 """Length of the runs that serve only to compare gradients."""
+_MORE_STEPS = Option("steps", Placeholder("N"))
 _LOSS_SCALES = (2.0**6, 2.0**10)
 """Two scales at which float16 gradients seldom overflow or vanish."""
 _COMPARISON_RULES: tuple[FindingRule, ...] = ("gradient-mismatch", "update-mismatch")
@@ -85,11 +87,11 @@ class ScriptChecker:
         if self.run.hid_gpus:
             self.notes.append("The script uses all GPUs of a node, so it was run with one visible GPU per rank.")
         if self.run.has_truncated_epoch:
-            self.notes.append(f"Long epochs were cut to {SHORT_EPOCH_BATCHES} batches; --steps N keeps them whole.")
+            self.notes.append(f"Long epochs were cut to {SHORT_EPOCH_BATCHES} batches; {_MORE_STEPS} keeps them whole.")
         if self.run.stop_reason == "CUDA graph":
             self.notes.append("The script was stopped at its first CUDA graph; turn graphs off to check more of it.")
         elif self.run.stop_reason:
-            self.notes.append(f"The script was stopped at the {self.run.stop_reason}; --steps N checks more of it.")
+            self.notes.append(f"The script was stopped at the {self.run.stop_reason}; {_MORE_STEPS} checks more of it.")
 
     def _record_one_rank_run(self, options: RecordingOptions) -> ScriptRecording | None:
         try:
@@ -115,7 +117,8 @@ class ScriptChecker:
         """Check the replicas, in a longer run if that is needed to tell local SGD from a missing all-reduce."""
         layout = ReplicaGroups(self.run, reference)
         outcomes = list(parameters.check_replicas_in_sync(self.run, layout))
-        if parameters.NOT_SYNCHRONIZED_YET in outcomes and self._may_extend and self.run.stop_reason != "time limit":
+        may_run_longer = self._may_extend and self.run.stop_reason != "time limit"
+        if may_run_longer and parameters.not_synchronized_yet() in outcomes:
             options = replace(DEFAULT_BOUNDS, max_steps=parameters.LONG_RUN_STEPS, shorten_epochs=False)
             long_run = self._record_run(self._num_ranks, options)
             outcomes = list(parameters.check_replicas_in_sync(long_run, ReplicaGroups(long_run, reference)))

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
+from geartrain.common.options import Option
 from geartrain.common.units import format_memory
 from geartrain.perf.memory import total_bytes
 from geartrain.perf.trace.rank_log import RunRecord
@@ -66,7 +67,9 @@ def describe_shapes_only_assumptions(record: RunRecord) -> Iterator[Paragraph]:
     sentences = ["Large tensors hold no data, so losses are placeholders."]
     for effect, sentence in _EFFECT_SENTENCES.items():
         lines = [short_source_line(use.file, use.line) for use in record.placeholder_uses if use.effect == effect]
-        more = f" and {len(lines) - _MAX_LISTED_LINES} more (see --json)" if len(lines) > _MAX_LISTED_LINES else ""
+        more = ""
+        if len(lines) > _MAX_LISTED_LINES:
+            more = f" and {len(lines) - _MAX_LISTED_LINES} more (see {Option('json')})"
         if lines:
             sentences.append(sentence.format(", ".join(lines[:_MAX_LISTED_LINES]) + more))
     yield Paragraph(" ".join(sentences), label="Values")
@@ -75,7 +78,7 @@ def describe_shapes_only_assumptions(record: RunRecord) -> Iterator[Paragraph]:
     if running < total:
         yield Paragraph(
             f"{running} of {total:,} ran, and the rest are assumed to do the same. This hides stragglers, "
-            "uneven data and bugs on other ranks; --no-share-ranks runs all.",
+            f"uneven data and bugs on other ranks; {Option('share_ranks', False)} runs all.",
             label="Ranks",
         )
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from geartrain.common.options import Option
 from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.report.result import Paragraph
@@ -123,5 +124,5 @@ class StepDiagnosis:
             yield from (Paragraph(line.format_indented(3), "code") for line in cause.lines)
             yield Paragraph(wrap_text(cause.fix, "   Fix: "))
         if len(shown) < len(self.causes):
-            yield Paragraph(f"{len(self.causes) - len(shown)} more with --details", "dim")
+            yield Paragraph(f"{len(self.causes) - len(shown)} more with {Option('details')}", "dim")
         yield Paragraph("")

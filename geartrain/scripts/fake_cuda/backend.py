@@ -16,6 +16,7 @@ import torch
 from torch.utils import backend_registration
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 
 torch_c: Any = torch._C
 """`torch._C`, typed as Any because its stubs lack most of what the fake device needs."""
@@ -58,8 +59,10 @@ def register_backend() -> None:
         return
     if current_name != "privateuseone":
         raise ConfigurationError(
-            f"GPUs cannot be simulated together with the devices {current_name!r}, which another package registered; "
-            "run without it, or use --no-fake-cuda"
+            "GPUs cannot be simulated together with the devices {!r}, which another package registered; "
+            "run without it, or use {}",
+            current_name,
+            Option("fake_cuda", False),
         )
     backend_registration.rename_privateuse1_backend(BACKEND_NAME)
     setattr(torch, BACKEND_NAME, torch.cuda)  # PyTorch calls this module to initialize the device lazily

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.scripts.fake_cuda.backend import torch_c
 
 _CUDA_TYPE = 1
@@ -89,8 +90,10 @@ def mark_generator_cuda(generator: Any, index: int) -> None:
 
 def _unsupported_build_error() -> ConfigurationError:
     return ConfigurationError(
-        f"GPUs cannot be simulated with this build of PyTorch, {torch.__version__}: it keeps a tensor's device in "
-        "another place than the builds that were checked; use --no-fake-cuda and a script that runs on the CPU"
+        "GPUs cannot be simulated with this build of PyTorch, {}: it keeps a tensor's device in "
+        "another place than the builds that were checked; use {} and a script that runs on the CPU",
+        str(torch.__version__),
+        Option("fake_cuda", False),
     )
 
 

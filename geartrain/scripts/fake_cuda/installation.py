@@ -12,6 +12,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils._device import _device_constructors
 
+from geartrain.common.options import Option
 from geartrain.scripts.cuda_streams import GpuTimeline
 from geartrain.scripts.fake_cuda import (
     attention,
@@ -66,7 +67,7 @@ class FakeCudaReport:
     def __str__(self) -> str:
         name = self._driver.devices.name
         if name == "cpu":
-            name = "a core of it (a cluster with GPUs gives their times: --cluster dgx-a100)"
+            name = f"a core of it (a cluster with GPUs gives their times: {Option('cluster', 'dgx-a100')})"
         return f"Simulated GPU: computing on the CPU, with the timing of {name} and the rules of CUDA and NCCL."
 
 

@@ -7,15 +7,19 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 
 from geartrain.common.errors import RunError
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import available_memory_bytes
 from geartrain.common.units import format_memory
-
-SHAPES_ONLY_ADVICE = "add --shapes-only, which gives step time and GPU memory without storing large tensors"
 
 _ADVICE_WITH_SHAPES_ONLY = "load less data, load weights from safetensors files, or simulate fewer ranks"
 _POLL_SECONDS = 0.1
 _MAX_RESERVE_BYTES = 1 << 30
 _RESERVE_FRACTION = 0.1
+
+
+def shapes_only_advice() -> str:
+    """Return the advice for a script whose tensors do not fit in this machine's memory."""
+    return f"add {Option('shapes_only', True)}, which gives step time and GPU memory without storing large tensors"
 
 
 @contextlib.contextmanager
@@ -29,7 +33,7 @@ def guard_host_memory(
     initially_free = available_memory_bytes() or 0
     finished = threading.Event()
     reserve = min(_MAX_RESERVE_BYTES, initially_free * _RESERVE_FRACTION)
-    advice = _ADVICE_WITH_SHAPES_ONLY if shapes_only else SHAPES_ONLY_ADVICE
+    advice = _ADVICE_WITH_SHAPES_ONLY if shapes_only else shapes_only_advice()
 
     def poll_free_memory() -> None:
         while not finished.wait(_POLL_SECONDS):

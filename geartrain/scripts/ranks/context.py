@@ -175,7 +175,7 @@ class RankProcessContext(Context):
         return _RemoteDatagrams(f"{self.scope}datagrams-{self._num_datagrams}")
 
     def tensor_shared_within_node(self, like: torch.Tensor) -> torch.Tensor:
-        raise StrategyError("workers share memory in `compare --task` only, not in a script")
+        raise StrategyError("workers share memory in `geartrain compare --task` only, not in a script")
 
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
         client = get_client()

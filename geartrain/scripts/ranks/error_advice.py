@@ -1,8 +1,9 @@
 """Advice for errors that a script raises only because it runs in a simulation."""
 
+from geartrain.common.options import Option
 from geartrain.engines.simulated.failure_reports import safe_str
 from geartrain.scripts.fake_cuda import unsupported
-from geartrain.scripts.memory.host_guard import SHAPES_ONLY_ADVICE
+from geartrain.scripts.memory.host_guard import shapes_only_advice
 
 _NO_CUDA_MESSAGES = (
     "not compiled with CUDA",
@@ -20,8 +21,9 @@ def suggest_fix(error: BaseException) -> str:
     if any(words in text for words in _NO_CUDA_MESSAGES):
         return (
             "  simulations do not use the host's GPUs\n"
-            "  change:  leave out --no-fake-cuda, and the script has the cluster's GPUs, computed on the CPU"
+            f"  change:  leave out {Option('fake_cuda', False)}, and the script has the cluster's GPUs, "
+            "computed on the CPU"
         )
     if "DefaultCPUAllocator" in text:
-        return f"  this machine has too little memory for the script's tensors\n  change:  {SHAPES_ONLY_ADVICE}"
+        return f"  this machine has too little memory for the script's tensors\n  change:  {shapes_only_advice()}"
     return unsupported.suggest_workaround(f"{type(error).__name__}: {text}")

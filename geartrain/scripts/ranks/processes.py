@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 from typing import Any
 
 from geartrain.common.errors import RankFailed
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import reserve_file_descriptors
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.compiler import disable_compile_for_package
@@ -367,7 +368,7 @@ def _describe_exit(rank: int, status: int | None) -> str:
         return f"rank {rank} left early, with exit status {status}; a rank must reach the end of its script"
     name = signal.Signals(-status).name if -status in set(signal.Signals) else f"signal {-status}"
     cause = {
-        "SIGKILL": "the system does so when memory runs out; --shapes-only needs far less",
+        "SIGKILL": f"the system does so when memory runs out; {Option('shapes_only', True)} needs far less",
         "SIGSEGV": "native code that it called has crashed",
     }.get(name, "somebody sent it, or native code that it called has ended it")
     return f"the process of rank {rank} was ended by {name}: {cause}"

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from geartrain.common.errors import ConfigurationError, GeartrainError
+from geartrain.common.options import Option
 from geartrain.common.os_features import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.main_module import MainModule
@@ -78,11 +79,13 @@ def simulate_script(
     """
     require_posix("simulating a script")
     if steps is not None:
-        check_int_range("--steps", steps, minimum=1)
+        check_int_range(Option("steps"), steps, minimum=1)
     elif shapes_only:
         steps = DEFAULT_STEPS
     if not (share_ranks or shapes_only):
-        raise ConfigurationError("--no-share-ranks has no effect without --shapes-only")
+        raise ConfigurationError(
+            "{} has no effect without {}", Option("share_ranks", False), Option("shapes_only", True)
+        )
     main = MainModule(script, tuple(args), module)
     main.check()
     placement = Placement(cluster, ranks)

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import GeartrainError, ScriptError
+from geartrain.common.options import Option
 from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall
 from geartrain.engines.simulated.collective_results import reduce_tensors
 from geartrain.engines.simulated.comm_matching import PendingCollective, PendingMessage, SimulatedGroupState
@@ -48,7 +49,9 @@ class EquivalentRanksGroupState(SimulatedGroupState):
     def post_message(self, message: PendingMessage) -> None:
         rank = self.ranks[message.group_rank]
         if message.peer is None and self.num_running < self.size:
-            raise ScriptError(f"rank {rank} receives from any rank, so every rank must run; add --no-share-ranks")
+            raise ScriptError(
+                "rank {} receives from any rank, so every rank must run; add {}", rank, Option("share_ranks", False)
+            )
         if message.peer is not None and not self.is_member_simulated(message.peer):
             peer = self.ranks[message.peer]
             groups = [group.ranks for group in self.simulation.shared_objects_of_type(SimulatedGroupState).values()]

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from geartrain.common.errors import RunError
+from geartrain.common.options import Option
 from geartrain.engines.simulated.host_gpus import write_output
 from geartrain.engines.simulated.state import SimulationState, format_ranks
 from geartrain.perf.trace.rank_log import RunRecord
@@ -50,7 +51,8 @@ def run_shapes_only(
 
 
 def _format_limitations_note(symmetry: RankSymmetry) -> str:
-    text = "  note:    with --shapes-only, values derived from large tensors are placeholders"
+    text = f"  note:    with {Option('shapes_only', True)}, values derived from large tensors are placeholders"
     if len(symmetry.classes) < symmetry.world_size:
-        text += f",\n           and only {format_ranks(list(symmetry.classes))} ran (--no-share-ranks runs all)"
+        running = format_ranks(list(symmetry.classes))
+        text += f",\n           and only {running} ran ({Option('share_ranks', False)} runs all)"
     return text

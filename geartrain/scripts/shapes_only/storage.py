@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 from geartrain.common.os_features import MAP_NORESERVE
 from geartrain.scripts.fake_cuda.backend import torch_c
 
@@ -65,7 +66,9 @@ def _get_fake_address_allocator() -> _FakeAddressAllocator:
             )
         except OSError:
             continue
-    raise ConfigurationError("--shapes-only needs 256 GiB of address space, not memory; raise `ulimit -v`")
+    raise ConfigurationError(
+        "{} needs 256 GiB of address space, not memory; raise `ulimit -v`", Option("shapes_only", True)
+    )
 
 
 def _new_dataless_storage(nbytes: int) -> Any:

@@ -52,7 +52,7 @@ def test_file_on_command_line_may_run(mine, words):
 def test_file_not_on_command_line_is_blocked(mine, words):
     with trust_command_line_scripts(words, print):
         for read in (parse, get_task):
-            with pytest.raises(ConfigurationError, match=r"asks to run .*mine.py; review it, and pass --trust"):
+            with pytest.raises(ConfigurationError, match=r"asks to run .*mine.py.*trust=True"):
                 read("mine.py:Mine")
     assert not ran(mine)
 

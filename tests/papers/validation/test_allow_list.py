@@ -48,5 +48,5 @@ def test_untrusted_file_cannot_run_code(tmp_path, predict, given):
     path.write_text(f'{HEAD}[[figure]]\n{text}predict = "{predict}"\nargs = {given.replace("FOLDER", str(made))}\n')
     section = check_published_results(tmp_path)
     assert section.missed == 1 and MISSED not in section.rows[0]
-    assert section.rows[0][-1].startswith(UNPREDICTED) and section.rows[0][-1].endswith("pass --trust to allow this")
+    assert section.rows[0][-1].startswith(UNPREDICTED) and "trust=True" in section.rows[0][-1]
     assert not made.exists()

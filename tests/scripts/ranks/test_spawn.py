@@ -71,7 +71,7 @@ def test_script_that_uses_all_gpus_gets_one_per_rank(ranks, line, output, simula
 @pytest.mark.parametrize(
     ("line", "error", "message"),
     [
-        ("mp.spawn(worker, (3,), 3)", ScriptError, r"starts 3 workers.*script.py:10.*--workers 3"),
+        ("mp.spawn(worker, (3,), 3)", ScriptError, r"starts 3 workers.*script.py:10.*workers=3"),
         ("mp.spawn(worker, (4,), 2)", ScriptError, r"of 2 joins as rank \d of 4"),
         ("mp.spawn(worker, (2, mp.get_context('fork').Queue()), 2)", ScriptError, "get_context"),
         ("mp.Process(target=worker, args=(1, 2)).start(); worker(0, 2)", ScriptError, "parent process joins"),

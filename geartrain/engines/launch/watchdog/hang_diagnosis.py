@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from geartrain.common.options import Option
 from geartrain.engines.launch.watchdog.heartbeat import Heartbeat
 
 RankCondition = Literal["works", "waits", "finished", "lost", "stopped", "hangs"]
 """A rank's state. "stopped" means by a signal, and "hangs" means in a call or loop without progress."""
 
 _MAX_LINE_LENGTH = 200  # characters of a line that are shown; chosen
-_TIMEOUT_ADVICE = 'if the run is waiting for something external, raise the timeout: --timeout "5 min"'
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,10 @@ def diagnose_hang(observations: Sequence[RankHeartbeatStatus], roles: Sequence[s
         head = f"rank {rank} ({roles[rank]}) {fault}, and the run cannot continue without it"
         beat = observations[rank].heartbeat
         process = f"process {beat.pid}{f' on {beat.machine}' if beat.machine else ''}"
-        advice = f"find out what stopped {process}" if fault == STOPPED_BY_SIGNAL_MESSAGE else _TIMEOUT_ADVICE
+        if fault == STOPPED_BY_SIGNAL_MESSAGE:
+            advice = f"find out what stopped {process}"
+        else:
+            advice = f"if the run is waiting for something external, raise the timeout: {Option('timeout', '5 min')}"
     lines = [head]
     for number, observation in enumerate(observations):
         lines.append(f"  rank {number} ({roles[number]})  {_describe_rank_state(observation)}")

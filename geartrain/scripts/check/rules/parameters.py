@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import pairwise
 
+from geartrain.common.options import Option
 from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 from geartrain.scripts.check.recorded_run import RankRecording, RuleOutcome, ScriptRecording, UncheckedRules
 from geartrain.scripts.check.recording.records import ParameterRecord, ScriptStep
@@ -21,11 +22,14 @@ _MAX_SYNC_PERIOD = 512
 LONG_RUN_STEPS = _MAX_SYNC_PERIOD + 8
 """Steps after which replicas are expected to have synchronized. DiLoCo's published period is 500."""
 
-NOT_SYNCHRONIZED_YET = UncheckedRules(
-    ("replicas-differ",),
-    "the ranks had exchanged neither gradients nor weights when the run stopped. That is a bug unless they average "
-    "their models later: raise --steps to find out",
-)
+
+def not_synchronized_yet() -> UncheckedRules:
+    """Return the outcome for replicas that may still average their models after the recorded steps."""
+    return UncheckedRules(
+        ("replicas-differ",),
+        "the ranks had exchanged neither gradients nor weights when the run stopped. That is a bug unless they "
+        f"average their models later: raise {Option('steps')} to find out",
+    )
 
 
 def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[RuleOutcome]:
@@ -53,7 +57,7 @@ def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Itera
             yield from _check_weights_averaged_not_summed(first, len(run.ranks))
             yield UncheckedRules(("replicas-differ",), "the ranks train locally and exchange weights, as in local SGD")
         elif not (synced or run.ran_to_completion or first.record.synced_by_ddp or run.num_steps > _MAX_SYNC_PERIOD):
-            yield NOT_SYNCHRONIZED_YET
+            yield not_synchronized_yet()
         else:
             yield _describe_divergence(first, second, step, step == steps[0], synced)
 

@@ -25,6 +25,7 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ScriptError
+from geartrain.common.options import Option
 from geartrain.common.torch_compat import Store, override_rendezvous
 from geartrain.common.usercode.stack_frames import innermost_user_location
 from geartrain.scripts.fake_cuda.unsupported import TooManyGpusError
@@ -150,9 +151,9 @@ class WorkerLauncher:
             first = 0 if count == self._world_size else self._rank - self._local_rank
             return range(first, first + count)
         if count == torch.cuda.device_count() > self._local_size:
-            raise TooManyGpusError(f"the script starts {count} workers, one per GPU; use --workers {count}")
+            raise TooManyGpusError("the script starts {} workers, one per GPU; use {}", count, Option("workers", count))
         problem = f"the script starts {count} workers, but the simulation has {self._world_size} ranks"
-        _raise_launch_error(problem, f"use --workers {count}")
+        _raise_launch_error(problem, f"use {Option('workers', count)}")
 
     def _receive_and_run_spawn_target(self) -> bool:
         """Wait for this rank's next worker and run it. Return False if the parent has ended instead."""
@@ -190,7 +191,8 @@ class WorkerLauncher:
         if (rank, size) != (self._rank, self._world_size):
             _raise_launch_error(
                 f"the worker on rank {self._rank} of {self._world_size} joins as rank {rank} of {size}",
-                "make --workers equal to the world size; on several nodes, read the node's rank from GROUP_RANK",
+                f"make {Option('workers')} equal to the world size; "
+                "on several nodes, read the node's rank from GROUP_RANK",
             )
 
 
