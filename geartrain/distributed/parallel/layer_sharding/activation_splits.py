@@ -54,29 +54,42 @@ class ActivationSplit(ModuleSplit):
 
     def _forward(self, group: ModelParallelGroup, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
         given = first_tensor_argument(args, kwargs)
-        shared = set(tensors_in([item for key, item in (*enumerate(args), *kwargs.items()) if key in self.unbatched]))
+        unbatched: set[Tensor] = set()
+        for key, value in (*enumerate(args), *kwargs.items()):
+            if key in self.unbatched:
+                unbatched.update(tensors_in(value))
+
         with self._dropout_rng_context(group, given, (args, kwargs)):
-            hidden = self._redistribute_input(group, given) if self.redistributes_input else given
-            args, kwargs = map_arguments(
-                (args, kwargs),
-                lambda tensor: (
-                    hidden
-                    if tensor is given
-                    else self._redistribute_extra_input(group, tensor, hidden, tensor in shared)
-                ),
-            )
+            hidden = given
+            if self.redistributes_input:
+                hidden = self._redistribute_input(group, given)
+
+            def redistribute(tensor: Tensor) -> Tensor:
+                if tensor is given:
+                    return hidden
+                return self._redistribute_extra_input(group, tensor, hidden, tensor in unbatched)
+
+            args, kwargs = map_arguments((args, kwargs), redistribute)
             output = forward(*args, **kwargs)
-        first, *others = output if isinstance(output, tuple | list) else (output,)
-        first = self._redistribute_output(group, first) if self.redistributes_output else first
+
+        if isinstance(output, tuple | list):
+            return type(output)(self._redistribute_outputs(group, *output))
+        return self._redistribute_outputs(group, output)[0]
+
+    def _redistribute_outputs(self, group: ModelParallelGroup, hidden: Tensor, *others: Any) -> tuple[Any, ...]:
+        if self.redistributes_output:
+            hidden = self._redistribute_output(group, hidden)
         if self.gradients != "mean":
             others = map_arguments(others, partial(self._redistribute_extra_output, group))
-        return type(output)((first, *others)) if isinstance(output, tuple | list) else first
+        return (hidden, *others)
 
     def _dropout_rng_context(
         self, group: ModelParallelGroup, hidden: Tensor, inputs: Any
     ) -> AbstractContextManager[None]:
         """Give each rank its own dropout masks, since ranks hold different positions or samples."""
-        return seeded_rng(draw_seed() + group.rank, hidden.device) if self.random else nullcontext()
+        if not self.random:
+            return nullcontext()
+        return seeded_rng(draw_seed() + group.rank, hidden.device)
 
     @abstractmethod
     def _redistribute_input(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor: ...
@@ -85,11 +98,14 @@ class ActivationSplit(ModuleSplit):
     def _redistribute_output(self, group: ModelParallelGroup, hidden: Tensor) -> Tensor: ...
 
     def _redistribute_extra_input(
-        self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, shared: bool
+        self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, unbatched: bool
     ) -> Tensor:
+        """Adapt another input, such as a mask, to `hidden`. `unbatched` means that it has no batch dimension."""
+        # Each rank uses it for only a part of the hidden states, and so computes a part of its gradient.
         return group.all_reduce_in_backward(tensor)
 
     def _redistribute_extra_output(self, group: ModelParallelGroup, tensor: Tensor) -> Tensor:
+        # Every rank receives the whole gradient of this output, but the gradients of the inputs are summed over ranks.
         return group.divide_gradient(tensor)
 
 
@@ -144,28 +160,39 @@ class ContextParallelSplit(ActivationSplit):
         return group.all_gather_with_reduce_scatter_backward(hidden, 1)
 
     def _redistribute_extra_input(
-        self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, shared: bool
+        self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, unbatched: bool
     ) -> Tensor:
         """Slice masks `(batch, heads, queries, keys)` by query, and positions and rotary tables by position."""
         length = hidden.shape[1] * group.size * self.sequence_shards
-        batched = not shared and tensor.dim() > 1 and len(tensor) in (1, len(hidden))
-        dims = (2, 1) if tensor.dim() == 4 else (1,) if batched else (0,) if tensor.dim() else ()
-        dim = next((dim for dim in dims if tensor.shape[dim] == length), None)
-        return tensor if dim is None else group.local_chunk(tensor, dim)
+        sequence_dims: tuple[int, ...]
+        if tensor.dim() == 0:
+            sequence_dims = ()
+        elif tensor.dim() == 4:
+            sequence_dims = (2, 1)
+        elif not unbatched and tensor.dim() > 1 and len(tensor) in (1, len(hidden)):
+            sequence_dims = (1,)
+        else:
+            sequence_dims = (0,)
+        for dim in sequence_dims:
+            if tensor.shape[dim] == length:
+                return group.local_chunk(tensor, dim)
+        return tensor
 
 
 def calls_attention(module: nn.Module, args: Any, kwargs: Any) -> bool:
     """Run `module` and return whether it calls `scaled_dot_product_attention`."""
-    called = list[bool]()
-
-    class AttentionDetector(TorchFunctionMode):
-        def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-            called.append(func is F.scaled_dot_product_attention)
-            return func(*args, **(kwargs or {}))
-
-    with torch.no_grad(), AttentionDetector():
+    with torch.no_grad(), _AttentionDetector() as detector:
         module(*args, **kwargs)
-    return any(called)
+    return bool(detector.found)
+
+
+class _AttentionDetector(TorchFunctionMode):
+    found = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is F.scaled_dot_product_attention:
+            self.found = True
+        return func(*args, **(kwargs or {}))
 
 
 class _AllGatherKeyValueMode(TorchFunctionMode):
@@ -176,7 +203,10 @@ class _AllGatherKeyValueMode(TorchFunctionMode):
         self._group = group
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return (self._attention if func is F.scaled_dot_product_attention else func)(*args, **(kwargs or {}))
+        kwargs = kwargs or {}
+        if func is F.scaled_dot_product_attention:
+            return self._attention(*args, **kwargs)
+        return func(*args, **kwargs)
 
     def _attention(
         self,
@@ -190,8 +220,10 @@ class _AllGatherKeyValueMode(TorchFunctionMode):
     ) -> Tensor:
         length = query.shape[-2]
         if key.shape[-2] == length:  # Otherwise this is cross-attention to a sequence that every rank holds in full.
-            key, value = (self._group.all_gather_with_reduce_scatter_backward(tensor, -2) for tensor in (key, value))
+            key = self._group.all_gather_with_reduce_scatter_backward(key, -2)
+            value = self._group.all_gather_with_reduce_scatter_backward(value, -2)
         if is_causal:
+            # `is_causal` would place the first query at position 0, but this rank's queries start later.
             visible = torch.ones(length, key.shape[-2], dtype=torch.bool, device=query.device)
             attn_mask = visible.tril(self._group.rank * length)
         return F.scaled_dot_product_attention(query, key, value, attn_mask, dropout_p, **options)
@@ -214,10 +246,11 @@ class BatchScatterSplit(ActivationSplit):
         return group.gather_with_scatter_backward(hidden, 0)
 
     def _redistribute_extra_input(
-        self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, shared: bool
+        self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, unbatched: bool
     ) -> Tensor:
-        batched = not shared and tensor.dim() > 1 and len(tensor) == len(hidden) * group.size
-        return group.scatter_with_gather_backward(tensor, 0) if batched else group.all_reduce_in_backward(tensor)
+        if not unbatched and tensor.dim() > 1 and len(tensor) == len(hidden) * group.size:
+            return group.scatter_with_gather_backward(tensor, 0)
+        return group.all_reduce_in_backward(tensor)
 
 
 class BatchGatherSplit(ActivationSplit):
@@ -231,7 +264,8 @@ class BatchGatherSplit(ActivationSplit):
         The all-gather that shares the seed also checks that the ranks' inputs have equal shapes.
         """
         shapes = [tuple(tensor.shape) for tensor in tensors_in(inputs)]
-        header = torch.tensor([[zlib.crc32(repr(shapes).encode()) >> 1, draw_seed()]], dtype=torch.int32)
+        checksum = zlib.crc32(repr(shapes).encode()) >> 1  # 31 bits, to fit a signed integer
+        header = torch.tensor([[checksum, draw_seed()]], dtype=torch.int32)
         checksums, seeds = group.all_gather(header.to(hidden.device), 0).T.tolist()
         if len(set(checksums)) > 1:
             raise StrategyError(
@@ -247,10 +281,11 @@ class BatchGatherSplit(ActivationSplit):
         return group.scatter_with_gather_backward(hidden, 0)
 
     def _redistribute_extra_input(
-        self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, shared: bool
+        self, group: ModelParallelGroup, tensor: Tensor, hidden: Tensor, unbatched: bool
     ) -> Tensor:
-        batched = not shared and tensor.dim() > 1 and len(tensor) * group.size == len(hidden)
-        return group.gather_with_scatter_backward(tensor, 0) if batched else group.divide_gradient(tensor)
+        if not unbatched and tensor.dim() > 1 and len(tensor) * group.size == len(hidden):
+            return group.gather_with_scatter_backward(tensor, 0)
+        return group.divide_gradient(tensor)
 
     def _redistribute_extra_output(self, group: ModelParallelGroup, tensor: Tensor) -> Tensor:
         return group.all_reduce_in_backward(tensor)

@@ -64,13 +64,15 @@ class ModelParallelGroup(ABC):
 
     def all_reduce_in_backward(self, tensor: Tensor) -> Tensor:
         """Identity in forward, all-reduce in backward."""
-        return with_custom_backward(tensor, _identity, self.all_reduce) if tensor.requires_grad else tensor
+        if not tensor.requires_grad:
+            return tensor
+        return with_custom_backward(tensor, _identity, self.all_reduce)
 
     def divide_gradient(self, tensor: Tensor) -> Tensor:
         """Identity that divides the gradient by the group size, for a gradient that will be summed over ranks."""
-        return (
-            with_custom_backward(tensor, _identity, lambda grad: grad / self.size) if tensor.requires_grad else tensor
-        )
+        if not tensor.requires_grad:
+            return tensor
+        return with_custom_backward(tensor, _identity, lambda grad: grad / self.size)
 
     def all_reduce_in_forward(self, tensor: Tensor) -> Tensor:
         """All-reduce in forward, identity in backward."""
@@ -117,11 +119,15 @@ class MeshModelParallelGroup(ModelParallelGroup):
     def all_gather(self, tensor: Tensor, dim: int) -> Tensor:
         gathered = tensor.new_empty(self.size * len(tensor), *tensor.shape[1:])
         all_gather_single(gathered, tensor.contiguous(), group=self._group)
-        return gathered if dim % tensor.dim() == 0 else torch.cat(gathered.chunk(self.size), dim)
+        # The collective concatenates along dim 0.
+        if dim % tensor.dim() == 0:
+            return gathered
+        return torch.cat(gathered.chunk(self.size), dim)
 
     def reduce_scatter(self, tensor: Tensor, dim: int) -> Tensor:
         total = tensor.new_empty(self.local_chunk(tensor, dim).shape)
-        reduce_scatter_single(total, torch.cat(tensor.chunk(self.size, dim)).contiguous(), group=self._group)
+        chunks = torch.cat(tensor.chunk(self.size, dim))  # the collective splits along dim 0
+        reduce_scatter_single(total, chunks.contiguous(), group=self._group)
         return total
 
     def all_to_all(self, tensor: Tensor, send: list[int], receive: list[int]) -> Tensor:
@@ -137,7 +143,9 @@ class MeshModelParallelGroup(ModelParallelGroup):
 def uneven_chunk(full: Tensor, dim: int, num_chunks: int, index: int) -> Tensor:
     """Return one chunk of `full` as DTensor's `Shard(dim)` splits it: the last chunks may be shorter or empty."""
     chunks = full.chunk(num_chunks, dim)
-    return chunks[index] if index < len(chunks) else full.narrow(dim, 0, 0)
+    if index >= len(chunks):  # `chunk` leaves out empty chunks
+        return full.narrow(dim, 0, 0)
+    return chunks[index]
 
 
 def with_custom_backward(tensor: Tensor, forward: TensorMap, backward: TensorMap) -> Tensor:

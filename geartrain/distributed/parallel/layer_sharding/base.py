@@ -43,7 +43,11 @@ def apply_splits(
     model: nn.Module, splits: Sequence[ModuleSplit], group_of: Callable[[MeshAxes], ModelParallelGroup]
 ) -> None:
     """Shard the modules of `model` in place as `splits` says, innermost first. The model may be on the meta device."""
-    groups = {axes: group_of(axes) for axes in dict.fromkeys(split.axes for split in splits)}
+    # `group_of` may create process groups, so every rank must call it in the same order.
+    groups: dict[MeshAxes, ModelParallelGroup] = {}
+    for split in splits:
+        if split.axes not in groups:
+            groups[split.axes] = group_of(split.axes)
     for split in splits:
         split.apply(model.get_submodule(split.module), groups[split.axes])
     for group in groups.values():
@@ -95,7 +99,9 @@ def map_arguments(value: Any, fn: TensorMap) -> Any:
         return type(value)(map_arguments(item, fn) for item in value)
     if type(value) is dict and value:
         mapped = {key: map_arguments(item, fn) for key, item in value.items()}
-        return value if all(mapped[key] is value[key] for key in value) else mapped
+        if any(mapped[key] is not value[key] for key in value):
+            return mapped
+    # An unchanged dict is passed on as it is, since the module may write to it.
     return value
 
 
@@ -107,8 +113,9 @@ def draw_seed() -> int:
 @contextmanager
 def seeded_rng(seed: int, device: torch.device) -> Iterator[None]:
     """Run the enclosed code with the CPU's and `device`'s default generators seeded, then restore them."""
-    with torch.random.fork_rng(devices=[device] if device.type == "cuda" else []):
+    cuda_devices = [device] if device.type == "cuda" else []
+    with torch.random.fork_rng(devices=cuda_devices):
         torch.default_generator.manual_seed(seed)
-        if device.type == "cuda":
+        if cuda_devices:
             torch.cuda.default_generators[device.index or 0].manual_seed(seed)
         yield

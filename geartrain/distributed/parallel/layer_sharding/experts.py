@@ -8,6 +8,7 @@ Sources: Lepikhin et al.: GShard (2020, arXiv 2006.16668); Naumov et al.: DLRM (
 from __future__ import annotations
 
 import inspect
+import math
 from functools import partial
 from typing import Any
 
@@ -33,9 +34,15 @@ def count_experts(module: nn.Module) -> int:
     `(tokens, hidden_size)`, expert indices `(tokens, top_k)` and routing weights `(tokens, top_k)`.
     """
     parameters = list(module.parameters(recurse=False))
-    count = next((len(parameter) for parameter in parameters if parameter.dim() == 3), 0)
-    stacked = count > 1 and all(parameter.shape[:1] == (count,) for parameter in parameters)
-    return count if stacked and len(inspect.signature(module.forward).parameters) == 3 else 0
+    stacked_matrices = [parameter for parameter in parameters if parameter.dim() == 3]
+    if not stacked_matrices:
+        return 0
+    count = len(stacked_matrices[0])
+    if count < 2 or any(parameter.shape[:1] != (count,) for parameter in parameters):
+        return 0
+    if len(inspect.signature(module.forward).parameters) != 3:
+        return 0
+    return count
 
 
 class _AllToAllDispatcher:
@@ -45,14 +52,19 @@ class _AllToAllDispatcher:
 
     Args:
         bins: Expert or table shard of each token, `(tokens,)`. Each rank owns `bins_per_rank` consecutive ones.
+
+    Attributes:
+        order: The permutation that sorts the tokens by bin, and thus by destination.
     """
 
     def __init__(self, group: ModelParallelGroup, bins: Tensor, bins_per_rank: int) -> None:
         self._group = group
         self.order = bins.argsort(stable=True)
         counts = bins.bincount(minlength=group.size * bins_per_rank).view(group.size, bins_per_rank)
+        # A rank must know how many rows to expect, so the counts are exchanged first.
         self._incoming = group.all_to_all(counts, [1] * group.size, [1] * group.size)
-        self._send, self._receive = counts.sum(1).tolist(), self._incoming.sum(1).tolist()
+        self._send = counts.sum(1).tolist()
+        self._receive = self._incoming.sum(1).tolist()
 
     def dispatch_rows(self, rows: Tensor) -> Tensor:
         """Send rows, already sorted by destination, to the ranks that hold their experts or embeddings."""
@@ -60,13 +72,13 @@ class _AllToAllDispatcher:
 
     def local_expert_indices(self) -> Tensor:
         """Return the local expert or embedding-shard index of each received row."""
+        # Rows arrive sorted by source rank, and then by bin.
         return torch.repeat_interleave(self._incoming.flatten()) % self._incoming.shape[1]
 
     def combine_rows(self, results: Tensor) -> Tensor:
-        """Send expert or embedding outputs to their source ranks, and return this rank's in its original token
-        order.
-        """
-        return self._group.differentiable_all_to_all(results, self._receive, self._send)[self.order.argsort()]
+        """Send results back to their source ranks, and return this rank's in the original order of its tokens."""
+        returned = self._group.differentiable_all_to_all(results, self._receive, self._send)
+        return returned[self.order.argsort()]
 
     def combine_masked_rows(self, results: Tensor, received_mask: Tensor, sent_mask: Tensor) -> Tensor:
         """Send back by all-to-all the results of only the masked rows, and return this rank's in the order sent."""
@@ -88,13 +100,15 @@ class ExpertSplit(ModuleSplit):
         def route(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
             hidden, experts, weights = signature.bind(*args, **kwargs).arguments.values()
             dispatch = _AllToAllDispatcher(group, experts.flatten(), local_experts)
-            tokens = dispatch.dispatch_rows(hidden[dispatch.order // experts.shape[1]])
+            top_k = experts.shape[1]
+            tokens = dispatch.dispatch_rows(hidden[dispatch.order // top_k])  # one copy per chosen expert
             chosen = dispatch.local_expert_indices()
             received = len(tokens)
             if not received:  # A dummy token keeps this rank in the backward pass, whose collectives need it.
                 tokens = F.pad(tokens, (0, 0, 0, 1))
                 chosen = chosen.new_zeros(1)
             shards = {name: local_parameter(module, name) for name in names}
+            # The module sees top-1 routing with weight 1. The routing weights stay here, and are applied below.
             with override_attributes(module, {**shards, "num_experts": local_experts}):
                 outputs = forward(tokens, chosen.unsqueeze(1), weights.new_ones(len(tokens), 1))
             outputs = dispatch.combine_rows(outputs[:received]).view(*experts.shape, -1)
@@ -112,14 +126,16 @@ class EmbeddingTableSplit(ModuleSplit):
 
     def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
         group.shard_parameter(module, "weight", 0, allow_uneven=True)
-        module.forward = partial(
-            _sharded_embedding_bag if isinstance(module, nn.EmbeddingBag) else _sharded_embedding_lookup, module, group
-        )
+        if isinstance(module, nn.EmbeddingBag):
+            module.forward = partial(_sharded_embedding_bag, module, group)
+        else:
+            module.forward = partial(_sharded_embedding_lookup, module, group)
 
 
 def _owner_rank_and_local_row(table: Any, group: ModelParallelGroup, indices: Tensor) -> tuple[Tensor, Tensor]:
     """Return the rank that holds each embedding row of `indices`, and the row's index within that rank's shard."""
-    shard_rows = -(-table.num_embeddings // group.size)
+    shard_rows = math.ceil(table.num_embeddings / group.size)
+    # Clamping assigns invalid indices to a rank, whose lookup then raises the usual error.
     ranks = (indices // shard_rows).clamp(0, group.size - 1)
     return ranks, indices - ranks * shard_rows
 
@@ -127,7 +143,8 @@ def _owner_rank_and_local_row(table: Any, group: ModelParallelGroup, indices: Te
 def _sharded_embedding_lookup(module: nn.Module, group: ModelParallelGroup, input: Tensor) -> Tensor:
     ranks, rows = _owner_rank_and_local_row(module, group, input.flatten())
     dispatch = _AllToAllDispatcher(group, ranks, 1)
-    vectors = F.embedding(dispatch.dispatch_rows(rows[dispatch.order]), **local_embedding_shard(module, group))
+    received = dispatch.dispatch_rows(rows[dispatch.order])
+    vectors = F.embedding(received, **local_embedding_shard(module, group))
     return dispatch.combine_rows(vectors).view(*input.shape, vectors.shape[1])
 
 
@@ -136,16 +153,20 @@ def _sum_bags_on_owner_ranks(bag: Any, group: ModelParallelGroup, input: Tensor,
     indices, bag_ids, num_bags = _flatten_embedding_bag_indices(bag, input, offsets)
     ranks, rows = _owner_rank_and_local_row(bag, group, indices)
     dispatch = _AllToAllDispatcher(group, ranks, 1)
+    # After sorting by rank, the rows of one bag that go to one rank are adjacent. They form one partial sum.
     keys = (ranks * num_bags + bag_ids)[dispatch.order]
-    is_first = keys != F.pad(keys, (1, 0), value=-1)[:-1]
-    received = dispatch.dispatch_rows(
-        2 * rows[dispatch.order] + is_first
-    )  # the lowest bit marks the start of a partial sum
+    previous_keys = F.pad(keys, (1, 0), value=-1)[:-1]
+    is_first = keys != previous_keys
+    # The lowest bit marks the start of a partial sum, which saves a second all-to-all for the offsets.
+    received = dispatch.dispatch_rows(2 * rows[dispatch.order] + is_first)
     starts = received % 2
     sums = F.embedding_bag(received // 2, local_parameter(bag, "weight"), starts.nonzero().flatten(), mode="sum")
     sums = dispatch.combine_masked_rows(sums, received_mask=starts, sent_mask=is_first)
     pooled = sums.new_zeros(num_bags, sums.shape[1]).index_add(0, keys[is_first] % num_bags, sums)
-    return pooled if bag.mode == "sum" else pooled / bag_ids.bincount(minlength=num_bags).clamp(min=1).unsqueeze(1)
+    if bag.mode == "sum":
+        return pooled
+    bag_sizes = bag_ids.bincount(minlength=num_bags).clamp(min=1)
+    return pooled / bag_sizes.unsqueeze(1)
 
 
 def _flatten_embedding_bag_indices(bag: Any, input: Tensor, offsets: Tensor | None) -> tuple[Tensor, Tensor, int]:
@@ -157,7 +178,9 @@ def _flatten_embedding_bag_indices(bag: Any, input: Tensor, offsets: Tensor | No
         num_bags = len(input)
     else:
         bag_ids = torch.searchsorted(offsets.long(), positions, right=True) - 1
-        num_bags = len(offsets) - bag.include_last_offset
+        num_bags = len(offsets)
+        if bag.include_last_offset:
+            num_bags -= 1
     kept = bag_ids < num_bags
     if bag.padding_idx is not None:
         kept &= indices != bag.padding_idx
@@ -173,11 +196,13 @@ def _sharded_embedding_bag(
 ) -> Tensor:
     if bag.mode != "max" and per_sample_weights is None:
         return _sum_bags_on_owner_ranks(bag, group, input, offsets)
+    # Otherwise, fetch every row, and pool them here as if they were a small table.
     vectors = _sharded_embedding_lookup(bag, group, input.flatten())
     positions = torch.arange(input.numel(), device=input.device).view_as(input)
     padding = None
     if bag.padding_idx is not None:
-        vectors, padding = F.pad(vectors, (0, 0, 0, 1)), len(vectors)
+        padding = len(vectors)
+        vectors = F.pad(vectors, (0, 0, 0, 1))
         positions = positions.masked_fill(input == bag.padding_idx, padding)
     return F.embedding_bag(
         positions,

@@ -5,7 +5,7 @@ Source: Jiang et al., OSDP (2023, arXiv 2209.13258).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -32,14 +32,17 @@ class SlicedLinearSplit(ModuleSplit):
     def _forward(self, module: nn.Module, group: ModelParallelGroup, input: Tensor) -> Tensor:
         shard = local_parameter(module, "weight")
         device_type = input.device.type
+        # Autocast covers neither backward nor the in-place matmul, and casting first also halves the all-gathers.
         if torch.is_autocast_enabled(device_type):
             dtype = torch.get_autocast_dtype(device_type)
             input = input.to(dtype)
             shard = shard.to(dtype)
         matmul: Callable[..., Tensor] = _SlicedMatmul.apply
         num_slices = min(self.num_slices, shard.shape[1])
-        output = matmul(input.reshape(-1, input.shape[-1]), shard, group, num_slices, output_dim(module) == 0)
-        if (bias := local_parameter(module, "bias")) is not None:
+        transpose = output_dim(module) == 0  # nn.Linear, as opposed to the Conv1D of Transformers
+        output = matmul(input.reshape(-1, input.shape[-1]), shard, group, num_slices, transpose)
+        bias = local_parameter(module, "bias")
+        if bias is not None:
             output = output + bias.to(output.dtype)
         return output.view(*input.shape[:-1], output.shape[-1])
 
@@ -59,12 +62,15 @@ class _SlicedMatmul(torch.autograd.Function):
     def backward(ctx: Any, grad_output: Tensor) -> tuple[Tensor | None, ...]:
         input, shard = ctx.saved_tensors
         group, num_slices, transpose = ctx.options
-        grad_input = grad_shard = None
+        grad_input = None
+        grad_shard = None
         if ctx.needs_input_grad[0]:
             grad_input = _multiply_by_gathered_slices(grad_output, shard, group, num_slices, not transpose)
         if ctx.needs_input_grad[1]:
-            left, right = (grad_output, input) if transpose else (input, grad_output)
-            grad_shard = torch.cat(list(_matmul_reduce_scatter(left.T, right, group, num_slices)), dim=1)
+            if transpose:
+                grad_shard = _matmul_reduce_scatter(grad_output.T, input, group, num_slices)
+            else:
+                grad_shard = _matmul_reduce_scatter(input.T, grad_output, group, num_slices)
         return grad_input, grad_shard, None, None, None
 
 
@@ -72,15 +78,19 @@ def _multiply_by_gathered_slices(
     input: Tensor, shard: Tensor, group: ModelParallelGroup, num_slices: int, transpose: bool
 ) -> Tensor:
     slices = shard.tensor_split(num_slices, dim=1)
-    if not transpose:
+    if not transpose:  # each slice gives some of the output features
         return torch.cat([input @ group.all_gather(columns, 0) for columns in slices], dim=1)
+    # Each slice takes some of the input features, and adds to all outputs.
     output = input.new_zeros(len(input), len(shard) * group.size)
     for features, columns in zip(input.tensor_split(num_slices, dim=1), slices, strict=True):
         output.addmm_(features, group.all_gather(columns, 0).T)
     return output
 
 
-def _matmul_reduce_scatter(left: Tensor, right: Tensor, group: ModelParallelGroup, count: int) -> Iterator[Tensor]:
-    """Yield this rank's rows of `left @ right`, summed over ranks in at least float32, in `count` column slices."""
-    for columns in right.tensor_split(count, dim=1):
-        yield group.reduce_scatter((left @ columns).to(torch.promote_types(left.dtype, torch.float32)), 0)
+def _matmul_reduce_scatter(left: Tensor, right: Tensor, group: ModelParallelGroup, num_slices: int) -> Tensor:
+    """Return this rank's rows of `left @ right`, summed over ranks in at least float32, one column slice at a time."""
+    dtype = torch.promote_types(left.dtype, torch.float32)
+    parts = []
+    for columns in right.tensor_split(num_slices, dim=1):
+        parts.append(group.reduce_scatter((left @ columns).to(dtype), 0))
+    return torch.cat(parts, dim=1)

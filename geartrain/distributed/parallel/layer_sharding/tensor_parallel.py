@@ -90,7 +90,11 @@ def shard_output_features(layer: nn.Module, group: ModelParallelGroup, *, allow_
 def local_linear(layer: nn.Module, input: Tensor, bias: bool = True) -> Tensor:
     """Apply this rank's shard of a linear layer."""
     weight = local_parameter(layer, "weight")
-    return F.linear(input, weight.T if output_dim(layer) else weight, local_parameter(layer, "bias") if bias else None)
+    if output_dim(layer) == 1:  # the Conv1D of Transformers stores its weight transposed
+        weight = weight.T
+    if not bias:
+        return F.linear(input, weight)
+    return F.linear(input, weight, local_parameter(layer, "bias"))
 
 
 class _ShardedLinearPair:
@@ -104,12 +108,14 @@ class _ShardedLinearPair:
         self._rank_rng = ExitStack()
 
     def wrap_module_forwards(self, block: nn.Module) -> None:
-        for layer in map(block.get_submodule, self._pair.columns):
+        for name in self._pair.columns:
+            layer = block.get_submodule(name)
             shard_output_features(layer, self._group)
             layer.forward = partial(self._colwise_forward, layer)
             # Without a hook, nn.TransformerEncoderLayer bypasses its linear layers during evaluation.
             layer.register_forward_pre_hook(lambda module, args: None)
-        for layer in map(block.get_submodule, self._pair.rows):
+        for name in self._pair.rows:
+            layer = block.get_submodule(name)
             self._group.shard_parameter(layer, "weight", 1 - output_dim(layer))
             layer.forward = partial(self._rowwise_forward, layer)
         column_owner = block.get_submodule(self._pair.colwise_parent_module)
@@ -128,42 +134,44 @@ class _ShardedLinearPair:
             shard = first_tensor_argument(args, kwargs)
             full = self._group.all_gather_with_reduce_scatter_backward(shard, -2)
             args, kwargs = map_arguments((args, kwargs), lambda tensor: full if tensor is shard else tensor)
-        with override_attributes(
-            module, {name: getattr(module, name) // self._group.size for name in self._pair.attrs_divided_by_tp}
-        ):
+        local_sizes = {name: getattr(module, name) // self._group.size for name in self._pair.attrs_divided_by_tp}
+        with override_attributes(module, local_sizes):
             return forward(*args, **kwargs)
 
     def _colwise_forward(self, layer: nn.Module, input: Tensor) -> Tensor:
-        if self._split.random and not self._inputs and not self._pair.gather_colwise_output:
+        # Between the column and the row layers, ranks hold different features and need different dropout masks.
+        # Everywhere else they hold the same activations, and must draw the same masks.
+        is_first_column = not self._inputs
+        if self._split.random and is_first_column and not self._pair.gather_colwise_output:
             self._rank_rng.enter_context(seeded_rng(draw_seed() + self._group.rank, input.device))
         if input not in self._inputs:
             self._inputs[input] = self._prepare_colwise_input(input)
         output = local_linear(layer, self._inputs[input])
-        return self._group.gather_with_scatter_backward(output, -1) if self._pair.gather_colwise_output else output
+        if self._pair.gather_colwise_output:
+            return self._group.gather_with_scatter_backward(output, -1)
+        return output
 
     def _prepare_colwise_input(self, input: Tensor) -> Tensor:
         if not self._split.sequence_parallel:
             return self._group.all_reduce_in_backward(input)
-        return (
-            input
-            if self._pair.colwise_parent_module
-            else self._group.all_gather_with_reduce_scatter_backward(input, -2)
-        )
+        if self._pair.colwise_parent_module:
+            return input  # `_colwise_parent_forward` has gathered it
+        return self._group.all_gather_with_reduce_scatter_backward(input, -2)
 
     def _rowwise_forward(self, layer: nn.Module, input: Tensor) -> Tensor:
         self._exit_tp_region()
-        output = local_linear(
-            layer,
-            self._group.scatter_with_gather_backward(input, -1) if self._pair.gather_colwise_output else input,
-            bias=False,
-        )
-        output = (
-            self._group.differentiable_reduce_scatter(output, -2)
-            if self._split.sequence_parallel
-            else self._group.all_reduce_in_forward(output)
-        )
+        if self._pair.gather_colwise_output:
+            input = self._group.scatter_with_gather_backward(input, -1)
+        # The bias is added after the sum over ranks, which would otherwise count it once per rank.
+        output = local_linear(layer, input, bias=False)
+        if self._split.sequence_parallel:
+            output = self._group.differentiable_reduce_scatter(output, -2)
+        else:
+            output = self._group.all_reduce_in_forward(output)
         bias: Tensor | None = local_parameter(layer, "bias")
-        return output if bias is None else output + bias.to(output.dtype)
+        if bias is None:
+            return output
+        return output + bias.to(output.dtype)
 
     def _exit_tp_region(self) -> None:
         self._inputs.clear()

@@ -23,12 +23,14 @@ def run_ranks_as_threads(size: int, device: torch.device, run: Callable[[ModelPa
         Exception: The error of a failing rank, or `RuntimeError` if the ranks issue different collectives.
     """
     barrier = threading.Barrier(size)
-    turn = threading.Lock()
+    run_lock = threading.Lock()
     messages = [None] * size
-    groups = [_ThreadedModelParallelGroup(rank, barrier, turn, messages, device) for rank in range(size)]
+    groups = [_ThreadedModelParallelGroup(rank, barrier, run_lock, messages, device) for rank in range(size)]
     with ThreadPoolExecutor(size) as pool:
         futures = [pool.submit(group.run, run) for group in groups]
-    for error in (future.exception() for future in futures):
+    # A failing rank breaks the barrier for the others. Report its error, not theirs.
+    for future in futures:
+        error = future.exception()
         if error and not isinstance(error, threading.BrokenBarrierError):
             raise error
     return [future.result() for future in futures]
@@ -38,11 +40,11 @@ class _ThreadedModelParallelGroup(ModelParallelGroup):
     """Model-parallel group whose ranks are threads. They run one at a time, so each can have its own RNG state."""
 
     def __init__(
-        self, rank: int, barrier: threading.Barrier, turn: threading.Lock, messages: list[Any], device: torch.device
+        self, rank: int, barrier: threading.Barrier, run_lock: threading.Lock, messages: list[Any], device: torch.device
     ) -> None:
         super().__init__(rank, barrier.parties)
         self._barrier = barrier
-        self._turn = turn
+        self._run_lock = run_lock
         self._messages = messages
         self._generators = [torch.default_generator]
         if device.type == "cuda":
@@ -55,23 +57,23 @@ class _ThreadedModelParallelGroup(ModelParallelGroup):
             # On a GPU, all ranks would otherwise share one autograd thread and block it in the first collective.
             with torch.autograd.set_multithreading_enabled(False):
                 result = run(self)
-            self._all_gather_object("exit", None)
+            self._all_gather_object("exit", None)  # a rank that is still in a collective fails instead of hanging
             return result
         except BaseException:
             self._barrier.abort()
             raise
         finally:
-            self._turn.release()
+            self._run_lock.release()
 
     def _acquire_run_lock(self) -> None:
-        self._turn.acquire()
+        self._run_lock.acquire()
         for generator, state in zip(self._generators, self._states, strict=True):
             generator.set_state(state)
 
     @contextmanager
     def _run_lock_released(self) -> Iterator[None]:
         self._states = [generator.get_state() for generator in self._generators]
-        self._turn.release()
+        self._run_lock.release()
         try:
             yield
         finally:
@@ -82,7 +84,7 @@ class _ThreadedModelParallelGroup(ModelParallelGroup):
             self._messages[self.rank] = collective, value
             self._barrier.wait()
             messages = list(self._messages)
-            self._barrier.wait()
+            self._barrier.wait()  # no rank may write its next message before all have read this one
         if any(other != collective for other, _ in messages):
             raise RuntimeError("the ranks issue different collectives")
         return [item for _, item in messages]
@@ -97,6 +99,5 @@ class _ThreadedModelParallelGroup(ModelParallelGroup):
         return self.local_chunk(self.all_reduce(tensor), dim).clone()
 
     def all_to_all(self, tensor: Tensor, send: list[int], receive: list[int]) -> Tensor:
-        return torch.cat(
-            [parts[self.rank] for parts in self._all_gather_object("all_to_all", torch.split(tensor.clone(), send))]
-        )
+        sent_by_rank = self._all_gather_object("all_to_all", torch.split(tensor.clone(), send))
+        return torch.cat([parts[self.rank] for parts in sent_by_rank])

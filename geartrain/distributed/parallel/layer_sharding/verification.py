@@ -74,14 +74,16 @@ def _compare_sharded_block_with_original(
     (expected,) = _run_sharded_module_on_threads(probe, block, (), 1, run)
     ranks = _run_sharded_module_on_threads(probe, block, relative, size, run)
     for rank in ranks:
-        if len(rank.outputs) != len(expected.outputs) or not all(map(_tensors_close, rank.outputs, expected.outputs)):
+        if not _all_tensors_close(rank.outputs, expected.outputs):
             raise SplitMismatchError("its output changes")
         for key, buffer in expected.buffers.items():
             if not _tensors_close(rank.buffers[key], buffer):
                 raise SplitMismatchError(f"its buffer {key} gets other values")
+    # Under "sum", only the gradients of parameters are partial.
+    input_convention = "mean" if convention == "mean" else "complete"
     for index, gradient in enumerate(expected.input_gradients):
         parts = [rank.input_gradients[index] for rank in ranks]
-        if not _rank_gradients_match(parts, gradient, "mean" if convention == "mean" else "complete"):
+        if not _rank_gradients_match(parts, gradient, input_convention):
             raise SplitMismatchError("the gradient of its input changes")
     _compare_parameter_gradients(ranks, expected, convention)
 
@@ -93,10 +95,11 @@ def _compare_parameter_gradients(
     partial = []
     for name, gradient in expected.gradients.items():
         parts = [rank.gradients[name] for rank in ranks]
-        if not _rank_gradients_match(parts, gradient, convention, floor):
-            if not _rank_gradients_match(parts, gradient, "sum", floor):
-                raise SplitMismatchError(f"the gradient of {name} changes")
-            partial.append(name)
+        if _rank_gradients_match(parts, gradient, convention, floor):
+            continue
+        if not _rank_gradients_match(parts, gradient, "sum", floor):
+            raise SplitMismatchError(f"the gradient of {name} changes")
+        partial.append(name)
     if partial:
         raise SplitMismatchError(f"the gradient of {partial[0]} is incomplete", partial)
 
@@ -112,13 +115,19 @@ def verify_sharded_loss(probe: VerificationModel, splits: Sequence[ModuleSplit],
 
     @torch.no_grad()
     def run(model: nn.Module) -> tuple[float, float]:
-        return probe.loss(model).item(), probe.loss(model.train()).item() if probe.random else 0.0
+        loss = probe.loss(model).item()
+        if not probe.random:
+            return loss, 0.0
+        return loss, probe.loss(model.train()).item()
 
-    losses, with_dropout = zip(*_run_sharded_module_on_threads(probe, probe.model, splits, size, run), strict=True)
+    results = _run_sharded_module_on_threads(probe, probe.model, splits, size, run)
+    losses = [loss for loss, _ in results]
+    with_dropout = [loss for _, loss in results]
     if not math.isclose(losses[0], probe.reference_loss, rel_tol=_LOSS_TOLERANCE, abs_tol=1e-7):
         raise SplitMismatchError(f"the loss changes from {probe.reference_loss:.6g} to {losses[0]:.6g}")
     # Ranks repeat the same arithmetic, so even a small auxiliary loss shows. GPU kernels may be nondeterministic.
-    tolerance = 0.0 if probe.device.type == "cpu" and splits[0].gradients == "complete" else 2e-7
+    is_exact = probe.device.type == "cpu" and splits[0].gradients == "complete"
+    tolerance = 0.0 if is_exact else 2e-7
     if not math.isclose(min(losses), max(losses), rel_tol=tolerance):
         raise SplitMismatchError("the loss depends on activations inside the split blocks, as an auxiliary loss does")
     if not math.isclose(min(with_dropout), max(with_dropout), rel_tol=1e-6):
@@ -136,21 +145,25 @@ def _verify_training_loss(probe: VerificationModel, splits: Sequence[ModuleSplit
     def run(model: nn.Module) -> tuple[float, bool]:
         before = probe.rng_state()
         with torch.no_grad(), DropoutDisabled():
-            return probe.loss(model.train()).item(), torch.equal(before, probe.rng_state())
+            loss = probe.loss(model.train()).item()
+        return loss, torch.equal(before, probe.rng_state())
 
-    ((expected, is_deterministic),) = _run_sharded_module_on_threads(probe, probe.model, (), 1, run)
-    if is_deterministic:
-        actual, _ = _run_sharded_module_on_threads(probe, probe.model, splits, size, run)[0]
-        if not math.isclose(actual, expected, rel_tol=_LOSS_TOLERANCE, abs_tol=1e-7):
-            raise SplitMismatchError(f"the loss in training mode changes from {expected:.6g} to {actual:.6g}")
+    expected, is_deterministic = _run_sharded_module_on_threads(probe, probe.model, (), 1, run)[0]
+    if not is_deterministic:
+        return  # the model has other randomness, so the losses would differ anyway
+    actual, _ = _run_sharded_module_on_threads(probe, probe.model, splits, size, run)[0]
+    if not math.isclose(actual, expected, rel_tol=_LOSS_TOLERANCE, abs_tol=1e-7):
+        raise SplitMismatchError(f"the loss in training mode changes from {expected:.6g} to {actual:.6g}")
 
 
 def verify_same_layers_on_all_ranks(probe: VerificationModel, name: str) -> None:
     """Raise `SplitMismatchError` if ranks with different tokens might call different layers of a block."""
     for path, module in probe.model.get_submodule(name).named_modules(prefix=name):
         children = [type(child) for child in module.children() if list(child.parameters())]
-        alternatives = isinstance(module, nn.ModuleList | nn.ModuleDict) and len(set(children)) < len(children)
-        if alternatives or (list(module.parameters(recurse=False)) and not probe.calls[path]):
+        # Several modules of one type in a container are probably experts, among which a router chooses.
+        has_alternatives = isinstance(module, nn.ModuleList | nn.ModuleDict) and len(set(children)) < len(children)
+        was_skipped = bool(list(module.parameters(recurse=False))) and not probe.calls[path]
+        if has_alternatives or was_skipped:
             raise SplitMismatchError(f"it may call {path.removeprefix(f'{name}.')} for some tokens only")
 
 
@@ -159,10 +172,13 @@ def verify_no_per_sample_randomness(probe: VerificationModel, name: str) -> None
 
     Ranks that hold different parts of a sequence would draw different values for the same sample.
     """
-    if probe.random:
-        args, kwargs = probe.recorded_arguments(name)
-        with torch.no_grad(), _RejectPerSampleRandomOps(first_tensor_argument(args, kwargs).shape[:2].numel()):
-            copy_sharing_weights(probe.model.get_submodule(name)).train()(*args, **kwargs)
+    if not probe.random:
+        return
+    args, kwargs = probe.recorded_arguments(name)
+    num_tokens = first_tensor_argument(args, kwargs).shape[:2].numel()
+    with torch.no_grad(), _RejectPerSampleRandomOps(num_tokens):
+        block = copy_sharing_weights(probe.model.get_submodule(name)).train()
+        block(*args, **kwargs)
 
 
 class _RejectPerSampleRandomOps(DispatchMode):
@@ -198,16 +214,20 @@ def _forward_backward(module: nn.Module, arguments: Any) -> _BlockOutputsAndGrad
     inputs = [tensor for tensor in tensors_in(arguments) if tensor.requires_grad]
     args, kwargs = copy_arguments(arguments, Tensor.clone)  # The module may modify its input in place.
     outputs = [output.expand(output.shape) for output in tensors_in(module(*args, **kwargs))]  # gathers sharded logits
+    # Random output gradients, the same on all ranks. With ones, the gradient through a softmax would vanish.
     generator = torch.Generator().manual_seed(0)
     differentiable = [output for output in outputs if output.requires_grad]
-    seeds = [torch.randn(output.shape, generator=generator).to(output) for output in differentiable]
-    torch.autograd.backward(differentiable, seeds)
+    output_gradients = [torch.randn(output.shape, generator=generator).to(output) for output in differentiable]
+    torch.autograd.backward(differentiable, output_gradients)
     gradients = {name: _dense_grad_or_zeros(parameter) for name, parameter in module.named_parameters()}
     module.zero_grad()  # Wrapped modules are reference cycles, which would hold these until the next collection.
     saved = module.state_dict().keys()  # The other buffers are caches, which may depend on the local shapes.
     buffers = {name: item.detach().to_dense().nan_to_num() for name, item in module.named_buffers() if name in saved}
     return _BlockOutputsAndGradients(
-        [output.detach() for output in outputs], [*map(_dense_grad_or_zeros, inputs)], gradients, buffers
+        outputs=[output.detach() for output in outputs],
+        input_gradients=[_dense_grad_or_zeros(tensor) for tensor in inputs],
+        gradients=gradients,
+        buffers=buffers,
     )
 
 
@@ -223,8 +243,19 @@ def _rank_gradients_match(parts: list[Tensor], expected: Tensor, convention: str
     sharded_dims = [dim for dim in range(expected.dim()) if parts[0].shape[dim] != expected.shape[dim]]
     if not sharded_dims and convention == "complete":
         return all(_tensors_close(part, expected, floor) for part in parts)
-    total = torch.cat(parts, sharded_dims[0]) if sharded_dims else torch.stack(parts).sum(0)
-    return _tensors_close(total / len(parts) if convention == "mean" else total, expected, floor)
+    if sharded_dims:
+        total = torch.cat(parts, sharded_dims[0])
+    else:
+        total = torch.stack(parts).sum(0)
+    if convention == "mean":
+        total = total / len(parts)
+    return _tensors_close(total, expected, floor)
+
+
+def _all_tensors_close(actual: Sequence[Tensor], expected: Sequence[Tensor]) -> bool:
+    if len(actual) != len(expected):
+        return False
+    return all(_tensors_close(a, b) for a, b in zip(actual, expected, strict=True))
 
 
 def _tensors_close(actual: Tensor, expected: Tensor, floor: float = 0.0) -> bool:

@@ -28,7 +28,9 @@ Sharing the storage saves memory, and the offsets give the weights different val
 
 def upcast_to_fp32(tensor: Tensor) -> Tensor:
     """Cast a 16-bit float tensor to float32, so that rounding errors are not mistaken for sharding errors."""
-    return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
+    if tensor.dtype in (torch.float16, torch.bfloat16):
+        return tensor.float()
+    return tensor
 
 
 def copy_with_random_weights(model: nn.Module, device: torch.device) -> nn.Module:
@@ -40,24 +42,34 @@ def copy_with_random_weights(model: nn.Module, device: torch.device) -> nn.Modul
     storages = dict[object, Tensor]()
     replacements = dict[int, Any]()
     for index, parameter in enumerate(model.parameters()):
-        if parameter.is_floating_point():
-            key = shape, dtype = parameter.shape, torch.promote_types(parameter.dtype, torch.float32)
-            if key not in storages:
-                storage = torch.empty(
-                    shape.numel() + _NUM_SHARED_WEIGHT_OFFSETS * _SHARED_WEIGHT_OFFSET_STRIDE,
-                    dtype=dtype,
-                    device=device,
-                )
-                fan_in = max(math.prod(shape[1:]) if len(shape) != 3 else shape[2], 1)
-                storages[key] = storage.normal_(0, fan_in**-0.5) if len(shape) > 1 else storage.uniform_(0.2, 1.0)
-            values = storages[key].narrow(
-                0, index % _NUM_SHARED_WEIGHT_OFFSETS * _SHARED_WEIGHT_OFFSET_STRIDE, shape.numel()
-            )
-            replacements[id(parameter)] = nn.Parameter(values.view(shape))
+        if not parameter.is_floating_point():
+            continue
+        shape = parameter.shape
+        dtype = torch.promote_types(parameter.dtype, torch.float32)
+        if (shape, dtype) not in storages:
+            storages[shape, dtype] = _random_weight_storage(shape, dtype, device)
+        offset = index % _NUM_SHARED_WEIGHT_OFFSETS * _SHARED_WEIGHT_OFFSET_STRIDE
+        values = storages[shape, dtype].narrow(0, offset, shape.numel())
+        replacements[id(parameter)] = nn.Parameter(values.view(shape))
     for buffer in model.buffers():
-        values = torch.rand(buffer.shape, device=device).to(buffer.dtype) if buffer.is_meta else buffer
+        values = buffer
+        if buffer.is_meta:
+            values = torch.rand(buffer.shape, device=device).to(buffer.dtype)
         replacements[id(buffer)] = upcast_to_fp32(values).to(device, copy=True)
     return copy_detached(model, replacements)  # type: ignore[no-any-return]
+
+
+def _random_weight_storage(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Return enough random values for a weight at any of the offsets, scaled so that activations stay near 1."""
+    numel = shape.numel() + _NUM_SHARED_WEIGHT_OFFSETS * _SHARED_WEIGHT_OFFSET_STRIDE
+    storage = torch.empty(numel, dtype=dtype, device=device)
+    if len(shape) <= 1:  # a bias, or the scale of a norm
+        return storage.uniform_(0.2, 1.0)
+    if len(shape) == 3:  # the stacked matrices of experts
+        fan_in = shape[2]
+    else:
+        fan_in = math.prod(shape[1:])
+    return storage.normal_(0, max(fan_in, 1) ** -0.5)
 
 
 def copy_sharing_weights(module: nn.Module) -> nn.Module:
@@ -70,7 +82,9 @@ class _DetachOnCopy(torch.overrides.TorchFunctionMode):
     """Lets `deepcopy` copy tensors that are part of an autograd graph, such as those in a key/value cache."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return args[0].detach().clone() if func is Tensor.__deepcopy__ else func(*args, **(kwargs or {}))
+        if func is Tensor.__deepcopy__:
+            return args[0].detach().clone()
+        return func(*args, **(kwargs or {}))
 
 
 def copy_detached(value: Any, replacements: dict[int, Any]) -> Any:
@@ -88,9 +102,12 @@ def _module_structure_key(module: nn.Module) -> str:
     """Describe `module` so that repeated blocks, which differ only in their index, get equal descriptions."""
     parts: list[object] = [(name, parameter.shape) for name, parameter in module.named_parameters()]
     for child in module.modules():
-        scalars = {name: value for name, value in vars(child).items() if isinstance(value, int | float | str)}
-        parts += [type(child), {name: value for name, value in scalars.items() if not name.endswith(("_idx", "_id"))}]
-        parts += [getattr(value, "__code__", value) for value in vars(child).values() if inspect.isroutine(value)]
+        parts.append(type(child))
+        for name, value in vars(child).items():
+            if isinstance(value, int | float | str) and not name.endswith(("_idx", "_id")):
+                parts.append((name, value))
+            elif inspect.isroutine(value):  # such as an activation function
+                parts.append(getattr(value, "__code__", value))
     return repr(parts)
 
 
@@ -118,26 +135,30 @@ class VerificationModel:
         self._first_by_structure = dict[str, str]()
         self._last_output: tuple[str, Callable[[], Tensor | None]] = "", lambda: None
         self._initial_buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
-        drawing = self._find_module_types_using_rng()
-        self.random = bool(drawing)
+        random_types = self._find_module_types_using_rng()
+        self.random = bool(random_types)
+        # Sharded and unsharded modules can be compared only without random numbers. The other modules stay in
+        # training mode, so that the comparison covers batch norm and training-only code.
         for module in self.model.modules():
-            module.training = type(module) not in drawing
-        if drawing and self._find_module_types_using_rng():  # e.g. a module that follows its parent's mode
+            module.training = type(module) not in random_types
+        if self.random and self._find_module_types_using_rng():  # e.g. a module that follows its parent's mode
             for module in self.model.modules():
                 module.training = hasattr(module, "running_mean")
-            self._find_module_types_using_rng()
+            self._find_module_types_using_rng()  # counts the calls in the final mode
 
     @torch.no_grad()
     def _find_module_types_using_rng(self) -> set[type]:
         """Run the model, count `calls`, and return the types of the modules whose own code draws random numbers."""
-        drawing, state, stack = set[type](), self.rng_state(), list[type]([object])
+        random_types: set[type] = set()
+        state = self.rng_state()
+        stack: list[type] = [object]  # the running modules; `object` stands for the loss function
 
         def check_draws() -> None:
             nonlocal state
             previous = state
             state = self.rng_state()
             if not torch.equal(previous, state):
-                drawing.add(stack[-1])
+                random_types.add(stack[-1])
 
         def enter(name: str, module: nn.Module, *_: Any) -> None:
             check_draws()
@@ -154,25 +175,31 @@ class VerificationModel:
                 hooks.enter_context(module.register_forward_hook(leave))
             self.loss(self.model)
         check_draws()
-        return drawing
+        return random_types
 
     def current_and_initial_modules(self, name: str) -> Iterator[nn.Module]:
         """Yield the module `name` and, if running has changed its buffers, a copy with their initial values.
 
         A running maximum, for example, no longer changes once it has seen the example batch.
         """
-        yield (module := self.model.get_submodule(name))
-        pairs = ((now, self._initial_buffers.get(key, now)) for key, now in module.named_buffers(name))
-        initial: dict[int, Any] = {
-            id(now): old for now, old in pairs if now.shape == old.shape and not now.to_dense().equal(old.to_dense())
-        }
-        if initial:
-            yield copy_detached(module, initial | {id(parameter): parameter for parameter in module.parameters()})
+        module = self.model.get_submodule(name)
+        yield module
+        replacements: dict[int, Any] = {}
+        for key, current in module.named_buffers(name):
+            initial = self._initial_buffers.get(key, current)
+            if current.shape == initial.shape and not current.to_dense().equal(initial.to_dense()):
+                replacements[id(current)] = initial
+        if replacements:
+            for parameter in module.parameters():
+                replacements[id(parameter)] = parameter  # shared instead of copied
+            yield copy_detached(module, replacements)
 
     def rng_state(self) -> Tensor:
         """Return the state of the default generators of the CPU and the device."""
-        on_device = [torch.cuda.get_rng_state(self.device)] if self.device.type == "cuda" else []
-        return torch.cat([torch.get_rng_state(), *on_device])
+        states = [torch.get_rng_state()]
+        if self.device.type == "cuda":
+            states.append(torch.cuda.get_rng_state(self.device))
+        return torch.cat(states)
 
     def record_module_inputs(self, names: Collection[str]) -> None:
         """Run the model and record the forward arguments of the modules `names`, once per distinct module structure."""
@@ -180,9 +207,8 @@ class VerificationModel:
         discard = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, lambda _: torch.empty(0))
         with discard, preserved_buffers(self.model), self._forward_pre_hooks(names, self._record_call) as hooks:
             for name in names:
-                hooks.enter_context(
-                    self.model.get_submodule(name).register_forward_hook(partial(self._record_output, name))
-                )
+                module = self.model.get_submodule(name)
+                hooks.enter_context(module.register_forward_hook(partial(self._record_output, name)))
             self.reference_loss = self.loss(self.model).item()
 
     def recorded_arguments(self, name: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -211,8 +237,9 @@ class VerificationModel:
             self.producers[name] = producer
 
     def _record_output(self, name: str, module: nn.Module, args: Any, output: Any) -> None:
-        if (first := next(tensors_in(output), None)) is not None:
-            self._last_output = name, weakref.ref(first)
+        tensors = list(tensors_in(output))
+        if tensors:
+            self._last_output = name, weakref.ref(tensors[0])
 
 
 def _new_leaf_tensor(tensor: Tensor) -> Tensor:

@@ -5,6 +5,7 @@ Source: Shoeybi et al.: Megatron-LM (2019, arXiv 1909.08053, section 3).
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import torch
@@ -44,18 +45,25 @@ class VocabEmbeddingSplit(ModuleSplit):
 def local_embedding_shard(embedding: Any, group: ModelParallelGroup) -> dict[str, Any]:
     """Return the `weight` and `padding_idx` of this rank's rows of a sharded embedding."""
     weight = local_parameter(embedding, "weight")
-    padding = embedding.padding_idx
-    shard_rows = -(-embedding.num_embeddings // group.size)
-    holds_padding = padding is not None and padding // shard_rows == group.rank
-    return {"weight": weight, "padding_idx": padding % shard_rows if holds_padding else None}
+    padding_idx = None
+    if embedding.padding_idx is not None:
+        shard_rows = math.ceil(embedding.num_embeddings / group.size)
+        owner, row = divmod(embedding.padding_idx, shard_rows)
+        if owner == group.rank:
+            padding_idx = row
+    return {"weight": weight, "padding_idx": padding_idx}
 
 
 class VocabHeadSplit(ModuleSplit):
     """Shards an LM head by vocabulary. It returns `ShardedLogits`."""
 
     def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
+        def forward(input: Tensor) -> Tensor:
+            shard = local_linear(module, group.all_reduce_in_backward(input))
+            return _sharded_logits(shard, group)
+
         shard_output_features(module, group)
-        module.forward = lambda input: _sharded_logits(local_linear(module, group.all_reduce_in_backward(input)), group)
+        module.forward = forward
 
 
 _TENSOR_ATTRS_NEEDING_NO_GATHER = frozenset(
@@ -76,15 +84,18 @@ class ShardedLogits(Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        name = func.__self__.__name__ if func.__name__ == "__get__" else func.__name__
+        name = func.__name__
+        if name == "__get__":  # a property, such as `shape`
+            name = func.__self__.__name__
         with disable_subclass_torch_function():
             if name in _TENSOR_ATTRS_NEEDING_NO_GATHER:
                 return func(*args, **kwargs)
-            result = _run_op_on_logits_shard(name, func, args, kwargs) if args and isinstance(args[0], cls) else None
-            if result is not None:
-                return result
-            if _is_in_place(name) and isinstance(args[0], cls):
-                raise RuntimeError(f"vocabulary-parallel logits cannot be modified in place ({name})")
+            if args and isinstance(args[0], cls):
+                result = _run_op_on_logits_shard(name, func, args, kwargs)
+                if result is not None:
+                    return result
+                if _is_in_place(name):  # it would modify only the gathered copy
+                    raise RuntimeError(f"vocabulary-parallel logits cannot be modified in place ({name})")
             args, kwargs = map_arguments((tuple(args), kwargs), _full_logits)
             return func(*args, **kwargs)
 
@@ -100,11 +111,9 @@ def _sharded_logits(shard: Tensor, group: ModelParallelGroup) -> Tensor:
 
 
 def _full_logits(tensor: Tensor) -> Tensor:
-    return (
-        tensor.group.gather_with_scatter_backward(tensor.as_subclass(Tensor), -1)
-        if isinstance(tensor, ShardedLogits)
-        else tensor
-    )
+    if not isinstance(tensor, ShardedLogits):
+        return tensor
+    return tensor.group.gather_with_scatter_backward(tensor.as_subclass(Tensor), -1)
 
 
 def _run_op_on_logits_shard(name: str, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -115,13 +124,16 @@ def _run_op_on_logits_shard(name: str, func: Any, args: Any, kwargs: dict[str, A
     if func is F.cross_entropy:
         return _cross_entropy(group, shard, *rest, **kwargs)
     if name in ("shape", "size", "view", "reshape", "flatten"):
+        # A meta tensor shows what the operation would do to the shape of the full logits.
         full = torch.empty(*shard.shape[:-1], shard.shape[-1] * group.size, dtype=shard.dtype, device="meta")
         result = func(full, *rest, **kwargs)
         if not isinstance(result, Tensor):
             return result
-        keeps_vocabulary = result.shape[-1] == full.shape[-1] and result.dtype == full.dtype
-        return _sharded_logits(shard.reshape(*result.shape[:-1], shard.shape[-1]), group) if keeps_vocabulary else None
-    elementwise = name in _ELEMENTWISE_OPS and not any(isinstance(value, Tensor) for value in (*rest, *kwargs.values()))
+        if result.shape[-1] != full.shape[-1] or result.dtype != full.dtype:
+            return None
+        return _sharded_logits(shard.reshape(*result.shape[:-1], shard.shape[-1]), group)
+    has_tensor_operand = any(isinstance(value, Tensor) for value in (*rest, *kwargs.values()))
+    elementwise = name in _ELEMENTWISE_OPS and not has_tensor_operand
     if elementwise or (name == "__getitem__" and _index_keeps_last_dim(rest[0], shard.dim())):
         return _sharded_logits(func(shard, *rest, **kwargs), group)
     return None
@@ -137,19 +149,28 @@ def _index_keeps_last_dim(index: Any, ndim: int) -> bool:
 def _cross_entropy(
     group: ModelParallelGroup, shard: Tensor, target: Tensor, *, ignore_index: int, reduction: str, **options: Any
 ) -> Tensor | None:
-    """Return the cross-entropy of `(tokens, vocab_size)` logits, exchanging two numbers per token and rank."""
+    """Return the cross-entropy of `(tokens, vocab_size)` logits, or None if the options need the full logits.
+
+    The loss of a token is `logsumexp(logits) - logits[target]`. Each rank computes its part of both terms, so the
+    ranks exchange only two numbers per token.
+    """
     smoothing = options.pop("label_smoothing")
     if shard.dim() != 2 or target.dim() != 1 or smoothing or any(value is not None for value in options.values()):
         return None
     shard = shard.to(torch.promote_types(shard.dtype, torch.float32))
     width = shard.shape[1]
     counted = target != ignore_index
-    here = counted & ((target // width).clamp(0, group.size - 1) == group.rank)
-    picked = shard.gather(1, ((target - group.rank * width) * here).unsqueeze(1)).squeeze(1).where(here, 0)
-    normalizers, targets = group.gather_with_scatter_backward(
-        torch.stack([shard.logsumexp(1), picked]).unsqueeze(0), 0
-    ).unbind(1)
-    losses = (normalizers.logsumexp(0) - targets.sum(0)).where(counted, 0)
+    owner = (target // width).clamp(0, group.size - 1)
+    is_local = counted & (owner == group.rank)
+    local_target = (target - group.rank * width) * is_local  # index 0 for the targets of other ranks
+    target_logit = shard.gather(1, local_target.unsqueeze(1)).squeeze(1).where(is_local, 0)
+
+    local_terms = torch.stack([shard.logsumexp(1), target_logit])
+    terms = group.gather_with_scatter_backward(local_terms.unsqueeze(0), 0)  # (ranks, 2, tokens)
+    normalizers, target_logits = terms.unbind(1)
+    losses = (normalizers.logsumexp(0) - target_logits.sum(0)).where(counted, 0)
     if reduction == "none":
         return losses
-    return losses.sum() if reduction == "sum" else losses.sum() / counted.sum()
+    if reduction == "sum":
+        return losses.sum()
+    return losses.sum() / counted.sum()
