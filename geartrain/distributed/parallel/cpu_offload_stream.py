@@ -27,15 +27,19 @@ class CpuOffloadStream:
 
     def _run_jobs(self) -> None:
         torch.set_num_threads(self._num_threads)
-        while (job := self._jobs.get()) is not None:
-            job[1].put(job[0]())
-            del job  # it may hold large tensors
+        while True:
+            job = self._jobs.get()
+            if job is None:
+                return
+            function, result = job
+            result.put(function())
+            del job, function, result  # they may hold large tensors
 
     def start_job(self, function: Callable[[], Any]) -> Callable[[], Any]:
         """Call `function` in the background."""
         result = self._ctx.queue()
         self._jobs.put((function, result))
-        return cache(result.get)
+        return cache(result.get)  # a second wait would otherwise block forever
 
     def start_simulated_op(self, cost: OpCost) -> Callable[[], Any]:
         """Occupy the stream for the estimated time of `cost`. This does nothing on a real device."""
@@ -49,8 +53,10 @@ class CpuOffloadStream:
 
         def wait_for_copies() -> list[Tensor]:
             copies: list[Tensor] = wait()
-            for tensor in copies if self._cuda_stream is not None else ():
-                tensor.record_stream(torch.cuda.current_stream())  # or the next copy could reuse its memory too early
+            if self._cuda_stream is not None:
+                # The copies belong to the side stream, whose next copy could otherwise reuse their memory too early.
+                for tensor in copies:
+                    tensor.record_stream(torch.cuda.current_stream())
             return copies
 
         return wait_for_copies

@@ -12,9 +12,16 @@ from geartrain.training.core.local_shards import local_tensor
 
 def stage_state_dict(model: nn.Module, holds_tensor: Callable[[str], bool]) -> dict[str, Any]:
     """Return `model.state_dict()` without the parameters and buffers for whose names `holds_tensor` is false."""
-    foreign = {id(t) for name, t in (*model.named_parameters(), *model.named_buffers()) if not holds_tensor(name)}
-    state = {name: value for name, value in model.state_dict(keep_vars=True).items() if id(value) not in foreign}
-    return {name: value.detach() if isinstance(value, Tensor) else value for name, value in state.items()}
+    # Tensors are matched by identity, because a state dict lists a tied weight under each of its names.
+    foreign = set()
+    for name, tensor in (*model.named_parameters(), *model.named_buffers()):
+        if not holds_tensor(name):
+            foreign.add(id(tensor))
+    state = {}
+    for name, value in model.state_dict(keep_vars=True).items():
+        if id(value) not in foreign:
+            state[name] = value.detach() if isinstance(value, Tensor) else value
+    return state
 
 
 def load_stage_state_dict(model: nn.Module, holds_tensor: Callable[[str], bool], state: Mapping[str, Any]) -> None:

@@ -26,17 +26,23 @@ def apply_activation_checkpointing(
 
     The default plan applies to the layers in a `ModuleList` or `Sequential`, or to all blocks if there are none.
     """
-    blocks = [name for name in blocks if any(True for _ in model.get_submodule(name).parameters())]
-    containers = nn.ModuleList, nn.ModuleDict, nn.Sequential
-    layers = [name for name in blocks if isinstance(model.get_submodule(name.rpartition(".")[0]), containers)]
+    blocks = [name for name in blocks if list(model.get_submodule(name).parameters())]
+    layers = [name for name in blocks if _is_in_container(model, name)] or blocks
     for name in blocks:
         plan = layout.plan_for(name)
+        if plan.activation_checkpoint == "none" or (name not in layers and plan == layout.default):
+            continue
         block = model.get_submodule(name)
-        if plan.activation_checkpoint != "none" and (name in (layers or blocks) or plan != layout.default):
-            state = [key.removeprefix(f"{name}.") for key in changed_buffers if key.startswith(f"{name}.")]
-            block.forward = _checkpointed_forward(block, state, selective=plan.activation_checkpoint == "selective")
-            if plan.activation_offload and plan.activation_checkpoint == "full":
-                block.forward = _with_inputs_saved_on_host(block.forward)
+        prefix = f"{name}."
+        buffers = [key.removeprefix(prefix) for key in changed_buffers if key.startswith(prefix)]
+        block.forward = _checkpointed_forward(block, buffers, selective=plan.activation_checkpoint == "selective")
+        if plan.activation_offload and plan.activation_checkpoint == "full":
+            block.forward = _with_inputs_saved_on_host(block.forward)
+
+
+def _is_in_container(model: nn.Module, name: str) -> bool:
+    parent = model.get_submodule(name.rpartition(".")[0])
+    return isinstance(parent, nn.ModuleList | nn.ModuleDict | nn.Sequential)
 
 
 def _with_inputs_saved_on_host(checkpointed: Callable[..., Any]) -> Callable[..., Any]:
@@ -62,26 +68,28 @@ def _with_inputs_saved_on_host(checkpointed: Callable[..., Any]) -> Callable[...
     return run
 
 
-def _checkpointed_forward(block: nn.Module, state: Sequence[str], *, selective: bool) -> Callable[..., Any]:
+def _checkpointed_forward(block: nn.Module, changed_buffers: Sequence[str], *, selective: bool) -> Callable[..., Any]:
     forward = block.forward
 
     def contexts() -> tuple[Any, Any]:
-        first, again = (
-            create_selective_checkpoint_contexts(_SELECTIVE_CHECKPOINT_SAVED_OPS)
-            if selective
-            else (nullcontext(), nullcontext())
-        )
-        return first, _RecomputationContext(block, state, again)
+        """Return the contexts of the forward pass and of its recomputation."""
+        if not selective:
+            return nullcontext(), _RecomputationContext(block, changed_buffers, nullcontext())
+        saving, reusing = create_selective_checkpoint_contexts(_SELECTIVE_CHECKPOINT_SAVED_OPS)
+        return saving, _RecomputationContext(block, changed_buffers, reusing)
 
     @functools.wraps(forward)
     def run(*args: Any, **kwargs: Any) -> Any:
-        # `checkpoint` passes only positional tensors to the hooks that offload them.
+        # `checkpoint` passes only positional tensors to the hooks that offload them, so activations that are given by
+        # keyword travel as extra positional arguments.
         names = [key for key, value in kwargs.items() if isinstance(value, Tensor) and value.requires_grad]
-        inputs = [*map(kwargs.pop, names), *map(_drop_kv_cache, args)]
-        bound = functools.partial(forward, **{key: _drop_kv_cache(value) for key, value in kwargs.items()})
+        inputs = [kwargs.pop(name) for name in names]
+        inputs += [_drop_kv_cache(value) for value in args]
+        other_kwargs = {key: _drop_kv_cache(value) for key, value in kwargs.items()}
 
         def call_block(*values: Any) -> Any:
-            return bound(*values[len(names) :], **dict(zip(names, values, strict=False)))
+            activations = dict(zip(names, values, strict=False))
+            return forward(*values[len(names) :], **other_kwargs, **activations)
 
         return checkpoint(call_block, *inputs, use_reentrant=False, context_fn=contexts)
 
@@ -94,11 +102,11 @@ class _RecomputationContext(AbstractContextManager[None]):
     It is reusable, because zero-bubble pipeline schedules recompute more than once.
     """
 
-    def __init__(self, block: nn.Module, state: Sequence[str], inner: AbstractContextManager[Any]) -> None:
+    def __init__(self, block: nn.Module, changed_buffers: Sequence[str], inner: AbstractContextManager[Any]) -> None:
         self._block = block
         self._inner = inner
         # A block that reads and updates a buffer, like a codebook, must see the same values in both passes.
-        self._before = {name: block.get_buffer(name).detach().clone() for name in state}
+        self._before = {name: block.get_buffer(name).detach().clone() for name in changed_buffers}
 
     @contextmanager
     def _preserve_buffers(self) -> Iterator[None]:

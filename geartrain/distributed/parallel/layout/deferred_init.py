@@ -54,32 +54,36 @@ class DeferredInitModel:
         recorder = _InitOpRecorder()
         with _single_threaded_pretrained_loading(), recorder.active():
             self._replace_parameters_with_loaders(build(), recorder)
-        if recorder.mismatches:
+        if recorder.mismatches:  # some tensor was already recomputed wrongly during the build
             recorder = _InitOpRecorder()
             self._replace_parameters_with_loaders(self._build_eagerly(), recorder)
         self._mismatches = recorder.mismatches
 
     def _replace_parameters_with_loaders(self, model: nn.Module, recorder: _InitOpRecorder) -> None:
         self.model = model
-        slots = ParameterReplacer(model)
+        parameters = ParameterReplacer(model)
         self.loaders: dict[str, WeightLoader] = {}
         with recorder.paused():
             checksums = [_tensor_checksum(buffer) for buffer in model.buffers() if is_plain_tensor(buffer)]
-            for name in slots.aliases:
-                _check_parameter_shardable(name, slots[name])
-                value = recorder.lazy_tensor_reference(slots[name])
+            for name in parameters.aliases:
+                parameter = parameters[name]
+                _check_parameter_shardable(name, parameter)
+                value = recorder.lazy_tensor_reference(parameter)
                 if isinstance(value, _LazyTensorReference):
-                    recorder.record_checksum(slots[name].untyped_storage())
-                checksums.append(_tensor_checksum(value) if isinstance(value, Tensor) else value.source.checksum or 0)
+                    recorder.record_checksum(parameter.untyped_storage())
+                    checksums.append(value.source.checksum or 0)
+                else:
+                    checksums.append(_tensor_checksum(value))
                 self.loaders[name] = partial(self._load_parameter, name, value)
-                slots[name] = torch.empty(slots[name].shape, dtype=slots[name].dtype, device="meta")
+                parameters[name] = torch.empty(parameter.shape, dtype=parameter.dtype, device="meta")
         self.checksum = zlib.crc32(repr(checksums).encode())
 
     def _load_parameter(self, name: str, value: Tensor | _LazyTensorReference) -> Tensor:
         if self._eager_weights is None:
-            tensor = value if isinstance(value, Tensor) else value.view_of_storage(value.source())
+            if isinstance(value, _LazyTensorReference):
+                value = value.view_of_storage(value.source())  # adds to the mismatches if the checksum differs
             if not self._mismatches:
-                return tensor
+                return value
             self._eager_weights = dict(self._build_eagerly().named_parameters())
         return self._eager_weights[name].detach()
 
@@ -126,7 +130,9 @@ def _single_threaded_pretrained_loading() -> Iterator[None]:
 
 
 def _checksum(address: int, nbytes: int) -> int:
-    return zlib.crc32((ctypes.c_char * nbytes).from_address(address)) if nbytes else 0
+    if not nbytes:
+        return 0
+    return zlib.crc32((ctypes.c_char * nbytes).from_address(address))  # reads the memory without a copy
 
 
 def _tensor_checksum(tensor: Tensor) -> int:
@@ -147,11 +153,20 @@ class _LazyTensorReference:
 
 
 def _map_arguments(value: Any, kind: type, function: Callable[[Any], Any]) -> Any:
+    """Apply `function` to the objects of type `kind` in nested arguments. Tuples become lists."""
     if isinstance(value, dict):
         return {key: _map_arguments(item, kind, function) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [_map_arguments(item, kind, function) for item in value]
-    return function(value) if isinstance(value, kind) else value
+    if isinstance(value, kind):
+        return function(value)
+    return value
+
+
+def _find_arguments(value: Any, kind: type) -> list[Any]:
+    found: list[Any] = []
+    _map_arguments(value, kind, found.append)
+    return found
 
 
 class _RecordedInitOp:
@@ -161,6 +176,10 @@ class _RecordedInitOp:
         arguments: `(args, kwargs)`, with a `_LazyTensorReference` for each paged tensor.
         mismatches: Receives the operator's name if a recomputed value is wrong.
         in_place: Whether the operator writes to its first argument.
+
+    Attributes:
+        depth: The length of the longest chain of operators that ends in this one.
+        checksum, nbytes: The CRC-32 and the size of the storage that it produced.
     """
 
     def __init__(self, func: Any, arguments: Any, mismatches: list[str], *, in_place: bool = False) -> None:
@@ -171,11 +190,10 @@ class _RecordedInitOp:
         self._default_dtype = torch.get_default_dtype()
         self._rng = None
         if torch.Tag.nondeterministic_seeded in func.tags:
-            generators = [torch.default_generator]
-            _map_arguments(arguments, torch.Generator, generators.append)
-            self._rng = generators[-1], generators[-1].get_state()
-        inputs = list[_LazyTensorReference]()
-        _map_arguments(arguments, _LazyTensorReference, inputs.append)
+            generators = _find_arguments(arguments, torch.Generator)
+            generator = generators[-1] if generators else torch.default_generator
+            self._rng = generator, generator.get_state()
+        inputs = _find_arguments(arguments, _LazyTensorReference)
         self.depth: int = 1 + max((view.source.depth for view in inputs), default=0)
         self.checksum: int | None = None
         self.nbytes = 0
@@ -187,27 +205,34 @@ class _RecordedInitOp:
         return storage
 
     def _replay(self, done: dict[_RecordedInitOp, UntypedStorage]) -> UntypedStorage:
-        if self not in done:
-            args, kwargs = _map_arguments(
-                self._arguments, _LazyTensorReference, lambda view: view.view_of_storage(view.source._replay(done))
-            )
-            if self._in_place:
-                args[0] = self._arguments[0][0].view_of_storage(args[0].untyped_storage().clone())
-            with ExitStack() as restore:
-                restore.callback(torch.set_default_dtype, torch.get_default_dtype())
-                torch.set_default_dtype(self._default_dtype)
-                if self._rng is not None:
-                    generator, state = self._rng
-                    restore.callback(generator.set_state, generator.get_state())
-                    generator.set_state(state)
-                done[self] = _run_op_zeroing_uninitialized_memory(self._func, args, kwargs).untyped_storage()
+        """Run the operators behind the inputs, and then this one. `done` holds the results so far."""
+        if self in done:
+            return done[self]
+
+        def recompute(view: _LazyTensorReference) -> Tensor:
+            return view.view_of_storage(view.source._replay(done))
+
+        args, kwargs = _map_arguments(self._arguments, _LazyTensorReference, recompute)
+        if self._in_place:  # write to a copy, because another operator may need the earlier value
+            recorded_args, _ = self._arguments
+            args[0] = recorded_args[0].view_of_storage(args[0].untyped_storage().clone())
+        with ExitStack() as restore:
+            restore.callback(torch.set_default_dtype, torch.get_default_dtype())
+            torch.set_default_dtype(self._default_dtype)
+            if self._rng is not None:
+                generator, state = self._rng
+                restore.callback(generator.set_state, generator.get_state())
+                generator.set_state(state)
+            done[self] = _run_op_zeroing_uninitialized_memory(self._func, args, kwargs).untyped_storage()
         return done[self]
 
 
 def _run_op_zeroing_uninitialized_memory(func: Any, args: Any, kwargs: Any) -> Any:
-    """Run an operator, zeroing the memory that `empty` and its variants leave undefined."""
+    """Run an operator, zeroing the memory that `empty` and its variants leave undefined, so that checksums repeat."""
     result = func(*args, **kwargs)
-    return result.zero_() if "empty" in func.__name__ and not result.is_meta else result
+    if "empty" in func.__name__ and not result.is_meta:
+        result.zero_()
+    return result
 
 
 class _InitOpRecorder(EvictingStorageManager):
@@ -234,7 +259,10 @@ class _InitOpRecorder(EvictingStorageManager):
         source = self.sources.get(tensor.untyped_storage())
         if isinstance(source, _RecordedInitOp):
             return _LazyTensorReference(source, tensor.dtype, (tensor.storage_offset(), tensor.shape, tensor.stride()))
-        return tensor.detach().clone() if tensor.nbytes < MIN_PAGED_BYTES else tensor.detach()
+        # A large tensor is referenced to save memory. If it is overwritten later, the checksum reveals that.
+        if tensor.nbytes < MIN_PAGED_BYTES:
+            return tensor.detach().clone()
+        return tensor.detach()
 
     def run_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
         mutated = mutated_arguments(func, args, kwargs)
@@ -247,14 +275,13 @@ class _InitOpRecorder(EvictingStorageManager):
         arguments = _map_arguments((args, kwargs), Tensor, self.lazy_tensor_reference)
         op = _RecordedInitOp(func, arguments, self.mismatches, in_place=bool(mutated))
         result = _run_op_zeroing_uninitialized_memory(func, args, kwargs)
-        if (
-            not (isinstance(result, Tensor) and result.is_cpu and is_plain_tensor(result))
-            or op.depth > _MAX_REPLAYED_OP_CHAIN_LENGTH
-        ):
+        is_pageable = isinstance(result, Tensor) and result.is_cpu and is_plain_tensor(result)
+        if not is_pageable or op.depth > _MAX_REPLAYED_OP_CHAIN_LENGTH:
             self.keep_resident(tensor_storages_in(mutated))
             return result
         storage = result.untyped_storage()
-        if mutated or (storage not in inputs and storage.nbytes() >= MIN_PAGED_BYTES and storage.resizable()):
+        is_new_and_large = storage not in inputs and storage.nbytes() >= MIN_PAGED_BYTES
+        if mutated or (is_new_and_large and storage.resizable()):
             self.sources[storage] = op
             op.nbytes = storage.nbytes()
             self.page_in([storage])
@@ -265,13 +292,13 @@ class _InitOpRecorder(EvictingStorageManager):
             return False
         if not all(tensor.is_cpu and is_plain_tensor(tensor) for tensor in tensors_in((args, kwargs))):
             return False
-        writes_first = len(mutated) == 1 and isinstance(mutated[0], Tensor) and mutated[0] is args[0]
-        return not mutated or (writes_first and args[0].untyped_storage() in self.sources)
+        if not mutated:
+            return True
+        writes_only_first = len(mutated) == 1 and isinstance(mutated[0], Tensor) and mutated[0] is args[0]
+        return writes_only_first and args[0].untyped_storage() in self.sources
 
     def _drop_recorded_ops_before_overwrite(self, tensor: Tensor) -> None:
-        """Drop the recorded ops behind `tensor` if its whole storage is about to be overwritten, to avoid replaying
-        them.
-        """
+        """Forget how `tensor` was computed if its whole storage is about to be overwritten, to shorten the replay."""
         storage = tensor.untyped_storage()
         source = self.sources[storage]
         if isinstance(source, _RecordedInitOp) and tensor.is_contiguous() and tensor.nbytes == source.nbytes:

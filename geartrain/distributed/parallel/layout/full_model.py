@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -31,9 +32,12 @@ def gather_full_tensor(tensor: Any, device: torch.device) -> Tensor:
         dim = placement.dim
         # FSDP, the first mesh dimension, shards what tensor parallelism left. Only its shards can be uneven.
         is_nested = mesh_dim + 1 < len(placements) and placements[-1].dim == dim
-        length = tensor.shape[dim] // (tensor.device_mesh.size(1) if is_nested else 1)
+        length = tensor.shape[dim]
+        if is_nested:
+            length //= tensor.device_mesh.size(1)
+        # An all-gather concatenates along dim 0, and needs equal sizes on all ranks.
         shard = value.movedim(dim, 0)
-        padded = shard.new_zeros(-(-length // group.size()), *shard.shape[1:])
+        padded = shard.new_zeros(math.ceil(length / group.size()), *shard.shape[1:])
         padded[: len(shard)] = shard
         gathered = padded.new_empty(len(padded) * group.size(), *padded.shape[1:])
         all_gather_single(gathered, padded, group=group)
@@ -82,7 +86,7 @@ class FullModelGatherer:
     @uncharged()
     def spill_to_disk(self) -> None:
         """Write the weights to a temporary file of rank 0, for `disk_backed_model`. All ranks must call this."""
-        if self._ctx.rank:
+        if self._ctx.rank != 0:  # only take part in the collectives
             for _ in self._gather_tensors():
                 pass
             return

@@ -29,8 +29,18 @@ MIN_PAGED_BYTES = 2**14
 _MIN_RESIDENT_STORAGES = 4
 # Tensor methods that reach memory without an operator. Those in the second set keep a pointer, or write.
 _TENSOR_METHODS_READING_RAW_MEMORY = {"tolist", "untyped_storage", "__deepcopy__", "__repr__", "__format__"}
-_POINTER_EXPOSING_METHODS = {"numpy", "data_ptr", "storage", "apply_", "map_", "map2_", "share_memory_"}
-_POINTER_EXPOSING_METHODS |= {"__array__", "__dlpack__", "__reduce_ex__"}
+_POINTER_EXPOSING_METHODS = {
+    "numpy",
+    "data_ptr",
+    "storage",
+    "apply_",
+    "map_",
+    "map2_",
+    "share_memory_",
+    "__array__",
+    "__dlpack__",
+    "__reduce_ex__",
+}
 
 
 def is_plain_tensor(tensor: Tensor) -> bool:
@@ -54,9 +64,9 @@ class EvictingStorageManager(DispatchMode):
     def __init__(self, budget: int = 0) -> None:
         super().__init__()
         self.sources = WeakKeyDictionary[UntypedStorage, Callable[[], UntypedStorage]]()
-        self._resident = WeakKeyDictionary[UntypedStorage, int]()
+        self._resident = WeakKeyDictionary[UntypedStorage, int]()  # sizes in bytes, least recently used first
         self._budget = budget
-        self._busy = False
+        self._busy = False  # set while paging, whose own accesses to storages must not start more paging
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -66,7 +76,7 @@ class EvictingStorageManager(DispatchMode):
                 yield
         finally:
             if not all(storage.nbytes() for storage in self.sources):
-                gc.collect()
+                gc.collect()  # avoids reloading storages that only reference cycles keep alive
             self.keep_resident(list(self.sources))
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -85,6 +95,7 @@ class EvictingStorageManager(DispatchMode):
     def run_operator(self, func: Any, args: Any, kwargs: Any) -> Any:
         """Reload any input tensors that were paged out, then run the operator."""
         self.page_in(tensor_storages_in((args, kwargs)))
+        # A storage that is written to no longer matches its source.
         self.keep_resident(tensor_storages_in(mutated_arguments(func, args, kwargs)))
         return func(*args, **kwargs)
 
@@ -94,29 +105,37 @@ class EvictingStorageManager(DispatchMode):
         `escapes` means that the code keeps a pointer to the memory, like `numpy`, so these tensors are never paged out
         again.
         """
-        if not self._busy:
-            self._busy = True
-            try:
-                (self.keep_resident if escapes else self.page_in)(tensor_storages_in(value))
-            finally:
-                self._busy = False
+        if self._busy:
+            return
+        self._busy = True
+        try:
+            if escapes:
+                self.keep_resident(tensor_storages_in(value))
+            else:
+                self.page_in(tensor_storages_in(value))
+        finally:
+            self._busy = False
 
     def page_in(self, storages: Iterable[UntypedStorage]) -> None:
         """Reload those of `storages` that were paged out of memory, and mark all as recently used."""
-        for storage in filter(self.sources.__contains__, storages):
+        for storage in storages:
+            if storage not in self.sources:
+                continue
             if not storage.nbytes():
                 with without_dispatch_modes(), torch.no_grad():
                     contents = self.sources[storage]()
                     storage.resize_(contents.nbytes())
                     storage.copy_(contents)
-            self._resident.pop(storage, None)
+            self._resident.pop(storage, None)  # moves it to the end
             self._resident[storage] = storage.nbytes()
 
     def keep_resident(self, storages: Iterable[UntypedStorage]) -> None:
         """Load `storages` into memory and never page them out again."""
-        for storage in filter(self.sources.__contains__, storages):
-            self.page_in([storage])
-            del self.sources[storage], self._resident[storage]
+        for storage in storages:
+            if storage in self.sources:
+                self.page_in([storage])
+                del self.sources[storage]
+                del self._resident[storage]
 
     def evict(self, storage: UntypedStorage) -> None:
         """Free the memory of `storage`. Its contents are reloaded when an operator next uses it."""
@@ -154,7 +173,10 @@ class ParameterReplacer:
         return self._model.get_parameter(name)
 
     def __setitem__(self, name: str, value: Tensor) -> None:
-        parameter = value if isinstance(value, nn.Parameter) else nn.Parameter(value, self[name].requires_grad)
+        if isinstance(value, nn.Parameter):
+            parameter = value
+        else:
+            parameter = nn.Parameter(value, self[name].requires_grad)
         vars(parameter).update(self._attributes[name])
         for alias in self.aliases[name]:
             path, _, attribute = alias.rpartition(".")
@@ -173,13 +195,17 @@ def lazily_loaded_parameters(
     Args:
         dtypes: Dtypes that differ from the model's, by parameter name.
     """
-    slots = ParameterReplacer(model)
-    pager = EvictingStorageManager(torch.cuda.mem_get_info(device)[0] // 2 if device.type == "cuda" else 0)
+    budget = 0
+    if device.type == "cuda":
+        free_bytes, _ = torch.cuda.mem_get_info(device)
+        budget = free_bytes // 2
+    pager = EvictingStorageManager(budget)
+    dtypes = dtypes or {}
+    parameters = ParameterReplacer(model)
     originals = dict(model.named_parameters())
     for name, meta in originals.items():
-        slots[name] = _make_lazily_loaded_tensor(
-            pager, loaders[name], meta.shape, (dtypes or {}).get(name, meta.dtype), device
-        )
+        dtype = dtypes.get(name, meta.dtype)
+        parameters[name] = _make_lazily_loaded_tensor(pager, loaders[name], meta.shape, dtype, device)
 
     def page_in_own(module: nn.Module, args: Any) -> None:
         pager.before_raw_memory_access(list(module.parameters(recurse=False)))  # C++ extensions bypass the dispatcher
@@ -193,7 +219,7 @@ def lazily_loaded_parameters(
             yield
         finally:
             for name, meta in originals.items():
-                slots[name] = meta
+                parameters[name] = meta
 
 
 def _make_lazily_loaded_tensor(
@@ -209,4 +235,6 @@ def _make_lazily_loaded_tensor(
 
 def _load_storage(load: WeightLoader, dtype: torch.dtype) -> UntypedStorage:
     value = load().to(dtype).contiguous()
-    return (value if value.untyped_storage().nbytes() == value.nbytes else value.clone()).untyped_storage()
+    if value.untyped_storage().nbytes() != value.nbytes:  # a view of a larger storage
+        value = value.clone()
+    return value.untyped_storage()

@@ -48,8 +48,11 @@ class MeshAxisCollective:
         self._kind = kind
         self._axes = axes
         self.group = mesh.group(axes, purpose)
-        phases = two_level_phases(kind, axes) if mesh.layout.overlap.two_level_chunks and len(axes) > 1 else []
-        self._phases = [(phase, mesh.group(level, f"{purpose} {kind} {phase}")) for phase, level in phases]
+        # Each phase has a process group of its own, so that different chunks can be in different phases at once.
+        self._phases: list[tuple[CollectiveKind, dist.ProcessGroup]] = []
+        if mesh.layout.overlap.two_level_chunks and len(axes) > 1:
+            for phase, level in two_level_phases(kind, axes):
+                self._phases.append((phase, mesh.group(level, f"{purpose} {kind} {phase}")))
 
     def start(self, output: Tensor, input: Tensor) -> Any:
         """Start the collective on 1-D tensors and return its `Work`. An all-reduce takes the same tensor twice."""
@@ -57,7 +60,7 @@ class MeshAxisCollective:
         sizes = two_level_chunk_sizes(layout, self._axes, max(input.numel(), output.numel()), input.element_size())
         if not sizes:
             return _start_flat_collective(self._kind, output, input, self.group)
-        if self._kind == "all_reduce":
+        if self._kind == "all_reduce":  # it starts with a reduce-scatter, which needs equal shards
             input = F.pad(input, (0, -input.numel() % self.group.size()))
         pending: list[_PendingTensor] = [chunk.flatten for chunk in self._split_into_chunks(input, sizes)]
         for kind, group in self._phases:
@@ -76,14 +79,19 @@ class MeshAxisCollective:
         if self._mesh.ctx.device.type != "cpu":  # waiting blocks only a stream
             return _start_out_of_place_collective(kind, previous(), group)
         result = self._mesh.ctx.queue()
-        self._mesh.run_in_background(
-            group, lambda: result.put(_start_out_of_place_collective(kind, previous(), group)())
-        )
+
+        def run_phase() -> None:
+            wait = _start_out_of_place_collective(kind, previous(), group)
+            result.put(wait())
+
+        self._mesh.run_in_background(group, run_phase)
         return result.get
 
     def _wait_and_copy_to_output(self, output: Tensor, pending: list[_PendingTensor], sizes: list[int]) -> None:
-        needs_padding = self._kind == "all_reduce" and output.numel() % self.group.size()
-        padded = output.new_empty(sum(sizes) * self.group.size()) if needs_padding else output
+        needs_padding = self._kind == "all_reduce" and output.numel() % self.group.size() != 0
+        padded = output
+        if needs_padding:
+            padded = output.new_empty(sum(sizes) * self.group.size())
         for chunk, wait in zip(self._split_into_chunks(padded, sizes), pending, strict=True):
             chunk.copy_(wait().view_as(chunk))
         if needs_padding:
@@ -93,13 +101,18 @@ class MeshAxisCollective:
 def _start_flat_collective(kind: CollectiveKind, output: Tensor, input: Tensor, group: dist.ProcessGroup) -> Any:
     if kind == "all_reduce":
         return dist.all_reduce(output, group=group, async_op=True)
-    collective = all_gather_single if kind == "all_gather" else reduce_scatter_single
-    return collective(output, input, group=group, async_op=True)
+    if kind == "all_gather":
+        return all_gather_single(output, input, group=group, async_op=True)
+    return reduce_scatter_single(output, input, group=group, async_op=True)
 
 
 def _start_out_of_place_collective(kind: CollectiveKind, input: Tensor, group: dist.ProcessGroup) -> _PendingTensor:
-    numel = input.numel() * group.size() if kind == "all_gather" else input.numel() // group.size()
-    output = input if kind == "all_reduce" else input.new_empty(numel)
+    if kind == "all_reduce":
+        output = input
+    elif kind == "all_gather":
+        output = input.new_empty(input.numel() * group.size())
+    else:
+        output = input.new_empty(input.numel() // group.size())
     work = _start_flat_collective(kind, output, input, group)
 
     def wait() -> Tensor:

@@ -35,8 +35,11 @@ class MeshProcessGroups:
         """
         if (axes, purpose) not in self._groups:
             rows = self.layout.groups(axes)
-            is_everyone = not purpose and rows == (tuple(range(self.ctx.num_workers)),)
-            group = self.ctx.workers if is_everyone else self._create_process_groups(rows)
+            group: dist.ProcessGroup | None
+            if not purpose and rows == (tuple(range(self.ctx.num_workers)),):
+                group = self.ctx.workers
+            else:
+                group = self._create_process_groups(rows)
             assert group is not None, "the groups cover all ranks"
             self._groups[axes, purpose] = group
         return self._groups[axes, purpose]
@@ -57,17 +60,26 @@ class MeshProcessGroups:
 
     def stage_group(self, stages: Sequence[int]) -> dist.ProcessGroup | None:
         """Create a group of the given stages of this rank's pipeline. Returns None on other stages."""
-        return self._create_process_groups([row[stage] for stage in stages] for row in self.layout.groups(("pp",)))
+        rows = []
+        for pipeline in self.layout.groups(("pp",)):
+            rows.append([pipeline[stage] for stage in stages])
+        return self._create_process_groups(rows)
 
     def _create_process_groups(self, rows: Iterable[Sequence[int]]) -> dist.ProcessGroup | None:
-        groups = [self.ctx.group(row) for row in rows]
-        return next((group for group in groups if group is not None), None)
+        """Create a group for each of the disjoint `rows` of ranks, and return the one that contains this rank."""
+        own_group = None
+        for row in rows:
+            group = self.ctx.group(row)  # all ranks must call this for every row, members or not
+            if group is not None:
+                own_group = group
+        return own_group
 
     def device_mesh(self, axes: MeshAxes) -> DeviceMesh:
         """Return the 1-D mesh along `axes`."""
-        if (axes,) not in self._meshes:
-            self._meshes[axes,] = DeviceMesh.from_group(self.group(axes), self.ctx.device.type, mesh_dim_names=("dim",))
-        return self._meshes[axes,]
+        key = (axes,)
+        if key not in self._meshes:
+            self._meshes[key] = DeviceMesh.from_group(self.group(axes), self.ctx.device.type, mesh_dim_names=("dim",))
+        return self._meshes[key]
 
     def fsdp_and_model_parallel_meshes(self, shard: MeshAxes, split: MeshAxes) -> tuple[DeviceMesh, DeviceMesh | None]:
         """Return the meshes for `fully_shard` and for tensor or expert parallelism, as slices of one parent."""

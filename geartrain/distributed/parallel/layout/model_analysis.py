@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import accumulate
 from typing import Any, NoReturn
@@ -51,8 +51,10 @@ def check_optimizer_supports_sharding(optimizer: Optimizer, layout: ParallelLayo
     """Raise `StrategyError` if `optimizer` needs whole tensors or the whole model, but `layout` splits them."""
     if any(plan.optim_shard or plan.tensor or plan.expert for plan in layout.plans):
         check_optimizer_shardable(optimizer, "element", "a sharded layout")
+    elif layout.pp > 1:
+        check_optimizer_shardable(optimizer, "tensor", "this layout")
     else:
-        check_optimizer_shardable(optimizer, "tensor" if layout.pp > 1 else "model", "this layout")
+        check_optimizer_shardable(optimizer, "model", "this layout")
 
 
 def validate_layout_before_launch(
@@ -61,7 +63,7 @@ def validate_layout_before_launch(
     """Validate a parallel layout before the workers start, unless the model is too large for the CPU."""
     device = torch.device("cpu")
     deferred = build_meta_model(task, 0, device)
-    if sum(map(Tensor.numel, deferred.model.parameters())) > _MAX_PARAMETERS_FOR_CPU_VALIDATION:
+    if _count_parameters(deferred.model) > _MAX_PARAMETERS_FOR_CPU_VALIDATION:
         return
     if splits_optimizer:
         with lazily_loaded_parameters(deferred.model, deferred.loaders, device):
@@ -77,6 +79,8 @@ class ModelAnalysis:
         num_chunks: Number of model chunks, if the layout has no split points yet.
 
     Attributes:
+        blocks: Module names of the blocks, the units of sharding and pipelining.
+        trace: The order of the block calls on an example batch, and what each reads.
         layout: The layout, with split points.
         partition: None without pipeline parallelism.
         split_plan: The verified tensor, context and expert splits.
@@ -93,24 +97,33 @@ class ModelAnalysis:
         self._param_dtype = TORCH_DTYPES[layout.precision.param_dtype]
         _check_task_supports_layout(task, layout)
         self.deferred = deferred
-        self.model = model = self.deferred.model
-        self.blocks = [name for block in task.sharding_blocks(model) for name in block.modules]
+        model = deferred.model
+        self.model = model
+        self.blocks: list[str] = []
+        for block in task.sharding_blocks(model):
+            self.blocks += block.modules
         layout.check_overrides(self.blocks, dict(model.named_parameters()))
         if layout.world_size > layout.pp:
             reject_sparse_gradients(model, "this layout", include_tied=True)
+
         self._dtypes = compute_dtypes(model, layout)
         self._batch = task.example_batch(_VERIFICATION_BATCH_SIZE).to(device)
         cast_inputs = _CastInputsHook(self._param_dtype)
-        if self._param_dtype:
+        if self._param_dtype:  # the hook stays for training
             model.register_forward_pre_hook(cast_inputs, with_kwargs=True)
+        # No backward follows, so the trace saves no activations. It thus runs even if the model exceeds the device.
         drop_activations = saved_tensors_hooks(lambda _: None, _reject_backward_inside_loss_function)
         with lazily_loaded_parameters(model, deferred.loaders, device, self._dtypes), fork_rng(0), drop_activations:
             self.trace = trace_without_side_effects(model, self.blocks, self._example_batch_loss)
+
         if layout.pp > 1 and not layout.split_points:
             layout = replace(layout, split_points=self._split_by_parameter_count(num_chunks))
         self.layout = layout
-        self.partition = StagePartition(model, self.blocks, self.trace, layout.split_points) if layout.pp > 1 else None
+        self.partition: StagePartition | None = None
+        if layout.pp > 1:
+            self.partition = StagePartition(model, self.blocks, self.trace, layout.split_points)
         self._reject_in_place_parameter_updates()
+
         cast_inputs.dtype = None  # Splits are verified in full precision.
         self.split_plan = plan_splits(task, model, layout, device)
         cast_inputs.dtype = self._param_dtype
@@ -118,8 +131,9 @@ class ModelAnalysis:
 
     def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
         """Compute the task's loss on `batch`, under autocast if the layout uses 16-bit parameters."""
-        is_half = self._param_dtype in (torch.bfloat16, torch.float16)
-        with torch.autocast(self._device.type, self._param_dtype, cache_enabled=False) if is_half else nullcontext():
+        if self._param_dtype not in (torch.bfloat16, torch.float16):
+            return self._task.compute_loss(model, batch)
+        with torch.autocast(self._device.type, self._param_dtype, cache_enabled=False):
             return self._task.compute_loss(model, batch)
 
     def _example_batch_loss(self) -> Tensor:
@@ -127,7 +141,9 @@ class ModelAnalysis:
 
     def stages_holding_tensor(self, name: str) -> list[int]:
         """Return the pipeline stages that hold a parameter or buffer."""
-        return sorted({chunk % self.layout.pp for chunk in self.partition.chunks_of[name]}) if self.partition else [0]
+        if self.partition is None:
+            return [0]
+        return sorted({chunk % self.layout.pp for chunk in self.partition.chunks_of[name]})
 
     def named_state_tensors(self) -> list[tuple[str, Tensor]]:
         """Return the model's parameters, and those buffers that are persistent or change in training."""
@@ -140,8 +156,9 @@ class ModelAnalysis:
         if self.partition is None:
             return
         dtype = self._task.autocast or self._param_dtype or next(self.model.parameters()).dtype
-        # The activations of all stages together may not fit on the device.
-        offload = nullcontext() if self._device.type == "cpu" else torch.autograd.graph.save_on_cpu()
+        offload: AbstractContextManager[Any] = nullcontext()
+        if self._device.type != "cpu":  # the activations of all stages together may not fit on the device
+            offload = torch.autograd.graph.save_on_cpu()
         with lazily_loaded_parameters(self.model, self.deferred.loaders, self._device, self._dtypes), offload:
             verify_partition(
                 self.model,
@@ -174,11 +191,8 @@ class ModelAnalysis:
             if isinstance(dependency, ActivationRef) and dependency.is_internal:
                 leaking.add(self.trace.calls[dependency.position].name)
         for split in self.split_plan.splits:
-            if (
-                isinstance(split, ActivationSplit)
-                and not isinstance(split, ContextParallelSplit)
-                and split.module in leaking
-            ):
+            redistributes = isinstance(split, ActivationSplit) and not isinstance(split, ContextParallelSplit)
+            if redistributes and split.module in leaking:
                 raise StrategyError(
                     f"the loss uses a tensor that {split.module} does not return, e.g. an auxiliary loss.\n"
                     "  give that block sequence_parallel=false and the default tensor axes"
@@ -186,17 +200,33 @@ class ModelAnalysis:
 
     def _split_by_parameter_count(self, num_chunks: int) -> tuple[str, ...]:
         """Return pipeline split points that balance the parameter counts, for models whose compute time is unknown."""
-        blocks = {call.name: self.model.get_submodule(call.name) for call in self.trace.calls}
-        sizes = {name: size for name, block in blocks.items() if (size := sum(map(Tensor.numel, block.parameters())))}
-        return tuple(list(sizes)[start] for start in accumulate(balance_chunks(list(sizes.values()), num_chunks)[:-1]))
+        sizes = {}
+        for call in self.trace.calls:
+            size = _count_parameters(self.model.get_submodule(call.name))
+            if size:
+                sizes[call.name] = size
+        names = list(sizes)
+        blocks_per_chunk = balance_chunks(list(sizes.values()), num_chunks)
+        return tuple(names[start] for start in accumulate(blocks_per_chunk[:-1]))
+
+
+def _count_parameters(module: nn.Module) -> int:
+    return sum(parameter.numel() for parameter in module.parameters())
 
 
 class _CastInputsHook:
+    """A forward pre-hook that casts floating-point inputs to `dtype`. It does nothing while that is None."""
+
     def __init__(self, dtype: torch.dtype | None) -> None:
         self.dtype = dtype
 
     def __call__(self, module: nn.Module, args: Any, kwargs: Any) -> Any:
-        return map_tensors((args, kwargs), lambda t: t.to(dtype=self.dtype) if t.is_floating_point() else t)
+        return map_tensors((args, kwargs), self._cast)
+
+    def _cast(self, tensor: Tensor) -> Tensor:
+        if tensor.is_floating_point():
+            return tensor.to(dtype=self.dtype)
+        return tensor
 
 
 def _reject_backward_inside_loss_function(_: None) -> NoReturn:

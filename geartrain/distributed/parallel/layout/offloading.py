@@ -43,9 +43,10 @@ class OffloadCopyScheduler:
 
     def prefetch_parameters(self, module: nn.Module, *, is_sharded: bool) -> None:
         """Start copying the parameters of the FSDP unit `module` whenever FSDP prefetches it."""
-        hook_fsdp_unshard(
-            module, self._simulate_parameter_copy_time if is_sharded else self._to_device.start_copy_to_device
-        )
+        if is_sharded:  # FSDP makes the copy itself
+            hook_fsdp_unshard(module, self._simulate_parameter_copy_time)
+        else:
+            hook_fsdp_unshard(module, self._to_device.start_copy_to_device)
 
     def _simulate_parameter_copy_time(self, shards: Sequence[Tensor]) -> Callable[[], None]:
         return self._to_device.start_simulated_op(host_device_copy_cost(sum(shard.nbytes for shard in shards)))
@@ -95,11 +96,17 @@ class HostOptimizerStep(ShardOptimizerStep):
         for parameter, gradient in gradients.items():
             parameter.grad = gradient
             step_optimizer_on_host(self._task, self.optimizer)
-            parameter.grad, state = None, self.optimizer.state.get(parameter, {})
-            for key, value in state.items():
-                if isinstance(value, Tensor) and value.is_cpu and value.numel() > 1 and not value.is_sparse:
-                    state[key] = value if value.untyped_storage().filename else _copy_to_mmap_file(value, self._folder)
-                    add_simulated_op_time(disk_transfer_cost(2 * value.nbytes))
+            parameter.grad = None
+            _keep_state_on_disk(self.optimizer.state.get(parameter, {}), self._folder)
+
+
+def _keep_state_on_disk(state: dict[str, Any], folder: Path) -> None:
+    """Move one parameter's optimizer state to memory-mapped files, unless it is there already."""
+    for key, value in state.items():
+        if isinstance(value, Tensor) and value.is_cpu and value.numel() > 1 and not value.is_sparse:
+            if not value.untyped_storage().filename:
+                state[key] = _copy_to_mmap_file(value, folder)
+            add_simulated_op_time(disk_transfer_cost(2 * value.nbytes))  # each step reads it and writes it
 
 
 @contextmanager
@@ -131,15 +138,17 @@ class DelayedOptimizerStep(HostOptimizerStep):
         state = self.optimizer.state
         shards = {name: shard for name, shard in self._named_parameters.items() if shard.requires_grad}
         self._copies = {shard: nn.Parameter(shard.detach().clone()) for shard in shards.values()}
-        state.update({copy: state[shard] for shard, copy in self._copies.items() if shard in state})
+        for shard, copy in self._copies.items():
+            if shard in state:  # some optimizers create their state in the constructor
+                state[copy] = state[shard]
         self.replace_parameters({shard: [copy] for shard, copy in self._copies.items()})
-        self.parameters = trained
+        self.parameters = trained  # clipping still acts on the model's gradients, not on those of the copies
         self._named_parameters = {name: self._copies[shard] for name, shard in shards.items()}
         self._stream = CpuOffloadStream(ctx, "optimizer")
         self._wait_for_update: Callable[[], Any] = lambda: None
 
     def _step_optimizer(self) -> None:
-        self.finish()
+        self.finish()  # the previous step's update
         for shard, copy in self._copies.items():
             copy.grad = shard.grad
         self._wait_for_update = self._stream.start_job(super()._step_optimizer)
@@ -158,6 +167,7 @@ class DelayedOptimizerStep(HostOptimizerStep):
     def state_dict(self) -> dict[str, Any]:
         self._wait_for_update()
         state = super().state_dict()
+        # The model is one update behind the copies, so resuming needs both.
         for name, copy in self._named_parameters.items():
             state["state"].setdefault(name, {})[_UPDATED_WEIGHTS_KEY] = self._state_to_dtensor(name, copy.detach())
         return state
@@ -165,7 +175,9 @@ class DelayedOptimizerStep(HostOptimizerStep):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         by_name = {name: dict(values) for name, values in state["state"].items()}
         for name, copy in self._named_parameters.items():
-            copy.detach().copy_(local_tensor(by_name.get(name, {}).pop(_UPDATED_WEIGHTS_KEY, self._held[name])))
+            # A checkpoint of a run without delayed updates has only the model's weights.
+            weights = by_name.get(name, {}).pop(_UPDATED_WEIGHTS_KEY, self._held[name])
+            copy.detach().copy_(local_tensor(weights))
         super().load_state_dict({**state, "state": {name: values for name, values in by_name.items() if values}})
 
     def close(self) -> None:

@@ -130,6 +130,13 @@ class _StopChunkForward(BaseException):
 
 @dataclass
 class _ChunkForwardState:
+    """One forward pass of a chunk, which runs the block calls at the positions from `start` up to `stop`.
+
+    Attributes:
+        activations: Those that were received, and those of `required_activations` that have been computed.
+        required_activations: What the next chunk receives.
+    """
+
     start: int
     stop: int
     output_templates: Sequence[Any]
@@ -177,9 +184,14 @@ class PipelineChunkRunner:
         starts = self._partition.starts
         inputs = self._partition.inputs
         activations = dict(zip(inputs[chunk], received, strict=True))
-        self._pass = state = _ChunkForwardState(
-            starts[chunk], starts[chunk + 1], templates, activations, inputs[chunk + 1]
+        state = _ChunkForwardState(
+            start=starts[chunk],
+            stop=starts[chunk + 1],
+            output_templates=templates,
+            activations=activations,
+            required_activations=inputs[chunk + 1],
         )
+        self._pass = state
         try:
             with fork_rng(seed):
                 value = loss()
@@ -204,10 +216,11 @@ class PipelineChunkRunner:
 
     def _run_or_skip_block(self, state: _ChunkForwardState, name: str, run: Callable[[], Any]) -> Any:
         position = state.block_call_index
-        state.block_call_index = state.block_call_index + 1
+        state.block_call_index += 1
         call = self._partition.check_block_call_order(position, name)
         if position == state.stop:
             raise _StopChunkForward
+        # An earlier block that needs only the batch, such as a rotary embedding, runs again instead of being sent.
         if position < state.start and call.dependencies:
             return self._placeholder_output(state, position)
         output = run()
@@ -223,7 +236,7 @@ class PipelineChunkRunner:
         def substitute(meta: Tensor) -> Tensor:
             received = state.activations.get(ActivationRef(position, indices[id(meta)]))
             if received is not None:
-                return received.clone()
+                return received.clone()  # the model may write to it, which autograd forbids for a leaf
             with uncharged():
                 return make_placeholder_tensor(meta, self._device).contiguous()
 
@@ -232,7 +245,15 @@ class PipelineChunkRunner:
 
 def make_placeholder_tensor(like: Tensor, device: torch.device, value: float = math.nan) -> Tensor:
     """Return a scalar expanded to the shape of `like`, to save memory. It holds `value`, or 0 for integer dtypes."""
-    return torch.full((), value if like.is_floating_point() else 0, dtype=like.dtype, device=device).expand(like.shape)
+    if not like.is_floating_point():
+        value = 0
+    return torch.full((), value, dtype=like.dtype, device=device).expand(like.shape)
+
+
+def with_shapes(output: Any, shapes: Sequence[torch.Size]) -> Any:
+    """Return a block's traced `output` with the given shapes for its meta tensors, in order."""
+    remaining = iter(shapes)
+    return map_tensors(output, lambda meta: meta.new_empty(next(remaining), requires_grad=meta.requires_grad))
 
 
 def check_stage_output_shape(tensor: Tensor, expected: Tensor) -> None:
@@ -261,9 +282,10 @@ class BlockShapeInference:
         device: torch.device,
         loss: Callable[[nn.Module, Batch], object],
     ) -> None:
-        zeros = {
-            id(p): nn.Parameter(make_placeholder_tensor(p, device, 0.0), p.requires_grad) for p in model.parameters()
-        }
+        zeros = {}
+        for parameter in model.parameters():
+            placeholder = make_placeholder_tensor(parameter, device, 0.0)
+            zeros[id(parameter)] = nn.Parameter(placeholder, parameter.requires_grad)
         try:
             self._model = copy_detached(model, zeros)
         except (RuntimeError, TypeError) as error:
@@ -294,16 +316,13 @@ class BlockShapeInference:
     def _call_block(self, templates: list[Any], name: str, run: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         call = self._partition.check_block_call_order(len(templates), name)
         inputs = list(tensors_in((args, kwargs)))
-        if len(templates) == self._partition.starts[-2]:
+        if len(templates) == self._partition.starts[-2]:  # the last chunk sends nothing
             raise _StopChunkForward
         if call.dependencies and call.preserves_shape:
             output = map_tensors(call.output, lambda meta: torch.zeros_like(inputs[0], dtype=meta.dtype))
         else:
             output = run(*args, **kwargs)
-        shapes = (tensor.shape for tensor in tensors_in(output))
-        templates.append(
-            map_tensors(call.output, lambda meta: meta.new_empty(next(shapes), requires_grad=meta.requires_grad))
-        )
+        templates.append(with_shapes(call.output, [tensor.shape for tensor in tensors_in(output)]))
         return output
 
 
@@ -325,6 +344,7 @@ def verify_partition(
             do not interact with a stage's differentiable inputs, as after a frozen stage.
     """
     runner = PipelineChunkRunner(partition, device)
+    two_part_model = model if zero_bubble else None
     hint = " under zero_bubble (schedule=1f1b may work)" if zero_bubble else ""
     with preserve_numeric_attributes(model), runner.intercepting_blocks(model):
         with _gradient_fingerprints(model) as expected, fork_rng(0):
@@ -332,20 +352,23 @@ def verify_partition(
             expected["the loss"].backward()
         with _gradient_fingerprints(model) as actual:
             try:
-                actual["the loss"] = _run_all_chunks_locally(runner, partition, loss, model if zero_bubble else None)
+                actual["the loss"] = _run_all_chunks_locally(runner, partition, loss, two_part_model)
             except StrategyError:
                 raise
             except Exception as error:
                 raise _pipeline_split_error(f"a stage fails{hint} with {type(error).__name__}: {error}") from error
     norms = {name: float(value.detach().norm()) for name, value in expected.items()}
-    if not math.isfinite(scale := sum(norms.values())):
+    scale = sum(norms.values())
+    if not math.isfinite(scale):
         return  # training reports the non-finite loss
-    for name in {**expected, **actual}:
-        distance = (
-            float((actual[name] - expected[name]).detach().norm()) if name in actual and name in norms else math.nan
-        )
-        if not distance <= _TOLERANCE.get(dtype, 0.05) * (norms.get(name, 0.0) + 1e-4 * scale):
-            raise _pipeline_split_error(f"{name} differs from that of the unsplit model{hint}")
+    tolerance = _TOLERANCE.get(dtype, 0.05)
+    for name in expected | actual:
+        if name in expected and name in actual:
+            distance = float((actual[name] - expected[name]).detach().norm())
+            # The second term allows for gradients that are zero up to rounding. A NaN fails the comparison.
+            if distance <= tolerance * (norms[name] + 1e-4 * scale):
+                continue
+        raise _pipeline_split_error(f"{name} differs from that of the unsplit model{hint}")
 
 
 @contextmanager
@@ -357,7 +380,7 @@ def _gradient_fingerprints(model: nn.Module) -> Iterator[dict[str, Tensor]]:
         if parameter.grad is not None:
             rows = torch.atleast_2d(parameter.grad.to_dense()).flatten(1).double()
             sketch = rows @ torch.arange(rows.shape[1], dtype=rows.dtype, device=rows.device).cos()
-            sketches[name] = sketches.get(name, 0) + sketch
+            sketches[name] = sketches.get(name, 0) + sketch  # a tied weight gets a gradient in several chunks
             parameter.grad = None
 
     with ExitStack() as stack, preserved_buffers(model):
@@ -384,13 +407,17 @@ def _run_all_chunks_locally(
     inputs[-1][0].grad = torch.ones_like(inputs[-1][0])
     for chunk in reversed(range(partition.num_chunks)):
         runner.recomputed.clear()
-        grads = [torch.zeros_like(t) if t.grad is None else t.grad for t in inputs[chunk + 1] if t.requires_grad]
+        grads = []
+        for tensor in inputs[chunk + 1]:
+            if tensor.requires_grad:
+                grads.append(torch.zeros_like(tensor) if tensor.grad is None else tensor.grad)
         roots = [tensor for tensor in outputs[chunk] if tensor.requires_grad]
         if roots and chunk and two_part_model is not None:
             split_input_and_weight_backward(two_part_model, roots, grads, inputs[chunk])
         elif roots:
             torch.autograd.backward(roots, grads)
         own = partition.calls[partition.starts[chunk] : partition.starts[chunk + 1]]
-        if foreign := runner.recomputed - {call.name for call in own}:
+        foreign = runner.recomputed - {call.name for call in own}
+        if foreign:
             raise _pipeline_split_error(f"an activation checkpoint around {min(foreign)} spans two stages")
     return outputs[-1][0].detach()

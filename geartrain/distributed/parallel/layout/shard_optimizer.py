@@ -41,7 +41,9 @@ class ShardOptimizerStep(OptimizerStep):
         self.shards = LocalShards(parameters)
         local = self.shards.local
         state = self.optimizer.state
-        state.update({shard: _dtensors_to_local(state[p]) for p, shard in local.items() if p in state})
+        for parameter, shard in local.items():
+            if parameter in state:  # some optimizers create their state in the constructor
+                state[shard] = _dtensors_to_local(state[parameter])
         self.replace_parameters({parameter: [shard] for parameter, shard in local.items()})
         self._named_parameters = {name: local[parameter] for name, parameter in parameters.items()}
         # The gradient norm needs the placements.
@@ -64,18 +66,20 @@ class ShardOptimizerStep(OptimizerStep):
     def state_dict(self) -> dict[str, Any]:
         """Return the state by parameter name, with DTensors for sharded values."""
         state = super().state_dict()
-        placed = {
-            name: {key: self._state_to_dtensor(name, value) for key, value in values.items()}
-            for name, values in state["state"].items()
-        }
+        placed = {}
+        for name, values in state["state"].items():
+            placed[name] = {key: self._state_to_dtensor(name, value) for key, value in values.items()}
         return {**state, "state": placed}
 
     def _state_to_dtensor(self, name: str, value: Any) -> Any:
-        is_shard = isinstance(value, Tensor) and value.shape == self._named_parameters[name].shape
-        return as_dtensor_like(value, self._held[name]) if is_shard else value
+        """Shard a state tensor like its parameter if it has one value per element, as momentum does."""
+        if isinstance(value, Tensor) and value.shape == self._named_parameters[name].shape:
+            return as_dtensor_like(value, self._held[name])
+        return value
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        super().load_state_dict({**state, "state": {name: _dtensors_to_local(v) for name, v in state["state"].items()}})
+        local = {name: _dtensors_to_local(values) for name, values in state["state"].items()}
+        super().load_state_dict({**state, "state": local})
 
 
 def _dtensors_to_local(values: Mapping[str, Any]) -> dict[str, Any]:

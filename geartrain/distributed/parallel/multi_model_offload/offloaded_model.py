@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.options import Option
 from geartrain.distributed.parallel.layout.fsdp_sharding import ModelWithLoss
 from geartrain.distributed.parallel.layout.model_analysis import (
     ModelAnalysis,
@@ -28,6 +28,7 @@ from geartrain.distributed.parallel.layout.pipeline_stages import (
     PipelineChunkRunner,
     StagePartition,
     make_placeholder_tensor,
+    with_shapes,
 )
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
@@ -67,10 +68,15 @@ def check_layer_groups(task: Task, num_groups: int) -> None:
     try:
         validate_layout_before_launch(task, _layer_group_layout(num_groups), num_groups, splits_optimizer=False)
     except StrategyError as error:
+        # Drop the advice, which names options of the pipeline strategy.
         reason = str(error).splitlines()[0].partition("; give")[0]
         raise StrategyError(
-            f"{task.name} does not split into {num_groups} layer groups: {reason}\n"
-            "  give fewer --layer-groups, or leave that option out to keep each model on one device"
+            "{} does not split into {} layer groups: {}\n"
+            "  give fewer {}, or leave that option out to keep each model on one device",
+            task.name,
+            num_groups,
+            reason,
+            Option("layer_groups"),
         ) from error
 
 
@@ -106,18 +112,20 @@ class OffloadedModel:
         self._partition = analysis.partition
         tensors = dict(analysis.named_state_tensors())
         self.state = _allocate_shared_memory_like(ctx, tensors)
-        self.gradients = _allocate_shared_memory_like(
-            ctx, {name: value for name, value in tensors.items() if value.requires_grad}
-        )
-        self._placeholders = {
-            name: make_placeholder_tensor(value, ctx.device) for name, value in self._model.named_parameters()
-        }
+        trainable = {name: value for name, value in tensors.items() if value.requires_grad}
+        self.gradients = _allocate_shared_memory_like(ctx, trainable)
+        # These stand in for the parameters of the groups that are not running.
+        self._placeholders = {}
+        for name, parameter in self._model.named_parameters():
+            self._placeholders[name] = make_placeholder_tensor(parameter, ctx.device)
+
+    def _is_buffer(self, name: str) -> bool:
+        return name not in self._placeholders
 
     def layer_group_tensors(self, group: int) -> dict[str, Tensor]:
         """Return the host tensors that a device needs to run `group`: its parameters, and all buffers."""
         users = self._partition.chunks_of
-        parameters = self._placeholders
-        return {name: value for name, value in self.state.items() if name not in parameters or group in users[name]}
+        return {name: value for name, value in self.state.items() if self._is_buffer(name) or group in users[name]}
 
     @uncharged()
     def write_shared_value(self, name: str, value: Any) -> None:
@@ -135,30 +143,49 @@ class OffloadedModel:
         Returns the gradients that are still on the device, by name. Pass them to `store_gradients`.
         """
         step = self.read_shared_value("step")
-        counters = _numeric_attributes(self._model)
         names = list(self.layer_group_tensors(group))
-        loaded = {name: copy.requires_grad_(name in self.gradients) for name, copy in zip(names, copies, strict=True)}
-        tensors = {f"model.{name}": value for name, value in (self._placeholders | loaded).items()}
+        tensors = {f"model.{name}": placeholder for name, placeholder in self._placeholders.items()}
+        for name, copy in zip(names, copies, strict=True):
+            tensors[f"model.{name}"] = copy.requires_grad_(name in self.gradients)
+
+        counters = _numeric_attributes(self._model)
+        # Backward runs inside `functional_call` too, in case the model recomputes activations.
         run = partial(self._run_forward_and_backward, group, step, backward)
         torch.func.functional_call(ModelWithLoss(self._model), tensors, (run,))
-        if changed := counters.items() - _numeric_attributes(self._model).items():
-            raise StrategyError(
-                f"forward changes the Python attribute {min(changed)[0]}, which cannot follow the model to another "
-                "device.\n  register it as a buffer, or leave out --layer-groups"
-            )
+        self._check_counters_unchanged(counters)
+
         gradients = {}
         # Only the repeated forward pass updates buffers, so that both passes start from the same values.
-        for name in names if backward else ():
-            value = tensors[f"model.{name}"]
-            if name not in self._placeholders and self._partition.chunks_of[name] == [group]:
-                self._copy_to_host(self.state[name], value, accumulate=False)
-            elif name in self.gradients and value.grad is not None:
-                if self._partition.chunks_of[name] == [group]:
-                    gradients[name] = value.grad
-                else:  # the next work item may add to it
-                    self._copy_to_host(self.gradients[name], value.grad, accumulate=name in step.has_gradient)
-                step.has_gradient.add(name)
+        if backward:
+            # `functional_call` has written buffers that forward replaced back into `tensors`.
+            gradients = self._collect_results(group, step, {name: tensors[f"model.{name}"] for name in names})
         self.write_shared_value("step", step)
+        return gradients
+
+    def _check_counters_unchanged(self, before: Mapping[str, float]) -> None:
+        changed = before.items() - _numeric_attributes(self._model).items()
+        if changed:
+            name, _ = min(changed)
+            raise StrategyError(
+                "forward changes the Python attribute {}, which cannot follow the model to another device.\n"
+                "  register it as a buffer, or leave out {}",
+                name,
+                Option("layer_groups"),
+            )
+
+    def _collect_results(self, group: int, step: StepInProgress, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Copy a group's buffers and its gradients of tied weights to the host, and return its other gradients."""
+        gradients = {}
+        for name, tensor in tensors.items():
+            is_only_user = self._partition.chunks_of[name] == [group]
+            if self._is_buffer(name) and is_only_user:
+                self._copy_to_host(self.state[name], tensor, accumulate=False)
+            elif name in self.gradients and tensor.grad is not None:
+                if is_only_user:
+                    gradients[name] = tensor.grad
+                else:  # it cannot be copied in the background, because the next work item may add to it
+                    self._copy_to_host(self.gradients[name], tensor.grad, accumulate=name in step.has_gradient)
+                step.has_gradient.add(name)
         return gradients
 
     def store_gradients(self, gradients: dict[str, Tensor]) -> None:
@@ -167,19 +194,24 @@ class OffloadedModel:
             self._copy_to_host(self.gradients[name], gradients.pop(name), accumulate=False)
 
     def _run_forward_and_backward(self, group: int, step: StepInProgress, backward: bool) -> None:
-        inputs = _move_as_leaf_tensors(self.read_shared_value(f"inputs-{group}"), self._device) if group else []
+        inputs = []
+        if group > 0:
+            inputs = _move_as_leaf_tensors(self.read_shared_value(f"inputs-{group}"), self._device)
         runner = _RngRestoringChunkRunner(self._partition, self._device, step)
+        loss = partial(self._compute_loss, step)
         with runner.intercepting_blocks(self._model):
-            outputs = runner.run(
-                group, partial(self._compute_loss, step), inputs, runner.completed_block_meta_outputs(), seed=0
-            )
+            outputs = runner.run(group, loss, inputs, runner.completed_block_meta_outputs(), seed=0)
         if not backward:
             self.write_shared_value(f"inputs-{group + 1}", _move_as_leaf_tensors(outputs, "cpu"))
             return
+
         if group == self._partition.num_chunks - 1:
-            weighted_backward(outputs[0], step.loss_scale if step.items != 0 else 0.0)
-        elif gradients := _move_as_leaf_tensors(self.read_shared_value("gradients"), self._device):
-            torch.autograd.backward([outputs[index] for index in gradients], list(gradients.values()))
+            weight = 0.0 if step.items == 0 else step.loss_scale  # a batch may have no labeled tokens
+            weighted_backward(outputs[0], weight)
+        else:
+            gradients = _move_as_leaf_tensors(self.read_shared_value("gradients"), self._device)
+            if gradients:
+                torch.autograd.backward([outputs[index] for index in gradients], list(gradients.values()))
         gradients = {index: value.grad for index, value in enumerate(inputs) if value.grad is not None}
         self.write_shared_value("gradients", _move_as_leaf_tensors(gradients, "cpu"))
 
@@ -195,10 +227,15 @@ class OffloadedModel:
 
     def _copy_to_host(self, target: Tensor, value: Tensor, *, accumulate: bool) -> None:
         if value.is_sparse or value.shape != target.shape:
-            raise StrategyError("sparse gradients and resized buffers cannot be offloaded; leave out --layer-groups")
+            raise StrategyError(
+                "sparse gradients and resized buffers cannot be offloaded; leave out {}", Option("layer_groups")
+            )
         value = _move_as_leaf_tensors(value.detach(), "cpu")
         with uncharged():
-            (target.add_ if accumulate else target.copy_)(value)
+            if accumulate:
+                target.add_(value)
+            else:
+                target.copy_(value)
 
 
 class _RngRestoringChunkRunner(PipelineChunkRunner):
@@ -210,15 +247,16 @@ class _RngRestoringChunkRunner(PipelineChunkRunner):
 
     def completed_block_meta_outputs(self) -> list[Any]:
         """Return the outputs of the blocks that have run in this step, as meta tensors."""
-        shapes = (shape for block_shapes in self._step.output_shapes for shape in block_shapes)
-        calls = self._partition.calls[: len(self._step.output_shapes)]
-        return [map_tensors(call.output, lambda meta: meta.new_empty(next(shapes))) for call in calls]
+        outputs = []
+        for call, shapes in zip(self._partition.calls, self._step.output_shapes, strict=False):
+            outputs.append(with_shapes(call.output, shapes))
+        return outputs
 
     def _call_block(self, name: str, run: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         assert self._pass is not None, "blocks are intercepted only in forward"
         output = self._run_or_skip_block(self._pass, name, partial(run, *args, **kwargs))
         step = self._step
-        if self._pass.block_call_index > len(step.output_shapes):
+        if self._pass.block_call_index > len(step.output_shapes):  # the block has run for the first time
             step.output_shapes.append([tensor.shape for tensor in tensors_in(output)])
             step.rng_states.append(get_global_rng_state())
         else:
@@ -229,27 +267,34 @@ class _RngRestoringChunkRunner(PipelineChunkRunner):
 def _move_as_leaf_tensors(tensors: Any, device: torch.device | str) -> Any:
     """Move nested tensors between host and device, as new leaves of autograd. The caller waits for the copy."""
     if torch.device(device).type == "cpu":
-        add_simulated_op_time(
-            host_device_copy_cost(sum(tensor.nbytes for tensor in tensors_in(tensors) if tensor.is_cpu))
-        )
+        # Only a simulated device has CPU tensors.
+        nbytes = sum(tensor.nbytes for tensor in tensors_in(tensors) if tensor.is_cpu)
+        add_simulated_op_time(host_device_copy_cost(nbytes))
     return map_tensors(tensors, lambda tensor: tensor.detach().to(device).requires_grad_(tensor.requires_grad))
 
 
 def _allocate_shared_memory_like(ctx: Context, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return zeros in shared host memory, with the shapes, dtypes and memory formats of `like`."""
-    *offsets, total = accumulate((t.nbytes + -t.nbytes % _ALIGNMENT_BYTES for t in like.values()), initial=0)
+    offsets = {}
+    total = 0
+    for name, tensor in like.items():
+        offsets[name] = total
+        total += tensor.nbytes
+        total += -total % _ALIGNMENT_BYTES
     memory = ctx.tensor_shared_within_node(torch.empty(total, dtype=torch.uint8))
-    metas = (torch.empty_like(tensor, device="meta") for tensor in like.values())
-    return {
-        name: memory[offset : offset + meta.nbytes].view(meta.dtype).as_strided(meta.shape, meta.stride())
-        for name, meta, offset in zip(like, metas, offsets, strict=True)
-    }
+
+    tensors = {}
+    for name, offset in offsets.items():
+        meta = torch.empty_like(like[name], device="meta")  # has the same memory format, without gaps
+        flat = memory[offset : offset + meta.nbytes].view(meta.dtype)
+        tensors[name] = flat.as_strided(meta.shape, meta.stride())
+    return tensors
 
 
 def _numeric_attributes(model: nn.Module) -> dict[str, float]:
-    return {
-        f"{path or 'model'}.{name}": value
-        for path, module in model.named_modules()
-        for name, value in vars(module).items()
-        if isinstance(value, int | float)
-    }
+    attributes = {}
+    for path, module in model.named_modules():
+        for name, value in vars(module).items():
+            if isinstance(value, int | float):
+                attributes[f"{path or 'model'}.{name}"] = value
+    return attributes

@@ -30,6 +30,8 @@ from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import get_global_rng_state, peek_random_numbers, set_global_rng_state
 from geartrain.training.trainer import Trainer
 
+_LOG_NAME = "work items"
+
 
 @dataclass(frozen=True, kw_only=True)
 class MultiModelOffloadTrainer:
@@ -50,22 +52,24 @@ class MultiModelOffloadTrainer:
     folder: Path
 
     def __call__(self, ctx: Context) -> list[dict[str, Any]]:
-        with closing(_WorkItemRunner(ctx, self)) as rank:
+        with closing(_WorkItemRunner(ctx, self)) as runner:
             for work_item, following in self._work_assigned_to_rank(ctx):
                 if work_item.phase == "update":
-                    rank.start_optimizer_step(work_item)
+                    runner.start_optimizer_step(work_item)
                 else:
-                    rank.run_on_device(work_item, following)
-        return rank.records
+                    runner.run_on_device(work_item, following)
+        return runner.records
 
     def _work_assigned_to_rank(self, ctx: Context) -> Iterator[tuple[WorkItem, WorkItem | None]]:
         """Yield each work item scheduled on this rank, with the next one, whose weights it can prefetch."""
         scheduler = LongestRemainingTimeScheduler(self.remaining_steps, self.num_groups, ctx.num_workers)
-        log = ctx.control_plane.open_coordination_log("turns")
+        log = ctx.control_plane.open_coordination_log(_LOG_NAME)
 
         def assign_own_device() -> list[tuple[WorkItem, WorkItem | None]]:
             work_item = scheduler.assign_free_devices().get(ctx.rank)
-            return [(work_item, scheduler.reserved.get(ctx.rank))] if work_item else []
+            if work_item is None:
+                return []
+            return [(work_item, scheduler.reserved.get(ctx.rank))]
 
         yield from assign_own_device()
         while not scheduler.is_finished:
@@ -74,7 +78,8 @@ class MultiModelOffloadTrainer:
                 if event == "gradients stored":
                     scheduler.record_gradient_copy(model)
                 else:
-                    scheduler.complete_work_item(model, values[0], is_last=values[1])
+                    seconds, is_last = values
+                    scheduler.complete_work_item(model, seconds, is_last=is_last)
                 for update in scheduler.start_ready_optimizer_steps():
                     if update.model % ctx.num_workers == ctx.rank:
                         yield update, None
@@ -86,18 +91,23 @@ class _WorkItemRunner:
     """Runs the layer groups scheduled on one rank. Host-device copies and optimizer steps run in the background."""
 
     def __init__(self, ctx: Context, config: MultiModelOffloadTrainer) -> None:
-        alone = single_rank_context(ctx)
-        own = range(ctx.rank, len(config.trainers), ctx.num_workers)
         self._ctx = ctx
         self.records = list[dict[str, Any]]()
-        self._models = [
-            OffloadedModel(ctx, trainer.task, config.num_groups, config.folder / str(index), verify=index in own)
-            for index, trainer in enumerate(config.trainers)
-        ]
-        self._loops = {i: _PausableTrainer(alone, i, config.trainers[i], self._models[i]) for i in own}
+        # Every rank can run the layer groups of every model. Only its own models have their data and optimizer here.
+        own_context = single_rank_context(ctx)
+        own_models = range(ctx.rank, len(config.trainers), ctx.num_workers)
+        self._models = []
+        for index, trainer in enumerate(config.trainers):
+            prefix = config.folder / str(index)
+            self._models.append(
+                OffloadedModel(ctx, trainer.task, config.num_groups, prefix, verify=index in own_models)
+            )
+        self._loops = {}
+        for index in own_models:
+            self._loops[index] = _PausableTrainer(own_context, index, config.trainers[index], self._models[index])
         self._streams = {name: CpuOffloadStream(ctx, name) for name in ("to device", "to host", "optimizer")}
-        threads = "main", "to host", "optimizer"
-        self._logs = {thread: ctx.control_plane.open_coordination_log("turns") for thread in threads}
+        threads = ("main", "to host", "optimizer")
+        self._logs = {thread: ctx.control_plane.open_coordination_log(_LOG_NAME) for thread in threads}
         self._copies = dict[WorkItem, Callable[[], list[Tensor]]]()
         self._wait_for_gradients: Callable[[], Any] = lambda: None
 
@@ -105,26 +115,38 @@ class _WorkItemRunner:
         """Load a batch or run a layer group's forward or backward, and prefetch the weights of `following`."""
         start = self._ctx.clock.now()
         result = {}
-        start_copy = self._streams["to device"].start_copy_to_device
-        weights_may_change = following and following.model == work_item.model and work_item.phase == "load"
-        self._copies = {  # the two buffers
-            item: self._copies.get(item)
-            or start_copy(list(self._models[item.model].layer_group_tensors(item.group).values()))
-            for item in (work_item, None if weights_may_change else following)
-            if item and item.group is not None
-        }
+        self._prefetch_weights(work_item, following)
         if work_item.group is None:
             result = self._loops[work_item.model].run_until_next_forward()
         else:
-            self._copies[work_item]()
-            add_simulated_op_time(HOST_SYNC)  # no kernel was launched while the rank waited
-            backward = work_item.phase == "backward"
-            gradients = self._models[work_item.model].run_layer_group(
-                work_item.group, self._copies.pop(work_item)(), backward=backward
-            )
-            if backward:
-                self._start_gradient_copy(work_item.model, gradients)
+            self._run_layer_group(work_item, work_item.group)
         self._report_finished_work("main", work_item, start, result)
+
+    def _prefetch_weights(self, work_item: WorkItem, following: WorkItem | None) -> None:
+        """Start the copies that the two work items still need, and drop all others: two groups fit on the device."""
+        needed = [work_item]
+        if following is not None:
+            # A load may build the model or restore its checkpoint, which would make an earlier copy stale.
+            weights_may_change = work_item.phase == "load" and following.model == work_item.model
+            if not weights_may_change:
+                needed.append(following)
+        copies = {}
+        for item in needed:
+            if item in self._copies:
+                copies[item] = self._copies[item]
+            elif item.group is not None:
+                tensors = self._models[item.model].layer_group_tensors(item.group)
+                copies[item] = self._streams["to device"].start_copy_to_device(list(tensors.values()))
+        self._copies = copies
+
+    def _run_layer_group(self, work_item: WorkItem, group: int) -> None:
+        copies = self._copies.pop(work_item)()
+        add_simulated_op_time(HOST_SYNC)  # no kernel was launched while the rank waited
+        backward = work_item.phase == "backward"
+        gradients = self._models[work_item.model].run_layer_group(group, copies, backward=backward)
+        del copies  # frees the weights before waiting for the previous copy of gradients
+        if backward:
+            self._start_gradient_copy(work_item.model, gradients)
 
     def _start_gradient_copy(self, model: int, gradients: dict[str, Tensor]) -> None:
         def store_gradients() -> None:
@@ -152,7 +174,8 @@ class _WorkItemRunner:
         end = self._ctx.clock.now()
         rank = self._ctx.rank
         self.records.append({**work_item._asdict(), "worker": rank, "start_time": start, "end_time": end, **result})
-        self._logs[thread].post(["turn ended", work_item.model, end - start, bool(result)])
+        is_last = bool(result)
+        self._logs[thread].post(["work item ended", work_item.model, end - start, is_last])
 
     def close(self) -> None:
         for stream in self._streams.values():
@@ -208,7 +231,7 @@ class _OffloadedModelWorker(Worker):
         self._offloaded = offloaded
         self._wait_for_update = wait_for_update
         for name, tensor in (*self.model.named_parameters(), *self.model.named_buffers()):
-            if name in offloaded.state:
+            if name in offloaded.state:  # the optimizer then updates the shared memory directly
                 tensor.data = offloaded.state[name].copy_(tensor.detach())
         self._optimizer = _OffloadedOptimizerStep(task, self.model)
         for name, parameter in self.model.named_parameters():  # the devices run a model that has no optimizer
@@ -235,17 +258,19 @@ class _OffloadedModelWorker(Worker):
         """Clip the gradients in host memory, and step the optimizer and its schedule."""
         offloaded = self._offloaded
         optimizer = self._optimizer
-        step = self._offloaded.read_shared_value("step")
+        step = offloaded.read_shared_value("step")
         for name, parameter in self.model.named_parameters():
             parameter.grad = offloaded.gradients[name] if name in step.has_gradient else None
         optimizer.normalize_gradients(1)
         if self.is_update_deterministic:
             optimizer.step()
             return
+        # Continue this model's random stream, and find out whether later updates can run in the background.
         set_global_rng_state(step.rng_states[-1])
         before = peek_random_numbers()
         optimizer.step()
-        if self.is_update_deterministic is None and not (optimizer.scaler and optimizer.scaler.overflowed):
+        was_skipped = optimizer.scaler is not None and optimizer.scaler.overflowed
+        if self.is_update_deterministic is None and not was_skipped:
             self.is_update_deterministic = peek_random_numbers() == before
         step.rng_states.append(get_global_rng_state())
         offloaded.write_shared_value("step", step)

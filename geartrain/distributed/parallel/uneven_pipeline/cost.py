@@ -10,10 +10,11 @@ of the larger size.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cache
-from itertools import accumulate
+from itertools import chain
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ComputeModel, OpCost, Placement, Traffic, TransferSpec, Workload
@@ -60,7 +61,7 @@ class WorkloadStageCostModel:
         self._compute_model = compute_model
         self.batch = batch
         self.num_microbatches = num_microbatches
-        self.microbatch_size = -(-batch // num_microbatches)
+        self.microbatch_size = math.ceil(batch / num_microbatches)
         self.num_blocks = len(workload.blocks)
         self.num_devices = placement.num_workers
         self._parameters_by_blocks: dict[tuple[int, ...], ParameterCount] = {}
@@ -77,19 +78,24 @@ class WorkloadStageCostModel:
 
     def _prefix_sums_by_block(self, layer_values: Sequence[float]) -> list[float]:
         """Return, for each block boundary, the sum of a per-layer quantity over all layers before it."""
-        sums = (sum(layer_values[layer] for layer in layers) for layers in layers_by_block(self.workload))
-        return list(accumulate(sums, initial=0.0))
+        sums = [0.0]
+        for layers in layers_by_block(self.workload):
+            sums.append(sums[-1] + sum(layer_values[layer] for layer in layers))
+        return sums
 
     def _count_parameters(self, blocks: range | tuple[int, ...]) -> ParameterCount:
         """Count the trainable parameters that any of `blocks` uses."""
-        used = (count for users, count in self._parameters_by_blocks.items() if any(user in blocks for user in users))
-        return sum(used, ParameterCount())
+        total = ParameterCount()
+        for users, count in self._parameters_by_blocks.items():
+            if any(user in blocks for user in users):
+                total += count
+        return total
 
     def parameters_by_chunks(self, chunks: Sequence[range]) -> dict[tuple[int, ...], ParameterCount]:
         """Count the trainable parameters by the indices of the chunks that use them. Tied weights have several."""
         counts: dict[tuple[int, ...], ParameterCount] = {(index,): ParameterCount() for index in range(len(chunks))}
         for users, count in self._parameters_by_blocks.items():
-            key = tuple(index for index, blocks in enumerate(chunks) if any(user in blocks for user in users))
+            key = tuple(index for index, blocks in enumerate(chunks) if not set(users).isdisjoint(blocks))
             counts[key] = counts.get(key, ParameterCount()) + count
         return counts
 
@@ -107,9 +113,10 @@ class WorkloadStageCostModel:
         return self._prefix_sums_by_block(times.forward), self._prefix_sums_by_block(times.backward)
 
     def _compute_memory_bound_time(self, nbytes: int, num_kernels: int, ranks: Ranks) -> float:
+        if not nbytes:
+            return 0.0
         cost = OpCost("copy", 0.0, nbytes, self.workload.dtype, num_kernels)
-        times = (cost_terms.op_time(cost, self.placement, rank, self._compute_model) for rank in ranks)
-        return max(times) if nbytes else 0.0
+        return max(cost_terms.op_time(cost, self.placement, rank, self._compute_model) for rank in ranks)
 
     def elementwise_time(self, parameters: ParameterCount, accesses: int, ranks: Ranks) -> float:
         """Return the time of one kernel per parameter that reads or writes `accesses` tensors of its size."""
@@ -121,10 +128,11 @@ class WorkloadStageCostModel:
         samples = self.max_samples_per_replica(ranks)
         times = []
         for rank in self.representative_ranks(ranks):
-            forward, backward = (
-                (cumulative[blocks.stop] - cumulative[blocks.start]) / self.placement.speed(rank)
-                for cumulative in self._cumulative_times(rank, samples)
-            )
+            forward_sums, backward_sums = self._cumulative_times(rank, samples)
+            speed = self.placement.speed(rank)
+            forward = (forward_sums[blocks.stop] - forward_sums[blocks.start]) / speed
+            backward = (backward_sums[blocks.stop] - backward_sums[blocks.start]) / speed
+            # A chunk clones the activations that it receives and sends. A copy reads and writes each byte.
             input_copy = self._memory_bound_time(2 * samples * self.boundary_activation_bytes(blocks.start), 1, (rank,))
             output_copy = self._memory_bound_time(2 * samples * self.boundary_activation_bytes(blocks.stop), 1, (rank,))
             times.append((forward + input_copy + output_copy, backward + input_copy))
@@ -133,6 +141,7 @@ class WorkloadStageCostModel:
     def compute_times(self, blocks: range, ranks: Ranks) -> tuple[float, float]:
         """Return the mean forward and backward time of a micro-batch if gradients accumulate over the whole step."""
         forward, backward = self.forward_backward_times(blocks, ranks)
+        # Every micro-batch but the first adds to the gradients: two reads and one write.
         accumulation = self.elementwise_time(self.count_parameters(blocks), 3, ranks)
         return forward, backward + accumulation * (1 - 1 / self.num_microbatches)
 
@@ -140,22 +149,26 @@ class WorkloadStageCostModel:
         """Return the time of an optimizer step, including the copy of the gradients into an all-reduce buffer."""
         numel = parameters.numel
         tensors = parameters.tensors
-        step = max(
-            cost_terms.update_time(self.placement, rank, numel, tensors, self.workload, self._compute_model)
-            for rank in self.representative_ranks(ranks)
-        )
-        return step + (self.elementwise_time(ParameterCount(numel, 1), 2, ranks) if len(ranks) > 1 else 0.0)
+        seconds = 0.0
+        for rank in self.representative_ranks(ranks):
+            update = cost_terms.update_time(self.placement, rank, numel, tensors, self.workload, self._compute_model)
+            seconds = max(seconds, update)
+        if len(ranks) > 1:
+            seconds += self.elementwise_time(ParameterCount(numel, 1), 2, ranks)
+        return seconds
 
     def max_samples_per_replica(self, ranks: Ranks) -> int:
         """Return the largest number of samples that one of the replicas `ranks` gets from a micro-batch."""
-        return -(-self.microbatch_size // len(ranks))
+        return math.ceil(self.microbatch_size / len(ranks))
 
     # Communication
 
     def boundary_activation_bytes(self, cut: int) -> int:
         """Return the activation bytes per sample that enter block `cut`; 0 at either end of the model."""
+        if not 0 < cut < self.num_blocks:
+            return 0
         block = self.workload.blocks[cut - 1]
-        return block.numel * block.element_size if 0 < cut < self.num_blocks else 0
+        return block.numel * block.element_size
 
     def _boundary_messages(
         self, cut: int, senders: Ranks, receivers: Ranks, samples: int, frozen: bool
@@ -168,9 +181,13 @@ class WorkloadStageCostModel:
             sender = senders[transfer.sender]
             receiver = receivers[transfer.receiver]
             nbytes = transfer.samples * self.boundary_activation_bytes(cut)
-            if sender != receiver:
-                activations.append((sender, receiver, nbytes))
-                gradients.append((receiver, sender, LOSS_SUMS_SPEC.nbytes + (nbytes if needs_gradients else 0)))
+            if sender == receiver:
+                continue
+            gradient_bytes = LOSS_SUMS_SPEC.nbytes
+            if needs_gradients:
+                gradient_bytes += nbytes
+            activations.append((sender, receiver, nbytes))
+            gradients.append((receiver, sender, gradient_bytes))
         return activations, gradients
 
     def stage_transfer_times(
@@ -184,7 +201,9 @@ class WorkloadStageCostModel:
         if not activations:
             return StageTransferTimes()
         latency = max(self.placement.route(source, target).latency for source, target, _ in activations)
-        forward, backward = (transfer_time(self.placement, messages) - latency for messages in (activations, gradients))
+        # Latency delays a message without occupying the channel, so the schedule counts it separately.
+        forward = transfer_time(self.placement, activations) - latency
+        backward = transfer_time(self.placement, gradients) - latency
         return StageTransferTimes(forward, backward, latency)
 
     def boundary_traffic(self, cut: int, senders: Ranks, receivers: Ranks, frozen: bool = False) -> list[Traffic]:
@@ -222,27 +241,34 @@ class WorkloadStageCostModel:
 
     def activation_memory(self, blocks: range, ranks: Ranks) -> float:
         """Return the bytes that a replica saves for the backward pass of one micro-batch."""
-        return self.max_samples_per_replica(ranks) * (
-            self._activation_bytes[blocks.stop] - self._activation_bytes[blocks.start]
-        )
+        bytes_per_sample = self._activation_bytes[blocks.stop] - self._activation_bytes[blocks.start]
+        return self.max_samples_per_replica(ranks) * bytes_per_sample
 
     def memory(self, chunks: Iterable[range], ranks: Ranks, activations: float) -> dict[str, int]:
         """Return a rank's memory by category if it holds the pipeline `chunks` and `activations` bytes for backward."""
         chunks = list(chunks)
-        blocks = chunks[0] if len(chunks) == 1 else tuple(block for chunk in chunks for block in chunk)
+        blocks: range | tuple[int, ...]
+        if len(chunks) == 1:
+            blocks = chunks[0]  # a range is a faster cache key
+        else:
+            blocks = tuple(chain.from_iterable(chunks))
         nbytes = self.count_parameters(blocks).numel * self.workload.element_size
         frozen_bytes = self.workload.memory.buffers if self.workload.memory else 0
-        boundaries = sum(
-            self.boundary_activation_bytes(chunk.start) + self.boundary_activation_bytes(chunk.stop) for chunk in chunks
-        )
+
+        # The messages of all micro-batches may be in memory at once, since receives are posted early.
+        boundary_bytes = 0
+        for chunk in chunks:
+            boundary_bytes += self.boundary_activation_bytes(chunk.start) + self.boundary_activation_bytes(chunk.stop)
+        message_bytes = self.num_microbatches * self.max_samples_per_replica(ranks) * boundary_bytes
+        bucket_bytes = 0
+        if len(ranks) > 1:  # the all-reduce buffer is allocated after the activations have been freed
+            bucket_bytes = max(0, nbytes - round(activations))
         return {
             "parameters": nbytes + frozen_bytes * len(blocks) // self.num_blocks,
             "gradients": nbytes,
             "optimizer": round(nbytes * self.workload.optimizer_state),
-            "activations": round(activations)
-            + self.num_microbatches * self.max_samples_per_replica(ranks) * boundaries,
-            # The all-reduce buffer is allocated after the activations have been freed.
-            "buckets": max(0, nbytes - round(activations)) if len(ranks) > 1 else 0,
+            "activations": round(activations) + message_bytes,
+            "buckets": bucket_bytes,
         }
 
     def excess_memory(self, memory: dict[str, int], ranks: Ranks) -> float:

@@ -38,26 +38,36 @@ def min_cut_order(bandwidths: BandwidthMatrix) -> tuple[int, ...]:
 
 def _cap_infinite_bandwidths(bandwidths: BandwidthMatrix) -> list[list[float]]:
     """Replace infinite bandwidths with a value above the sum of all finite ones."""
-    finite = [bandwidth for row in bandwidths for bandwidth in row if math.isfinite(bandwidth)]
-    fastest = len(bandwidths) ** 2 * max(finite, default=1.0) or 1.0
-    return [[bandwidth if math.isfinite(bandwidth) else fastest for bandwidth in row] for row in bandwidths]
+    finite = [value for value in itertools.chain.from_iterable(bandwidths) if math.isfinite(value)]
+    cap = len(bandwidths) ** 2 * max(finite, default=1.0)
+    if cap == 0:
+        cap = 1.0
+    capped = []
+    for row in bandwidths:
+        capped.append([value if math.isfinite(value) else cap for value in row])
+    return capped
 
 
 def _order_by_recursive_min_cut(bandwidths: BandwidthMatrix, devices: tuple[int, ...]) -> tuple[int, ...]:
     pairwise = [bandwidths[a][b] for a, b in itertools.combinations(devices, 2)]
     if len(devices) <= 1 or max(pairwise) - min(pairwise) <= _REL_TOLERANCE * max(pairwise):
         return devices
-    if (
-        len(devices) > _MAX_DEVICES_FOR_EXHAUSTIVE_MIN_CUT
-        and len(groups := _components_without_slowest_links(bandwidths, devices, min(pairwise))) > 1
-    ):
-        return tuple(device for group in groups for device in _order_by_recursive_min_cut(bandwidths, group))
+    if len(devices) > _MAX_DEVICES_FOR_EXHAUSTIVE_MIN_CUT:
+        # The slowest links usually separate whole nodes or racks, which is cheaper to find than a minimum cut.
+        groups = _components_without_slowest_links(bandwidths, devices, min(pairwise))
+        if len(groups) > 1:
+            order: list[int] = []
+            for group in groups:
+                order += _order_by_recursive_min_cut(bandwidths, group)
+            return tuple(order)
+
     first, second = _min_cut(bandwidths, devices)
     left = _order_by_recursive_min_cut(bandwidths, first)
     right = _order_by_recursive_min_cut(bandwidths, second)
-    joined = [(a, b) for a in (left, left[::-1]) for b in (right, right[::-1])]
-    a, b = max(joined, key=lambda pair: bandwidths[pair[0][-1]][pair[1][0]])  # Ties prefer no reversal.
-    return a + b
+    # Reverse either side if a faster link then joins them. Ties prefer no reversal.
+    orders = [left + right, left + right[::-1], left[::-1] + right, left[::-1] + right[::-1]]
+    joint = len(left)
+    return max(orders, key=lambda order: bandwidths[order[joint - 1]][order[joint]])
 
 
 def _components_without_slowest_links(
@@ -67,15 +77,14 @@ def _components_without_slowest_links(
     groups = list[tuple[int, ...]]()
     remaining = list(devices)
     while remaining:
-        component = set[int]()
-        frontier = {remaining[0]}
+        component = {remaining[0]}
+        frontier = [remaining[0]]
         while frontier:
-            component |= frontier
-            frontier = {
-                b
-                for b in remaining
-                if b not in component and any(bandwidths[a][b] > slowest * (1 + _REL_TOLERANCE) for a in frontier)
-            }
+            source = frontier.pop()
+            for target in remaining:
+                if target not in component and bandwidths[source][target] > slowest * (1 + _REL_TOLERANCE):
+                    component.add(target)
+                    frontier.append(target)
         groups.append(tuple(device for device in remaining if device in component))
         remaining = [device for device in remaining if device not in component]
     return groups
@@ -91,13 +100,14 @@ def _min_cut(bandwidths: BandwidthMatrix, devices: tuple[int, ...]) -> tuple[tup
         _, sides = networkx.stoer_wagner(graph)
         first, second = sorted(tuple(sorted(side)) for side in sides)
         return first, second
-    rest = devices[1:]
-    cuts = []
+
+    rest = devices[1:]  # the first side always holds the lowest device, so that no cut is tried twice
+    weights = {}
     for size in range(len(rest)):
         for others in itertools.combinations(rest, size):
             first = (devices[0], *others)
             second = tuple(device for device in devices if device not in first)
-            cuts.append((sum(bandwidths[a][b] for a in first for b in second), first, second))
-    min_weight = min(weight for weight, _, _ in cuts)
-    equal = [(first, second) for weight, first, second in cuts if weight <= min_weight * (1 + _REL_TOLERANCE)]
-    return min(equal, key=lambda sides: (abs(len(sides[0]) - len(sides[1])), sides))
+            weights[first, second] = sum(bandwidths[a][b] for a, b in itertools.product(first, second))
+    limit = min(weights.values()) * (1 + _REL_TOLERANCE)
+    minimum_cuts = [sides for sides, weight in weights.items() if weight <= limit]
+    return min(minimum_cuts, key=lambda sides: (abs(len(sides[0]) - len(sides[1])), sides))

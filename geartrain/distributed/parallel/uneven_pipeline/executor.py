@@ -43,16 +43,21 @@ class TensorChannel:
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         # NCCL runs the operations between two ranks in order, so each direction needs a group of its own.
-        self._groups = [ctx.group(range(ctx.num_workers)) or ctx.workers for _ in range(2)]
+        self._to_lower_ranks = ctx.group(range(ctx.num_workers)) or ctx.workers
+        self._to_higher_ranks = ctx.group(range(ctx.num_workers)) or ctx.workers
         self._sent_to_self: dict[int, list[Tensor]] = {}
+
+    def _group(self, source: int, target: int) -> dist.ProcessGroup:
+        return self._to_higher_ranks if source < target else self._to_lower_ranks
 
     def send(self, tensors: Sequence[Tensor], rank: int, tag: int) -> list[dist.Work]:
         """Start sending `tensors` to `rank`, which may be this one, and return the work handles."""
         if rank == self._ctx.rank:
             self._sent_to_self[tag] = [tensor.detach() for tensor in tensors]
             return []
+        # As bytes, tensors of different dtypes fit in one message.
         parts = [tensor.detach().contiguous().view(-1).view(torch.uint8) for tensor in tensors]
-        return post_send(_cat_unless_single(parts), rank, self._groups[self._ctx.rank < rank], tag)
+        return post_send(_cat_unless_single(parts), rank, self._group(self._ctx.rank, rank), tag)
 
     def post_receive(self, specs: Sequence[Tensor], rank: int, tag: int) -> PendingTensors:
         """Start receiving tensors with the shapes and dtypes of `specs` from `rank`."""
@@ -60,11 +65,12 @@ class TensorChannel:
             return lambda: self._sent_to_self.pop(tag)
         sizes = [spec.nbytes for spec in specs]
         buffer = torch.empty(sum(sizes), dtype=torch.uint8, device=self._ctx.device)
-        works = post_recv(buffer, rank, self._groups[rank < self._ctx.rank], tag)
+        works = post_recv(buffer, rank, self._group(rank, self._ctx.rank), tag)
 
         def wait() -> list[Tensor]:
             wait_all(works)
-            return list(map(_view_bytes_as, torch.split(buffer, sizes), specs))
+            parts = torch.split(buffer, sizes)
+            return [_view_bytes_as(part, spec) for part, spec in zip(parts, specs, strict=True)]
 
         return wait
 
@@ -88,7 +94,12 @@ class PipelineRankResources:
 
 @dataclass
 class _MicrobatchShardState:
-    """The state of one model chunk's forward and backward pass on one shard of a micro-batch."""
+    """The state of one model chunk's forward and backward pass on one shard of a micro-batch.
+
+    Attributes:
+        samples: Positions of the shard's samples in the global batch.
+        pending: Posted receives: of the input activations before forward, and of the output gradients after it.
+    """
 
     chunk: int
     microbatch: int
@@ -103,6 +114,19 @@ class _MicrobatchShardState:
         if samples == self.samples:
             return list(tensors)
         return [tensor.narrow(0, samples.start - self.samples.start, len(samples)) for tensor in tensors]
+
+
+@dataclass(frozen=True)
+class _Peer:
+    """A replica of an adjacent chunk, and the samples that it has in common with a shard."""
+
+    rank: int
+    samples: range
+    activation_tag: int
+
+    @property
+    def gradient_tag(self) -> int:
+        return self.activation_tag + 1
 
 
 class PipelineStepExecutor:
@@ -123,26 +147,31 @@ class PipelineStepExecutor:
     ):
         self._pipeline = pipeline
         self._stage = pipeline.stage
+        self._channel = pipeline.channel
         self._seed = seed
         self._step_index = step_index
         self.batch_size = batch.num_samples
         self.microbatches = split_sample_ranges(batch.num_samples, min(num_microbatches, batch.num_samples))
-        self._shards = [
-            _assign_samples_to_replicas(span, self._stage.layout, self._stage.can_rebatch) for span in self.microbatches
-        ]
+        # Indexed by micro-batch and chunk. It covers all ranks, so that each can work out who its peers are.
+        self._shards = []
+        for samples in self.microbatches:
+            self._shards.append(_assign_samples_to_replicas(samples, self._stage.layout, self._stage.can_rebatch))
         if self._stage.task.sync_batch_norm:
             self._check_sync_batch_norm_alignment()
         self._sends: list[dist.Work] = []
-        self._passes = {
-            (chunk, microbatch): list(self._start_microbatch_shards(chunk, microbatch, batch))
-            for microbatch in range(len(self.microbatches))
-            for chunk in pipeline.chunks
-        }
+        # All receives of activations are posted now, so that they can arrive while this rank computes.
+        self._passes: dict[tuple[int, int], list[_MicrobatchShardState]] = {}
+        for microbatch in range(len(self.microbatches)):
+            for chunk in pipeline.chunks:
+                self._passes[chunk, microbatch] = list(self._start_microbatch_shards(chunk, microbatch, batch))
 
     @property
     def num_local_samples(self) -> int:
         """The number of samples of the global batch that this rank processes."""
-        return sum(map(len, {shard.samples for shards in self._passes.values() for shard in shards}))
+        distinct: set[range] = set()  # the chunks of one rank process the same samples
+        for shards in self._passes.values():
+            distinct.update(shard.samples for shard in shards)
+        return sum(len(samples) for samples in distinct)
 
     def forward(self, chunk: int, microbatch: int) -> None:
         """Wait for a pipeline chunk's input activations, run it, and start sending its outputs."""
@@ -210,27 +239,26 @@ class PipelineStepExecutor:
         for rank, samples in self._shards[microbatch][chunk]:
             if rank != ctx.rank:
                 continue
-            shard = _MicrobatchShardState(
-                chunk, microbatch, samples, batch.slice(samples.start, samples.stop).to(ctx.device)
-            )
-            specs = self._stage.input_specs(chunk, shard.batch) if chunk else []
-            for peer, common, tag in self._peers_sharing_samples(shard, chunk - 1):
-                shard.pending.append(
-                    self._pipeline.channel.post_receive(shard.select_samples(specs, common), peer, tag)
-                )
+            shard_batch = batch.slice(samples.start, samples.stop).to(ctx.device)
+            shard = _MicrobatchShardState(chunk, microbatch, samples, shard_batch)
+            if chunk > 0:
+                specs = self._stage.input_specs(chunk, shard_batch)
+                for peer in self._peers(shard, chunk - 1):
+                    peer_specs = shard.select_samples(specs, peer.samples)
+                    shard.pending.append(self._channel.post_receive(peer_specs, peer.rank, peer.activation_tag))
             yield shard
 
-    def _peers_sharing_samples(self, shard: _MicrobatchShardState, peer_chunk: int) -> Iterator[tuple[int, range, int]]:
-        """Yield `(rank, shared samples, message tag)` for adjacent-stage replicas that share samples with `shard`.
-
-        Activations are sent with that tag, and their gradients with the next one.
-        """
+    def _peers(self, shard: _MicrobatchShardState, peer_chunk: int) -> Iterator[_Peer]:
+        """Yield the replicas of an adjacent chunk that have samples in common with `shard`."""
         if peer_chunk < 0:
             return
+        # Both sides derive the same tag from the step, the boundary between the chunks and the first common sample.
         boundary = self._step_index * len(self._stage.layout.ranks) + min(shard.chunk, peer_chunk)
         for rank, samples in self._shards[shard.microbatch][peer_chunk]:
-            if common := range(max(samples.start, shard.samples.start), min(samples.stop, shard.samples.stop)):
-                yield rank, common, 2 * (boundary * self.batch_size + common.start) % _NUM_TAGS
+            common = range(max(samples.start, shard.samples.start), min(samples.stop, shard.samples.stop))
+            if common:
+                tag = 2 * (boundary * self.batch_size + common.start) % _NUM_TAGS
+                yield _Peer(rank, common, tag)
 
     def _inputs_requiring_grad(self, inputs: Sequence[Tensor], chunk: int, batch: Batch) -> list[Tensor]:
         """Return the input activations of a pipeline chunk whose gradients go back to the previous chunk."""
@@ -248,34 +276,43 @@ class PipelineStepExecutor:
     def _send_activations(self, shard: _MicrobatchShardState, outputs: Sequence[Tensor]) -> None:
         """Start sending output activations to the next pipeline chunk, and receiving their gradients."""
         differentiable = self._inputs_requiring_grad(outputs, shard.chunk + 1, shard.batch)
-        for peer, common, tag in self._peers_sharing_samples(shard, shard.chunk + 1):
-            self._sends += self._pipeline.channel.send(shard.select_samples(outputs, common), peer, tag)
-            specs = [LOSS_SUMS_SPEC, *shard.select_samples(differentiable, common)]
-            shard.pending.append(self._pipeline.channel.post_receive(specs, peer, tag + 1))
+        for peer in self._peers(shard, shard.chunk + 1):
+            self._sends += self._channel.send(
+                shard.select_samples(outputs, peer.samples), peer.rank, peer.activation_tag
+            )
+            specs = [LOSS_SUMS_SPEC, *shard.select_samples(differentiable, peer.samples)]
+            shard.pending.append(self._channel.post_receive(specs, peer.rank, peer.gradient_tag))
 
     def _backward_from_next_chunk(self, shard: _MicrobatchShardState, outputs: Sequence[Tensor]) -> LossSums:
-        sums, *gradient_parts = zip(*_wait_for_tensors(shard.pending), strict=True)
+        # Each peer sends its loss statistics, followed by its samples' part of every gradient.
+        messages = _wait_for_tensors(shard.pending)
         roots = []
         gradients = []
         differentiable = self._inputs_requiring_grad(outputs, shard.chunk + 1, shard.batch)
-        for output, parts in zip(differentiable, gradient_parts, strict=True):
+        for index, output in enumerate(differentiable, start=1):
             if output.requires_grad:
                 roots.append(output)
-                gradients.append(_cat_unless_single(parts))
-        total = sum(map(LossSums.from_tensor, sums), LossSums())
+                gradients.append(_cat_unless_single([message[index] for message in messages]))
+        total = LossSums()
+        for message in messages:
+            total += LossSums.from_tensor(message[0])
         torch.autograd.backward(roots, gradients)
         return total
 
     def _send_gradients(self, shard: _MicrobatchShardState, sums: LossSums) -> None:
         gradients = []
         for tensor in shard.inputs:
-            if tensor.requires_grad:
-                gradients.append(torch.zeros_like(tensor) if tensor.grad is None else tensor.grad)
-                tensor.grad = None
-        for peer, common, tag in self._peers_sharing_samples(shard, shard.chunk - 1):
-            peer_sums = sums * (len(common) / len(shard.samples))  # so that they still add up over the peers
-            message = [peer_sums.to_tensor(self._pipeline.ctx.device), *shard.select_samples(gradients, common)]
-            self._sends += self._pipeline.channel.send(message, peer, tag + 1)
+            if not tensor.requires_grad:
+                continue
+            if tensor.grad is None:  # the peer has posted a receive of a fixed size
+                gradients.append(torch.zeros_like(tensor))
+            else:
+                gradients.append(tensor.grad)
+            tensor.grad = None
+        for peer in self._peers(shard, shard.chunk - 1):
+            peer_sums = sums * (len(peer.samples) / len(shard.samples))  # so that they still add up over the peers
+            message = [peer_sums.to_tensor(self._pipeline.ctx.device), *shard.select_samples(gradients, peer.samples)]
+            self._sends += self._channel.send(message, peer.rank, peer.gradient_tag)
 
 
 @lru_cache(maxsize=256)
@@ -287,7 +324,10 @@ def _assign_samples_to_replicas(
     If activations cannot be sliced and concatenated, all chunks get the same shards, and a rank may run several.
     """
     shares = [split_sample_ranges(len(samples), len(ranks)) for ranks in layout.ranks]
-    common_bounds = set() if can_rebatch else {share.start for chunk_shares in shares for share in chunk_shares}
+    common_bounds: set[int] = set()
+    if not can_rebatch:
+        for chunk_shares in shares:
+            common_bounds.update(share.start for share in chunk_shares)
     shards: list[list[tuple[int, range]]] = [[] for _ in shares]
     for chunk, ranks in enumerate(layout.ranks):
         for rank, share in zip(ranks, shares[chunk], strict=True):
@@ -314,5 +354,6 @@ def _cat_unless_single(parts: Sequence[Tensor]) -> Tensor:
 
 
 def _view_bytes_as(data: Tensor, spec: Tensor) -> Tensor:
-    aligned = data.clone() if data.storage_offset() % spec.element_size() else data
-    return aligned.view(spec.dtype).view(spec.shape)
+    if data.storage_offset() % spec.element_size():  # `view` needs an offset that is aligned for the dtype
+        data = data.clone()
+    return data.view(spec.dtype).view(spec.shape)

@@ -31,11 +31,15 @@ class LossSums:
 
     @classmethod
     def from_loss(cls, loss: BatchLoss) -> LossSums:
-        return cls() if loss.mean.is_meta else cls(loss.mean.item() * loss.weight, loss.weight, loss.items or 0.0)
+        if loss.mean.is_meta:  # a timing-only simulation
+            return cls()
+        return cls(loss.mean.item() * loss.weight, loss.weight, loss.items or 0.0)
 
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> LossSums:
-        return cls() if tensor.is_meta else cls(*tensor.tolist())
+        if tensor.is_meta:
+            return cls()
+        return cls(*tensor.tolist())
 
     def to_tensor(self, device: torch.device, dtype: torch.dtype = torch.float64) -> Tensor:
         return torch.tensor([self.weighted_loss, self.weight, self.items], dtype=dtype, device=device)
@@ -70,6 +74,7 @@ class ReplicatedParameters:
         if self._group is None:
             return sums
         dtypes = [parameter.dtype for parameter in self.parameters]
+        # The sums ride along with the gradients of their dtype. Sixteen bits would be too coarse for them.
         sums_dtype = torch.float64 if torch.float64 in dtypes else torch.float32
         unused = [parameter for parameter in self.parameters if parameter.grad is None]
         for dtype in dict.fromkeys([*dtypes, sums_dtype]):
@@ -90,10 +95,13 @@ class ReplicatedParameters:
 
 def _flatten_gradient(parameter: Tensor) -> Tensor:
     """Return the flattened gradient, or -0.0 if it is None, so that a sum of -0.0 shows that no rank had one."""
-    gradient = torch.full_like(parameter, -0.0) if parameter.grad is None else parameter.grad.to_dense()
-    return gradient.reshape(-1)
+    if parameter.grad is None:
+        return torch.full_like(parameter, -0.0).reshape(-1)
+    return parameter.grad.to_dense().reshape(-1)
 
 
 def _match_parameter_strides(parameter: Tensor, gradient: Tensor) -> Tensor:
     """Return `gradient` with the parameter's strides, which fused optimizers need for channels-last weights."""
-    return gradient if parameter.is_contiguous() else torch.empty_like(parameter).copy_(gradient)
+    if parameter.is_contiguous():
+        return gradient
+    return torch.empty_like(parameter).copy_(gradient)

@@ -20,7 +20,7 @@ from __future__ import annotations
 import heapq
 from collections import defaultdict
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable, ScheduleOp
@@ -44,6 +44,12 @@ class StageTransferTimes:
     forward: float = 0.0
     backward: float = 0.0
     latency: float = 0.0
+
+    def busy_time(self, duplex: bool) -> float:
+        """Return the seconds for which a micro-batch occupies the channel, or its busier direction if `duplex`."""
+        if duplex:
+            return max(self.forward, self.backward)
+        return self.forward + self.backward
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,18 +75,12 @@ class MicrobatchTimes:
         stages = len(self.all_reduce_times)
         work = [f + b for f, b in zip(self.forward, self.backward, strict=True)]
         busiest = [sum(work[stage::stages]) for stage in range(stages)]
-        combine = max if self.duplex else _half_duplex_time
-        return max(*busiest, *(combine(c.forward, c.backward) for c in self.channels), 0.0)
+        busiest += [channel.busy_time(self.duplex) for channel in self.channels]
+        return max(*busiest, 0.0)
 
     def makespan_bound(self, num_microbatches: int) -> float:
-        """Return an upper bound in seconds on a list-scheduled pipeline step, with one chunk per stage and no
-        latency.
-        """
+        """Return an upper bound in seconds on a list-scheduled step, with one chunk per stage and no latency."""
         return (num_microbatches + 4 * len(self.all_reduce_times) - 4) * self.bottleneck + max(self.all_reduce_times)
-
-
-def _half_duplex_time(forward: float, backward: float) -> float:
-    return forward + backward
 
 
 class PassTimeInterval(NamedTuple):
@@ -128,117 +128,151 @@ def simulate_schedule_timeline(table: PipelineScheduleTable, times: MicrobatchTi
     return _ScheduleSimulation(times, table.num_microbatches, table).timeline()
 
 
-class _ScheduleSimulation:
-    """Discrete-event simulation of one pipeline step.
+class _ChainOp(NamedTuple):
+    """A pass or a transfer in the chain that every micro-batch goes through.
 
-    In its methods, `k` indexes the sequence of forward passes, transfers and backward passes that each micro-batch goes
-    through.
+    Attributes:
+        seconds: How long it occupies `resource`.
+        latency: The further delay until the next op of the chain is ready.
+        kind: The kind of pass, or None for a transfer.
     """
+
+    resource: StageOrLinkId
+    seconds: float
+    latency: float = 0.0
+    kind: Literal["F", "B"] | None = None
+    chunk: int = 0
+
+
+def _microbatch_chain(times: MicrobatchTimes) -> list[_ChainOp]:
+    """Return the ops of one micro-batch in order: forward through all chunks, and backward through them again."""
+    num_stages = len(times.all_reduce_times)
+    num_chunks = len(times.forward)
+
+    def link(source_chunk: int, target_chunk: int) -> StageOrLinkId:
+        source = source_chunk % num_stages
+        target = target_chunk % num_stages
+        if times.duplex:
+            return (source, target)
+        return (min(source, target), max(source, target))
+
+    chain = []
+    for chunk in range(num_chunks):
+        chain.append(_ChainOp((chunk % num_stages,), times.forward[chunk], kind="F", chunk=chunk))
+        if chunk + 1 < num_chunks:
+            channel = times.channels[chunk]
+            chain.append(_ChainOp(link(chunk, chunk + 1), channel.forward, channel.latency))
+    for chunk in reversed(range(num_chunks)):
+        chain.append(_ChainOp((chunk % num_stages,), times.backward[chunk], kind="B", chunk=chunk))
+        if chunk > 0:
+            channel = times.channels[chunk - 1]
+            chain.append(_ChainOp(link(chunk, chunk - 1), channel.backward, channel.latency))
+    return chain
+
+
+class _Task(NamedTuple):
+    """One micro-batch's op at `position` in the chain."""
+
+    microbatch: int
+    position: int
+
+
+class _Event(NamedTuple):
+    """The moment at which a task becomes ready or ends. `number` keeps simultaneous events in order of creation."""
+
+    time: float
+    number: int
+    kind: Literal["ready", "end"]
+    task: _Task
+
+
+class _ScheduleSimulation:
+    """Discrete-event simulation of one pipeline step, which follows `table` or, without one, schedules greedily."""
 
     def __init__(self, times: MicrobatchTimes, num_microbatches: int, table: PipelineScheduleTable | None) -> None:
         self._times = times
         self._num_microbatches = num_microbatches
         self._table = table
-        self._num_chunks = len(times.forward)
-        self._stages = len(times.all_reduce_times)
-        self._length = 4 * self._num_chunks - 2
-        self._ready: dict[StageOrLinkId, list[tuple[int, int]]] = defaultdict(
-            list
-        )  # (micro-batch, k), first come first
+        self._chain = _microbatch_chain(times)
+        self._ready: dict[StageOrLinkId, list[_Task]] = defaultdict(list)  # in order of arrival
         self._busy: set[StageOrLinkId] = set()
-        self._events: list[tuple[float, int, bool, int, int]] = []  # time, number, frees or arrives, micro-batch, k
-        self._cursors = [0] * self._stages
-        self._intervals: list[list[PassTimeInterval]] = [[] for _ in range(self._stages)]
-        self._sequence = 0
+        self._events: list[_Event] = []  # a heap
+        self._num_events = 0
+        self._intervals: list[list[PassTimeInterval]] = [[] for _ in times.all_reduce_times]
 
     def timeline(self) -> PipelineTimeline:
         for microbatch in range(self._num_microbatches):
-            self._ready[self._stage_or_link_for_op(0)].append((microbatch, 0))
-        now = 0.0
-        self._start_ready_ops(now)
+            self._ready[self._chain[0].resource].append(_Task(microbatch, 0))
+        self._start_ready_tasks(0.0)
         while self._events:
-            now = self._events[0][0]
-            while self._events and self._events[0][0] == now:
-                self._handle_event(*heapq.heappop(self._events)[2:])
-            self._start_ready_ops(now)
-        rows = tuple(tuple(interval.op for interval in row) for row in self._intervals)
-        if any(len(row) != 2 * self._num_microbatches * self._num_chunks // self._stages for row in rows):
-            raise StrategyError("this pipeline schedule deadlocks (see PipelineScheduleTable.check)")
-        ends = tuple(
-            row[-1].end + all_reduce_time
-            for row, all_reduce_time in zip(self._intervals, self._times.all_reduce_times, strict=True)
+            now = self._events[0].time
+            # Handle all simultaneous events first, so that a resource chooses among everything that is ready by now.
+            while self._events and self._events[0].time == now:
+                self._handle_event(heapq.heappop(self._events))
+            self._start_ready_tasks(now)
+
+        num_chunks = len(self._times.forward)
+        passes_per_stage = 2 * self._num_microbatches * num_chunks // len(self._intervals)
+        ops_by_stage = []
+        end_times = []
+        for intervals, all_reduce_time in zip(self._intervals, self._times.all_reduce_times, strict=True):
+            if len(intervals) != passes_per_stage:
+                raise StrategyError("this pipeline schedule deadlocks (see PipelineScheduleTable.check)")
+            ops_by_stage.append(tuple(interval.op for interval in intervals))
+            end_times.append(intervals[-1].end + all_reduce_time)
+        return PipelineTimeline(
+            intervals=tuple(tuple(intervals) for intervals in self._intervals),
+            stage_end_times=tuple(end_times),
+            schedule_table=PipelineScheduleTable(tuple(ops_by_stage), num_chunks, self._num_microbatches),
         )
-        intervals = tuple(map(tuple, self._intervals))
-        return PipelineTimeline(intervals, ends, PipelineScheduleTable(rows, self._num_chunks, self._num_microbatches))
 
-    def _handle_event(self, frees: bool, microbatch: int, k: int) -> None:
-        if frees:
-            self._busy.discard(self._stage_or_link_for_op(k))
-        elif k < self._length:
-            self._ready[self._stage_or_link_for_op(k)].append((microbatch, k))
+    def _handle_event(self, event: _Event) -> None:
+        resource = self._chain[event.task.position].resource
+        if event.kind == "end":
+            self._busy.discard(resource)
+        else:
+            self._ready[resource].append(event.task)
 
-    def _start_ready_ops(self, now: float) -> None:
-        for resource in list(self._ready):
-            if resource not in self._busy and (chosen := self._choose_next_op(resource)) is not None:
-                self._ready[resource].remove(chosen)
+    def _start_ready_tasks(self, now: float) -> None:
+        for resource, ready in self._ready.items():
+            if resource in self._busy or not ready:
+                continue
+            task = self._choose_task(resource, ready)
+            if task is not None:
+                ready.remove(task)
                 self._busy.add(resource)
-                self._start_op(now, *chosen)
+                self._start_task(task, now)
 
-    def _choose_next_op(self, resource: StageOrLinkId) -> tuple[int, int] | None:
-        ready = self._ready[resource]
+    def _choose_task(self, resource: StageOrLinkId, ready: list[_Task]) -> _Task | None:
+        """Return the task that an idle resource starts, or None if its schedule makes it wait for another."""
         if self._table is None:
-            return min(ready, key=lambda entry: (-entry[1], entry[0]), default=None)
-        if len(resource) == 2:
-            return ready[0] if ready else None
-        row = self._table.ops_by_stage[resource[0]]
-        cursor = self._cursors[resource[0]]
-        if cursor == len(row):
+            return min(ready, key=lambda task: (-task.position, task.microbatch))
+        is_link = len(resource) == 2
+        if is_link:
+            return ready[0]
+        (stage,) = resource
+        ops = self._table.ops_by_stage[stage]
+        num_started = len(self._intervals[stage])
+        if num_started == len(ops):
             return None
-        next_op = (row[cursor].microbatch, self._op_index_in_microbatch(row[cursor]))
-        return next_op if next_op in ready else None
+        op = ops[num_started]
+        # Passes alternate with transfers, and backward mirrors forward.
+        if op.kind == "F":
+            task = _Task(op.microbatch, 2 * op.chunk)
+        else:
+            task = _Task(op.microbatch, len(self._chain) - 1 - 2 * op.chunk)
+        return task if task in ready else None
 
-    def _start_op(self, now: float, microbatch: int, k: int) -> None:
-        seconds, latency = self._op_duration(k)
-        end = now + seconds
-        op = self._compute_op_at_index(microbatch, k)
-        if op is not None:
-            stage = op.chunk % self._stages
-            self._cursors[stage] += 1
-            self._intervals[stage].append(PassTimeInterval(now, end, op))
-        self._push_event(end, True, microbatch, k)
-        self._push_event(end + latency, False, microbatch, k + 1)
+    def _start_task(self, task: _Task, now: float) -> None:
+        op = self._chain[task.position]
+        end = now + op.seconds
+        if op.kind is not None:
+            (stage,) = op.resource
+            self._intervals[stage].append(PassTimeInterval(now, end, ScheduleOp(op.kind, op.chunk, task.microbatch)))
+        self._push_event(end, "end", task)
+        if task.position + 1 < len(self._chain):
+            self._push_event(end + op.latency, "ready", _Task(task.microbatch, task.position + 1))
 
-    def _push_event(self, time: float, frees: bool, microbatch: int, k: int) -> None:
-        heapq.heappush(self._events, (time, self._sequence, frees, microbatch, k))
-        self._sequence += 1
-
-    def _op_duration(self, k: int) -> tuple[float, float]:
-        chunk, forward = self._chunk_and_direction(k)
-        if k % 2 == (0 if forward else 1):
-            return (self._times.forward if forward else self._times.backward)[chunk], 0.0
-        channel = self._times.channels[chunk]
-        return (channel.forward if forward else channel.backward), channel.latency
-
-    def _chunk_and_direction(self, k: int) -> tuple[int, bool]:
-        """Return `(model chunk, is_forward)` of a micro-batch's `k`-th op. A transfer maps to its earlier chunk."""
-        if k <= 2 * self._num_chunks - 2:
-            return k // 2, True
-        return (self._length - 1 - k) // 2, False
-
-    def _stage_or_link_for_op(self, k: int) -> StageOrLinkId:
-        chunk, forward = self._chunk_and_direction(k)
-        if k % 2 == (0 if forward else 1):
-            return (chunk % self._stages,)
-        pair = (chunk % self._stages, (chunk + 1) % self._stages)
-        if not self._times.duplex:
-            return (min(pair), max(pair))
-        return pair if forward else pair[::-1]
-
-    def _compute_op_at_index(self, microbatch: int, k: int) -> ScheduleOp | None:
-        chunk, forward = self._chunk_and_direction(k)
-        if k % 2 != (0 if forward else 1):
-            return None
-        return ScheduleOp("F" if forward else "B", chunk, microbatch)
-
-    def _op_index_in_microbatch(self, op: ScheduleOp) -> int:
-        return 2 * op.chunk if op.kind == "F" else self._length - 1 - 2 * op.chunk
+    def _push_event(self, time: float, kind: Literal["ready", "end"], task: _Task) -> None:
+        heapq.heappush(self._events, _Event(time, self._num_events, kind, task))
+        self._num_events += 1

@@ -15,6 +15,7 @@ Source: Luo et al., 2022, arXiv 2204.10562, as recalled. The Pareto front replac
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -93,21 +94,21 @@ class HomogeneousStageCostModel:
         return len(self.bandwidths)
 
     def compute_times(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float]:
-        return (
-            sum(self.forward[block] for block in blocks) / len(ranks),
-            sum(self.backward[block] for block in blocks) / len(ranks),
-        )
+        forward = sum(self.forward[block] for block in blocks)
+        backward = sum(self.backward[block] for block in blocks)
+        return forward / len(ranks), backward / len(ranks)
 
     def stage_transfer_times(
         self, cut: int, senders: tuple[int, ...], receivers: tuple[int, ...]
     ) -> StageTransferTimes:
-        bandwidth = len(senders) * len(receivers) * min(self.bandwidths[a][b] for a in senders for b in receivers)
+        slowest = min(self.bandwidths[a][b] for a, b in itertools.product(senders, receivers))
+        bandwidth = len(senders) * len(receivers) * slowest
         return StageTransferTimes(self.activations[cut - 1] / bandwidth, self.gradients[cut - 1] / bandwidth)
 
     def all_reduce_time(self, blocks: range, ranks: tuple[int, ...]) -> float:
         if len(ranks) == 1:
             return 0.0
-        bandwidth = min(self.bandwidths[a][b] for a in ranks for b in ranks if a != b)
+        bandwidth = min(self.bandwidths[a][b] for a, b in itertools.permutations(ranks, 2))
         return 2 * (len(ranks) - 1) / len(ranks) * sum(self.parameters[block] for block in blocks) / bandwidth
 
     def stage_fits(self, blocks: range, ranks: tuple[int, ...]) -> bool:
@@ -126,7 +127,9 @@ class _PartialPlan:
 
     def stages(self) -> tuple[StageAssignment, ...]:
         last = StageAssignment(blocks_per_chunk=(len(self.blocks),), ranks=tuple(sorted(self.ranks)))
-        return (*(self.previous.stages() if self.previous else ()), last)
+        if self.previous is None:
+            return (last,)
+        return (*self.previous.stages(), last)
 
 
 def partition_stages(
@@ -149,10 +152,10 @@ def partition_stages(
         StrategyError: If no plan is feasible.
     """
     search = _PartitionSearch(costs, order, replicate)
-    used = range(num_stages if allow_idle else len(order), len(order) + 1)
-    candidates = [
-        candidate for devices in used for candidate in search.candidate_plans(costs.num_blocks, num_stages, devices)
-    ]
+    fewest_devices = num_stages if allow_idle else len(order)
+    candidates = []
+    for devices in range(fewest_devices, len(order) + 1):
+        candidates += search.candidate_plans(costs.num_blocks, num_stages, devices)
     if not candidates:
         raise StrategyError(
             f"cannot place a model of {costs.num_blocks} block(s) on {costs.num_devices} device(s) in {num_stages} "
@@ -165,51 +168,59 @@ def partition_stages(
 
 
 class _PartitionSearch:
+    """The dynamic program of the module docstring, as a recursion with cached results."""
+
     def __init__(self, costs: StageCostModel, order: Sequence[int], replicate: bool) -> None:
         self._costs = costs
         self._order = tuple(order)
         self._replicate = replicate
-        self._last = functools.cache(self._last_stage_candidates)
-        self._channel = functools.cache(costs.stage_transfer_times)
-        self._stage = functools.cache(self._stage_cost)
+        self._cached_front = functools.cache(self._front)
+        self._cached_transfer_times = functools.cache(costs.stage_transfer_times)
+        self._cached_stage_cost = functools.cache(self._stage_cost)
 
     def candidate_plans(self, blocks: int, stages: int, devices: int) -> list[_PartialPlan]:
         """Return the best ways to place the first `blocks` blocks on the first `devices` devices in `stages` stages.
 
         The result holds a Pareto front for each replica count of the last stage.
         """
-        return [
-            candidate
-            for r in self._allowed_replica_counts(devices)
-            for candidate in self._last(blocks, stages, r, devices)
-        ]
+        max_replicas = devices if self._replicate else min(1, devices)
+        candidates = []
+        for replicas in range(1, max_replicas + 1):
+            candidates += self._cached_front(blocks, stages, replicas, devices)
+        return candidates
 
-    def _allowed_replica_counts(self, devices: int) -> range:
-        return range(1, devices + 1) if self._replicate else range(1, min(1, devices) + 1)
-
-    def _last_stage_candidates(self, blocks: int, stages: int, replicas: int, devices: int) -> list[_PartialPlan]:
-        ranks = self._order[devices - replicas : devices]
+    def _front(self, blocks: int, stages: int, replicas: int, devices: int) -> list[_PartialPlan]:
+        """Return W(l, x, r, i): the Pareto front of the plans whose last stage has `replicas` replicas."""
         remaining = devices - replicas
+        ranks = self._order[remaining:devices]
         if stages == 1:
             if remaining:
                 return []
-            stage_cost = self._stage(range(blocks), ranks)
-            return [_PartialPlan(*stage_cost, range(blocks), ranks, None)] if stage_cost else []
+            stage_cost = self._cached_stage_cost(range(blocks), ranks)
+            if stage_cost is None:
+                return []
+            compute_time, all_reduce_time = stage_cost
+            return [_PartialPlan(compute_time, all_reduce_time, range(blocks), ranks, None)]
+
+        # Each earlier stage needs at least one device and one block.
+        if remaining < stages - 1:
+            return []
         candidates = []
         for cut in range(stages - 1, blocks):
-            stage_cost = self._stage(range(cut, blocks), ranks)
-            if stage_cost is None or remaining < stages - 1:
+            stage_cost = self._cached_stage_cost(range(cut, blocks), ranks)
+            if stage_cost is None:
                 continue
-            work, all_reduce_time = stage_cost
+            compute_time, all_reduce_time = stage_cost
             for previous in self.candidate_plans(cut, stages - 1, remaining):
-                channel = self._channel(cut, previous.ranks, ranks)
-                combine = max if self._costs.duplex else lambda *both: sum(both)
-                bottleneck = max(previous.bottleneck, combine(channel.forward, channel.backward), work)
-                candidates.append(
-                    _PartialPlan(
-                        bottleneck, max(previous.all_reduce_time, all_reduce_time), range(cut, blocks), ranks, previous
-                    )
+                channel_time = self._cached_transfer_times(cut, previous.ranks, ranks).busy_time(self._costs.duplex)
+                candidate = _PartialPlan(
+                    bottleneck=max(previous.bottleneck, channel_time, compute_time),
+                    all_reduce_time=max(previous.all_reduce_time, all_reduce_time),
+                    blocks=range(cut, blocks),
+                    ranks=ranks,
+                    previous=previous,
                 )
+                candidates.append(candidate)
         return _pareto_front(candidates)
 
     def _stage_cost(self, blocks: range, ranks: tuple[int, ...]) -> tuple[float, float] | None:

@@ -90,16 +90,28 @@ class SimulatedStageModel(StageModel):
     def forward(self, chunk: int, batch: Batch, inputs: Sequence[Tensor], seed: int) -> list[Tensor] | BatchLoss:
         workload = self._workload
         samples = batch.num_samples
-        layers = [workload.layers[index] for block in self._blocks[chunk] for index in layers_by_block(workload)[block]]
+        layers = []
+        for block in self._blocks[chunk]:
+            layers += [workload.layers[index] for index in layers_by_block(workload)[block]]
         for layer in layers:
             add_simulated_op_time(forward_op_cost(workload, layer, samples))
+
         is_last = chunk + 1 == len(self._blocks)
-        shape_like = torch.empty((), device="meta") if is_last else self.input_specs(chunk + 1, batch)[0].detach()
+        if is_last:
+            shape_like = torch.empty((), device="meta")
+        else:
+            shape_like = self.input_specs(chunk + 1, batch)[0].detach()
         costs = [backward_op_cost(workload, layer, samples) for layer in reversed(layers)]
-        parameters = [p for chunks, group in self._parameters.items() if chunk in chunks for p in group]
+        # As inputs of the function, the parameters get gradients, so that accumulating them takes time too.
+        parameters = []
+        for chunks, group in self._parameters.items():
+            if chunk in chunks:
+                parameters += group
         copies = [tensor.clone() for tensor in inputs]  # real chunks copy their inputs and outputs too
         output = _SimulatedChunkFunction.apply(costs, shape_like, *copies, *parameters)  # type: ignore[no-untyped-call]
-        return BatchLoss(output, batch.weight) if is_last else [output.clone()]
+        if is_last:
+            return BatchLoss(output, batch.weight)
+        return [output.clone()]
 
 
 class _SimulatedChunkFunction(torch.autograd.Function):

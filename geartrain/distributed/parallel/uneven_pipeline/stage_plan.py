@@ -38,7 +38,10 @@ class PipelineChunkPlacement:
 
     def ranks_running_chunks(self, chunks: Sequence[int]) -> tuple[int, ...]:
         """Return the ranks that run any of the given model chunks, in ascending order."""
-        return tuple(sorted({rank for chunk in chunks for rank in self.ranks[chunk]}))
+        ranks: set[int] = set()
+        for chunk in chunks:
+            ranks.update(self.ranks[chunk])
+        return tuple(sorted(ranks))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +57,9 @@ class StageAssignment:
     ranks: tuple[int, ...]
 
     def __str__(self) -> str:
-        return f"{'.'.join(map(str, self.blocks_per_chunk))}@{'+'.join(map(str, self.ranks))}"
+        blocks = ".".join(str(count) for count in self.blocks_per_chunk)
+        ranks = "+".join(str(rank) for rank in self.ranks)
+        return f"{blocks}@{ranks}"
 
 
 @dataclass(frozen=True)
@@ -75,15 +80,16 @@ class StagePlan:
     stages: tuple[StageAssignment, ...]
 
     def __post_init__(self) -> None:
-        ranks = [rank for stage in self.stages for rank in stage.ranks]
+        ranks: list[int] = []
+        for stage in self.stages:
+            ranks += stage.ranks
         if not self.stages or not all(stage.ranks and stage.blocks_per_chunk for stage in self.stages):
             raise StrategyError(f"every stage of a plan needs blocks and workers, got {str(self)!r}")
         if len(set(ranks)) != len(ranks) or min(ranks) < 0:
             raise StrategyError(f"a worker can run only one stage, but plan {str(self)!r} lists one twice")
-        if (
-            len({len(stage.blocks_per_chunk) for stage in self.stages}) > 1
-            or min(min(stage.blocks_per_chunk) for stage in self.stages) < 1
-        ):
+        chunk_counts = {len(stage.blocks_per_chunk) for stage in self.stages}
+        fewest_blocks = min(min(stage.blocks_per_chunk) for stage in self.stages)
+        if len(chunk_counts) > 1 or fewest_blocks < 1:
             raise StrategyError(
                 f"all stages need the same number of chunks, each with at least one block; got plan {str(self)!r}"
             )
@@ -102,10 +108,14 @@ class StagePlan:
     @property
     def chunks(self) -> tuple[range, ...]:
         """The range of model blocks in each pipeline chunk, in model order."""
-        chunks = range(len(self.stages[0].blocks_per_chunk))
-        sizes = [stage.blocks_per_chunk[chunk] for chunk in chunks for stage in self.stages]
-        offsets = list(itertools.accumulate(sizes, initial=0))
-        return tuple(range(begin, end) for begin, end in itertools.pairwise(offsets))
+        chunks = []
+        start = 0
+        for index in range(len(self.stages[0].blocks_per_chunk)):
+            for stage in self.stages:
+                stop = start + stage.blocks_per_chunk[index]
+                chunks.append(range(start, stop))
+                start = stop
+        return tuple(chunks)
 
     def ranks_of_chunk(self, chunk: int) -> tuple[int, ...]:
         """Return the ranks of the pipeline stage that runs the model chunk with index `chunk`."""
@@ -114,11 +124,16 @@ class StagePlan:
     def chunk_layout(self, split_points: str | None = None) -> PipelineChunkPlacement:
         """Return the ranks of every model chunk, with the module names in `split_points`, which are joined by "+"."""
         ranks = tuple(self.ranks_of_chunk(chunk) for chunk in range(self.num_chunks))
-        return PipelineChunkPlacement(tuple(split_points.split("+")) if split_points else (), ranks)
+        if not split_points:
+            return PipelineChunkPlacement((), ranks)
+        return PipelineChunkPlacement(tuple(split_points.split("+")), ranks)
 
     def stage_of_rank(self, rank: int) -> int | None:
         """Return the stage of `rank`, or None if it is idle."""
-        return next((index for index, stage in enumerate(self.stages) if rank in stage.ranks), None)
+        for index, stage in enumerate(self.stages):
+            if rank in stage.ranks:
+                return index
+        return None
 
     def idle_ranks(self, num_workers: int) -> tuple[int, ...]:
         """Return the ranks that are not assigned to any pipeline stage."""
@@ -133,12 +148,9 @@ def parse_stage_plan(text: str) -> StagePlan:
     try:
         stages = []
         for item in text.split("/"):
-            blocks, at, ranks = item.partition("@")
-            if not at:
-                raise ValueError
-            stages.append(
-                StageAssignment(blocks_per_chunk=_parse_ints(blocks, "."), ranks=tuple(sorted(_parse_ints(ranks, "+"))))
-            )
+            blocks, ranks = item.split("@")
+            sorted_ranks = tuple(sorted(_parse_ints(ranks, "+")))
+            stages.append(StageAssignment(blocks_per_chunk=_parse_ints(blocks, "."), ranks=sorted_ranks))
     except ValueError:
         raise StrategyError(
             f"{text!r} is not a valid plan; expected blocks@workers for each stage, separated by slashes, "
@@ -179,9 +191,10 @@ def plan_activation_transfers(samples: int, senders: int, receivers: int) -> tup
     """Return the transfers that redistribute a micro-batch from `senders` to `receivers` replicas."""
     sender_offsets = even_split_offsets(samples, senders)
     receiver_offsets = even_split_offsets(samples, receivers)
-    return tuple(
-        ActivationTransfer(
-            bisect_right(sender_offsets, begin) - 1, bisect_right(receiver_offsets, begin) - 1, begin, end
-        )
-        for begin, end in itertools.pairwise(sorted({*sender_offsets, *receiver_offsets}))
-    )
+    # Between two adjacent offsets of either side, the samples have one sender and one receiver.
+    transfers = []
+    for begin, end in itertools.pairwise(sorted({*sender_offsets, *receiver_offsets})):
+        sender = bisect_right(sender_offsets, begin) - 1
+        receiver = bisect_right(receiver_offsets, begin) - 1
+        transfers.append(ActivationTransfer(sender, receiver, begin, end))
+    return tuple(transfers)

@@ -38,7 +38,8 @@ class UnevenPipelineStrategy(Strategy):
 
     def _check_splittable(self, workload: Workload, num_stages: int) -> None:
         """Raise `StrategyError` if the model has too few places where a single tensor passes between blocks."""
-        if (num_blocks := len(with_sequential_blocks(workload).blocks)) < num_stages:
+        num_blocks = len(with_sequential_blocks(workload).blocks)
+        if num_blocks < num_stages:
             raise StrategyError(
                 f"{self.name} cannot split {workload.name} into {num_stages} stages: it has {num_blocks} block(s) that "
                 "pass a single tensor to the next.\n  use fewer stages, or ddp or fsdp"

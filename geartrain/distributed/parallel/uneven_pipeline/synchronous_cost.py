@@ -32,10 +32,9 @@ class SynchronousPipelineCost:
         for chunks, count in costs.parameters_by_chunks(plan.chunks).items():
             self._parameters[plan.chunk_layout().ranks_running_chunks(chunks)] += count
         self._all_reduces = {ranks: costs.all_reduce_cost(count, ranks) for ranks, count in self._parameters.items()}
-        self._boundaries = [
-            (blocks.stop, plan.ranks_of_chunk(chunk), plan.ranks_of_chunk(chunk + 1))
-            for chunk, blocks in enumerate(plan.chunks[:-1])
-        ]
+        self._boundaries = []  # the first block after each cut, its senders and its receivers
+        for chunk, blocks in enumerate(plan.chunks[:-1]):
+            self._boundaries.append((blocks.stop, plan.ranks_of_chunk(chunk), plan.ranks_of_chunk(chunk + 1)))
         passes = [costs.compute_times(blocks, plan.ranks_of_chunk(chunk)) for chunk, blocks in enumerate(plan.chunks)]
         self.times = MicrobatchTimes(
             forward=tuple(forward for forward, _ in passes),
@@ -50,18 +49,18 @@ class SynchronousPipelineCost:
         return sum(seconds for ranks, (seconds, _) in self._all_reduces.items() if rank in ranks)
 
     def _optimizer_step_time(self, rank: int) -> float:
-        return sum(
-            self._costs.optimizer_step_time(count, ranks) for ranks, count in self._parameters.items() if rank in ranks
-        )
+        groups = [ranks for ranks in self._parameters if rank in ranks]
+        return sum(self._costs.optimizer_step_time(self._parameters[ranks], ranks) for ranks in groups)
 
     def step_cost(self, table: PipelineScheduleTable) -> Cost:
         """Return the time, traffic and memory of a step in which the stages follow the schedule `table`."""
         times = self.times
         num_stages = len(self._plan.stages)
-        compute = max(
-            table.num_microbatches * sum(times.forward[stage::num_stages] + times.backward[stage::num_stages]) + update
-            for stage, update in enumerate(self._update_times)
-        )
+        compute = 0.0
+        for stage, update in enumerate(self._update_times):
+            passes = sum(times.forward[stage::num_stages] + times.backward[stage::num_stages])
+            compute = max(compute, table.num_microbatches * passes + update)
+        # The bubble is the idle time that remains with an infinitely fast network. The network causes the rest.
         free_channels = (StageTransferTimes(),) * len(times.channels)
         without_network = replace(times, channels=free_channels, all_reduce_times=(0.0,) * num_stages)
         bubble = max(0.0, self._step_time(table, without_network) - compute)
@@ -82,17 +81,23 @@ class SynchronousPipelineCost:
         timeline = simulate_schedule_timeline(table, times)
         spans = []
         for stage, end in enumerate(timeline.stage_end_times):
-            start = timeline.intervals[stage - 1][0].end if stage else 0.0
+            start = 0.0
+            if stage > 0:
+                start = timeline.intervals[stage - 1][0].end
             spans.append(end + self._update_times[stage] - start)
         return max(spans)
 
     def _stage_memory(self, stage: int, ops: Sequence[ScheduleOp]) -> dict[str, int]:
         ranks = self._plan.stages[stage].ranks
         chunks = self._plan.chunks
-        live = peak = 0.0
+        live = 0.0
+        peak = 0.0
         for op in ops:
             saved = self._costs.activation_memory(chunks[op.chunk], ranks)
-            live += saved if op.kind == "F" else -saved
+            if op.kind == "F":
+                live += saved
+            else:
+                live -= saved
             peak = max(peak, live)
         return self._costs.memory(chunks[stage :: len(self._plan.stages)], ranks, peak)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 import torch
@@ -37,7 +37,8 @@ from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 def evenly_replicated_layout(layout: PipelineChunkPlacement) -> ParallelLayout:
     """Return a regular pipeline layout with the same stages, each replicated as often as the most replicated one."""
-    mesh = (("pp", len(layout.ranks)), ("dp_replicate", max(map(len, layout.ranks))))
+    max_replicas = max(len(ranks) for ranks in layout.ranks)
+    mesh = (("pp", len(layout.ranks)), ("dp_replicate", max_replicas))
     return ParallelLayout(mesh=mesh, default=BlockPlan(), split_points=layout.split_points)
 
 
@@ -57,8 +58,11 @@ class TaskStageModel(StageModel):
         self._analysis = ModelAnalysis(task, deferred, evenly_replicated_layout(layout), len(layout.ranks), ctx.device)
         if ctx.rank == 0:
             self._analysis.verify_stages()
-        partition = self._analysis.partition or StagePartition(model, self._analysis.blocks, self._analysis.trace, ())
-        if len(set(map(len, layout.ranks))) > 1:
+        partition = self._analysis.partition
+        if partition is None:  # a single stage
+            partition = StagePartition(model, self._analysis.blocks, self._analysis.trace, ())
+        # Activations are sliced and concatenated only between stages with different numbers of replicas.
+        if len({len(ranks) for ranks in layout.ranks}) > 1:
             with lazily_loaded_parameters(model, deferred.loaders, ctx.device):
                 self.can_rebatch = _are_samples_independent(task, model, partition, ctx.device)
         check_same_digest(f"{deferred.checksum} {self.can_rebatch}", ctx)
@@ -66,8 +70,9 @@ class TaskStageModel(StageModel):
         super().__init__(task, model, partition.chunks_of, layout)
         self._load_local_parameters()
         self._runner = PipelineChunkRunner(partition, ctx.device)
-        stages = sorted(set(layout.ranks))
-        self._batch_norm_mode = SyncBatchNormMode(ctx, stages) if task.sync_batch_norm else nullcontext()
+        self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
+        if task.sync_batch_norm:
+            self._batch_norm_mode = SyncBatchNormMode(ctx, sorted(set(layout.ranks)))
         self._exit_stack = ExitStack()
         self._exit_stack.enter_context(self._runner.intercepting_blocks(model))
 
@@ -95,7 +100,7 @@ class TaskStageModel(StageModel):
             return losses[0].mean
 
         outputs = self._runner.run(chunk, compute_loss, inputs, self._shapes.block_output_meta_tensors(batch), seed)
-        if losses:
+        if losses:  # earlier chunks stop before the loss function returns
             return losses[0]
         for output, expected in zip(outputs, self.input_specs(chunk + 1, batch), strict=True):
             check_stage_output_shape(output, expected)
@@ -105,7 +110,10 @@ class TaskStageModel(StageModel):
         ctx = self._ctx
         for name, tensor in self._analysis.named_state_tensors():
             owner = self.layout.ranks_running_chunks(self.chunks_of[name])[0]
-            value = tensor.detach().contiguous() if owner == ctx.rank else tensor.new_empty(tensor.shape)
+            if owner == ctx.rank:
+                value = tensor.detach().contiguous()
+            else:
+                value = tensor.new_empty(tensor.shape)
             if ctx.num_workers > 1:
                 dist.broadcast(value, group=ctx.workers, group_src=owner)
             yield name, value
@@ -140,11 +148,14 @@ def _are_samples_independent(
                 model.get_submodule(call.name).eval()
         expected_numbers = peek_random_numbers()
         try:
-            runs = [_boundary_activations(task, model, partition, part) for part in (batch, *batch.split(2))]
-            matches = [_is_close(whole, torch.cat(halves)) for whole, *halves in zip(*runs, strict=True)]
+            whole = _boundary_activations(task, model, partition, batch)
+            halves = [_boundary_activations(task, model, partition, half) for half in batch.split(2)]
+            for activation, *parts in zip(whole, *halves, strict=True):
+                if len(activation) != batch.num_samples or not _is_close(activation, torch.cat(parts)):
+                    return False
         except Exception:  # the user's code may need larger batches, or training mode
             return False
-        return all(matches) and peek_random_numbers() == expected_numbers and all(len(t) == 2 for t in runs[0])
+        return peek_random_numbers() == expected_numbers
 
 
 def _boundary_activations(task: Task, model: torch.nn.Module, partition: StagePartition, batch: Batch) -> list[Tensor]:
@@ -158,7 +169,10 @@ def _boundary_activations(task: Task, model: torch.nn.Module, partition: StagePa
 
     with intercept_blocks(model, partition.blocks, record_output):
         task.compute_loss(model, batch.map(torch.clone))
-    return [outputs[position][index] for inputs in partition.inputs for position, index in inputs]
+    activations = []
+    for inputs in partition.inputs:
+        activations += [outputs[position][index] for position, index in inputs]
+    return activations
 
 
 def _is_close(actual: Tensor, expected: Tensor) -> bool:

@@ -49,9 +49,13 @@ class StageWorker(Worker):
         self._stage: StageModel
         self._full_model: FullModelGatherer | None = None
         if ctx.uses_meta_tensors:
-            workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
+            if isinstance(task, TimingOnlyTask):
+                workload = task.workload
+            else:
+                workload = cached_task_workload(task)
             self._stage = SimulatedStageModel(workload, layout)
         else:
+            # Import lazily: these load FSDP, which is slow, and timing-only runs do not need it.
             from geartrain.distributed.parallel.layout import full_model
             from geartrain.distributed.parallel.uneven_pipeline.task_stage_model import TaskStageModel
 
@@ -67,7 +71,7 @@ class StageWorker(Worker):
 
     def _begin_step(self, batches: Batches, num_microbatches: int) -> PipelineStepExecutor:
         """Load the next global batch, and start receiving its activations."""
-        self.model = self._stage.model
+        self.model = self._stage.model  # `gather_full_model` may have replaced it
         self._num_batches += 1
         seed = derive_seed(self._ctx.seed, 0, f"batch {self._num_batches}") % 2**62
         return PipelineStepExecutor(self._pipeline, batches.take(), num_microbatches, seed, self._num_batches)
@@ -76,7 +80,9 @@ class StageWorker(Worker):
         """Report the global batch's loss, weighted by this rank's share of the samples."""
         loss = None if self._ctx.uses_meta_tensors else sums.mean_loss
         items = sums.items * step.num_local_samples / step.batch_size
-        values = {"loss_scale": loss_scale} if self._stage.task.autocast == torch.float16 else {}
+        values = {}
+        if self._stage.task.autocast == torch.float16:
+            values["loss_scale"] = loss_scale
         return StepResult(loss, step.num_local_samples, updates, items=items or None, values=values)
 
     @property
@@ -92,7 +98,9 @@ class StageWorker(Worker):
             self._full_model.spill_to_disk()
 
     def evaluation_model(self) -> AbstractContextManager[nn.Module]:
-        return self._full_model.disk_backed_model() if self._full_model else super().evaluation_model()
+        if self._full_model:
+            return self._full_model.disk_backed_model()
+        return super().evaluation_model()
 
     def _holds_tensor(self, name: str) -> bool:
         return any(chunk in self._pipeline.chunks for chunk in self._stage.chunks_of[name])
@@ -123,15 +131,24 @@ class SynchronousStageWorker(StageWorker):
         by_ranks = defaultdict[tuple[int, ...], list[nn.Parameter]](list)
         for chunks, parameters in self._stage.parameters_by_chunks().items():
             by_ranks[layout.ranks_running_chunks(chunks)] += parameters
+        # Every worker creates every group, because that creates process groups.
         groups = [ReplicatedParameters(ctx, parameters, ranks) for ranks, parameters in by_ranks.items()]
         self._parameter_groups = [group for group in groups if ctx.rank in group.ranks]
-        copies = [p for group in self._parameter_groups if ctx.rank != group.ranks[0] for p in group.parameters]
+
+        local_parameters: list[nn.Parameter] = []
+        copies: list[nn.Parameter] = []  # the gradient norm counts each parameter on its first rank only
+        for group in self._parameter_groups:
+            local_parameters += group.parameters
+            if ctx.rank != group.ranks[0]:
+                copies += group.parameters
         self._optimizer = OptimizerStep(self._stage.task, self.model, norm_group=ctx.workers, norm_exclude=copies)
-        self._optimizer.replace_parameters({p: [p] for group in self._parameter_groups for p in group.parameters})
+        self._optimizer.replace_parameters({parameter: [parameter] for parameter in local_parameters})
 
     def step(self, batches: Batches) -> StepResult:
         step = self._begin_step(batches, self._table.num_microbatches)
-        sums = self._compute_gradients(step) if self._pipeline.chunks else LossSums()
+        sums = LossSums()
+        if self._pipeline.chunks:
+            sums = self._compute_gradients(step)
         sums = self._share_loss_with_idle_ranks(sums)
         self._optimizer.normalize_gradients(sums.gradient_divisor(1.0))
         self._optimizer.step()
@@ -144,12 +161,13 @@ class SynchronousStageWorker(StageWorker):
         stage = self._pipeline.chunks[0]
         sums_by_chunk = defaultdict[int, LossSums](LossSums)
         for kind, chunk, microbatch in self._table.ops_by_stage[stage]:
-            if microbatch >= len(step.microbatches):
+            if microbatch >= len(step.microbatches):  # the batch is too small for all micro-batches
                 continue
             if kind == "F":
                 step.forward(chunk, microbatch)
             else:
                 sums_by_chunk[chunk] += step.backward(chunk, microbatch, self._optimizer.loss_scale)
+        # Every chunk receives the loss with its gradients, so only that of one chunk is counted.
         stage_parameters, *tied_groups = self._parameter_groups
         sums = stage_parameters.all_reduce_gradients(sums_by_chunk[stage])
         for tied_parameters in tied_groups:
@@ -165,7 +183,10 @@ class SynchronousStageWorker(StageWorker):
             return LossSums.from_tensor(wait()[0])
         if self._ctx.rank == source and self._idle_ranks:
             message = [sums.to_tensor(self._ctx.device)]
-            wait_all([work for rank in self._idle_ranks for work in channel.send(message, rank, tag=0)])
+            sends = []
+            for rank in self._idle_ranks:
+                sends += channel.send(message, rank, tag=0)
+            wait_all(sends)
         return sums
 
     def state_dict(self) -> dict[str, Any]:
