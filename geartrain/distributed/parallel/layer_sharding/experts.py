@@ -126,10 +126,9 @@ class EmbeddingTableSplit(ModuleSplit):
 
     def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
         group.shard_parameter(module, "weight", 0, allow_uneven=True)
-        if isinstance(module, nn.EmbeddingBag):
-            module.forward = partial(_sharded_embedding_bag, module, group)
-        else:
-            module.forward = partial(_sharded_embedding_lookup, module, group)
+        is_bag = isinstance(module, nn.EmbeddingBag)
+        forward = _sharded_embedding_bag if is_bag else _sharded_embedding_lookup
+        module.forward = partial(forward, module, group)
 
 
 def _owner_rank_and_local_row(table: Any, group: ModelParallelGroup, indices: Tensor) -> tuple[Tensor, Tensor]:
