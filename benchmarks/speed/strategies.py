@@ -25,7 +25,7 @@ from geartrain.common.torch_compat import add_group_to_world
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
-from geartrain.training.core.named_optimizer_state import optimizer_state_by_name
+from geartrain.training.core.optimizer_step import optimizer_state_by_name
 from geartrain.training.strategy_api import Context, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.training.core.control_plane import MEMBERSHIP_CHANGE, WORKER_LOST, CoordinationMessage
@@ -52,7 +52,20 @@ class StoppingTargets:
     @property
     def eval_interval(self) -> int:
         """The number of steps between evaluations, or 0 if there is no periodic evaluation."""
-        return self.evaluate_every or (DEFAULT_EVAL_INTERVAL if self.metric is not None else 0)
+        if self.evaluate_every == 0 and self.metric is not None:
+            return DEFAULT_EVAL_INTERVAL
+        return self.evaluate_every
+
+
+class _StepReport(NamedTuple):
+    """One worker's report of a step; see `make_step_log_entry`."""
+
+    step: int
+    rank: int
+    loss: float | None
+    weight: float
+    begin: float
+    end: float
 
 
 class EarlyStoppingMonitor:
@@ -70,7 +83,7 @@ class EarlyStoppingMonitor:
         self._targets = targets
         self.live_workers = set(range(num_workers))
         self._losses: deque[float] = deque(maxlen=LOSS_SMOOTHING_STEPS)
-        self._incomplete_steps: dict[int, dict[int, CoordinationMessage]] = {}
+        self._incomplete_steps: dict[int, dict[int, _StepReport]] = {}  # by step and rank
         self._start_time: float | None = None
         self._highest_step = -1
         self._reached_at: dict[str, float] = {}
@@ -90,48 +103,56 @@ class EarlyStoppingMonitor:
         return max(self._reached_at.values()) - self._start_time
 
     def _all_targets_reached(self) -> bool:
-        targets = {"loss": self._targets.loss, "metric": self._targets.metric}
-        active_targets = {name for name, value in targets.items() if value is not None}
-        return bool(active_targets) and active_targets <= set(self._reached_at)
+        needed = set()
+        if self._targets.loss is not None:
+            needed.add("loss")
+        if self._targets.metric is not None:
+            needed.add("metric")
+        return len(needed) > 0 and needed.issubset(self._reached_at)
 
     def process_entries(self, entries: Iterable[CoordinationMessage]) -> None:
         """Process reported losses, metrics and worker changes, and set `stop_step` once training should stop."""
+        # Stopping one step after the highest reported step is safe: no worker can have gone further without reading
+        # this entry, since each reads the log after every step.
         for entry in entries:
-            match entry[0]:
-                case "step":
-                    self._process_step_entry(entry)
-                case "metric":
-                    self._process_metric_entry(entry)
-                case word if word == WORKER_LOST:
-                    self.live_workers.discard(entry[1])
-                    self._finalize_complete_steps()
-                case word if word == MEMBERSHIP_CHANGE and self.stop_step is None:
-                    self.membership_changed, self.stop_step = True, self._highest_step + 1
+            kind = entry[0]
+            if kind == "step":
+                self._process_step_report(_StepReport(*entry[1:]))
+            elif kind == "metric":
+                self._process_metric_entry(entry)
+            elif kind == WORKER_LOST:
+                self.live_workers.discard(entry[1])
+                self._finalize_complete_steps()  # they may have been waiting for that worker
+            elif kind == MEMBERSHIP_CHANGE and self.stop_step is None:
+                self.membership_changed = True
+                self.stop_step = self._highest_step + 1
             if self.stop_step is None and self._all_targets_reached():
                 self.stop_step = self._highest_step + 1
 
-    def _process_step_entry(self, entry: CoordinationMessage) -> None:
-        _, step, rank, _, _, begin, _ = entry
-        self._start_time = begin if self._start_time is None else min(self._start_time, begin)
-        self._highest_step = max(self._highest_step, step)
-        self._incomplete_steps.setdefault(step, {})[rank] = entry
+    def _process_step_report(self, report: _StepReport) -> None:
+        if self._start_time is None or report.begin < self._start_time:
+            self._start_time = report.begin
+        self._highest_step = max(self._highest_step, report.step)
+        self._incomplete_steps.setdefault(report.step, {})[report.rank] = report
         self._finalize_complete_steps()
 
     def _finalize_complete_steps(self) -> None:
         """Record, in order, the global loss of each step that all live workers have reported."""
         for step in sorted(self._incomplete_steps):
-            if not self.live_workers <= self._incomplete_steps[step].keys():
+            if not self.live_workers.issubset(self._incomplete_steps[step]):
                 return
             self._finalize_step(list(self._incomplete_steps.pop(step).values()))
 
-    def _finalize_step(self, entries: list[CoordinationMessage]) -> None:
-        weighted_losses = [(loss, weight) for _, _, _, loss, weight, _, _ in entries if loss is not None]
-        total = sum(weight for _, weight in weighted_losses)
-        if total:
-            self._losses.append(sum(loss * weight for loss, weight in weighted_losses) / total)
-        target = self._targets.loss
-        if target is not None and self._losses and sum(self._losses) / len(self._losses) <= target:
-            self._reached_at.setdefault("loss", max(entry[-1] for entry in entries))
+    def _finalize_step(self, reports: list[_StepReport]) -> None:
+        weighted_losses = [(report.loss, report.weight) for report in reports if report.loss is not None]
+        total_weight = sum(weight for _, weight in weighted_losses)
+        if total_weight:
+            self._losses.append(sum(loss * weight for loss, weight in weighted_losses) / total_weight)
+        if self._targets.loss is None or not self._losses:
+            return
+        smoothed_loss = sum(self._losses) / len(self._losses)
+        if smoothed_loss <= self._targets.loss:
+            self._reached_at.setdefault("loss", max(report.end for report in reports))
 
     def _process_metric_entry(self, entry: CoordinationMessage) -> None:
         _, step, target_met, timestamp, metrics = entry
@@ -143,20 +164,20 @@ class EarlyStoppingMonitor:
         """Return the early-stopping state. Call between steps, after processing all workers' reports."""
         return {
             "losses": list(self._losses),
-            "begin": self._start_time,
-            "furthest": self._highest_step,
-            "reached": dict(self._reached_at),
+            "start_time": self._start_time,
+            "highest_step": self._highest_step,
+            "reached_at": dict(self._reached_at),
             "evaluations": dict(self.evaluations),
-            "stop": None if self.membership_changed else self.stop_step,  # a resumed run has the new workers
+            "stop_step": None if self.membership_changed else self.stop_step,  # a resumed run has the new workers
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._losses.extend(state["losses"])
-        self._start_time = state["begin"]
-        self._highest_step = state["furthest"]
-        self._reached_at.update(state["reached"])
+        self._start_time = state["start_time"]
+        self._highest_step = state["highest_step"]
+        self._reached_at.update(state["reached_at"])
         self.evaluations.update(state["evaluations"])
-        self.stop_step = state["stop"]
+        self.stop_step = state["stop_step"]
 
 
 def make_step_log_entry(

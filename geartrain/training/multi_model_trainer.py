@@ -29,18 +29,21 @@ class MultiModelTrainer:
     trainers: Sequence[Trainer]
 
     def __call__(self, ctx: Context) -> list[dict[str, Any]]:
-        alone = single_rank_context(ctx)
+        single_rank = single_rank_context(ctx)
         log = ctx.control_plane.open_coordination_log("job queue")
-        records = list[dict[str, Any]]()
-        requests = list[Any]()
+        records: list[dict[str, Any]] = []
+        requests: list[Any] = []
         step_numbers = count()
         while True:
-            log.post(request := [ctx.rank, len(records)])  # the n-th request in the shared log gets the n-th model
+            # All ranks read the log in the same order, so the n-th request gets the n-th model without a coordinator.
+            request = [ctx.rank, len(records)]
+            log.post(request)
             requests += log.read()
-            if (index := requests.index(request)) >= len(self.trainers):
+            index = requests.index(request)
+            if index >= len(self.trainers):
                 return records
             record = {"model": index, "phase": "all", "group": None, "worker": ctx.rank, "start_time": ctx.clock.now()}
-            result = SingleRankContext(alone, index, step_numbers).train_model(self.trainers[index])
+            result = SingleRankContext(single_rank, index, step_numbers).train_model(self.trainers[index])
             records.append({**record, "end_time": ctx.clock.now(), **result})
             gc.collect()  # hooks form reference cycles, which would keep this model in memory beside the next
 
@@ -71,8 +74,9 @@ class SingleRankContext:
 
     def train_model(self, trainer: Trainer, worker: Worker | None = None) -> dict[str, Any]:
         """Run `trainer`. Return its "outcome" and the median "step_time", or an "error" if the model diverged."""
-        # A resume time of zero leaves the device's clock as it is.
-        trainer = replace(trainer, checkpoints=trainer.checkpoints and replace(trainer.checkpoints, resume_time=0.0))
+        if trainer.checkpoints is not None:
+            # A resume time of zero leaves the device's clock as it is.
+            trainer = replace(trainer, checkpoints=replace(trainer.checkpoints, resume_time=0.0))
         try:
             outcome = trainer(cast("Context", self), worker)
         except NonFiniteLossError as error:
@@ -81,14 +85,16 @@ class SingleRankContext:
         if outcome.nonfinite_step is not None:
             return {"error": f"its weights became NaN or infinite in step {outcome.nonfinite_step}"}
         step_times = [entry.end - entry.begin for entry in self._log.steps]
-        return {"outcome": outcome, "step_time": median(step_times) if step_times else None}
+        step_time = median(step_times) if step_times else None
+        return {"outcome": outcome, "step_time": step_time}
 
     def group(self, ranks: Sequence[int]) -> Any:
         return self._parent.workers  # creating a group would need all ranks
 
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
         if self._step_numbers is not None:
-            self._step_number = next(self._step_numbers) if phase == "begin" else self._step_number
+            if phase == "begin":
+                self._step_number = next(self._step_numbers)
             self._parent.mark_step(self._step_number, phase, **values)
         if phase == "begin":
             self._log.steps.append(StepLogEntry(step, self._parent.clock.now()))

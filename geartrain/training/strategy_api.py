@@ -19,7 +19,7 @@ from geartrain.training.core.hooks import (
     TrainingLoop,
     bucketed_hooks,
 )
-from geartrain.training.core.state_dict_mixin import Stateful
+from geartrain.training.core.stateful import Stateful
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
 from geartrain.training.core.strategy_options import Count, Momentum, Positive, Proportion, Range, RankCount, Size
 from geartrain.training.core.task_worker import TaskWorker

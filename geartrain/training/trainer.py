@@ -1,9 +1,14 @@
-"""The built-in training loop, which binds a strategy to a rank, runs the steps and always cleans up."""
+"""The built-in training loop, which binds a strategy to a rank, runs the steps and always cleans up.
+
+`_WorkerLoop._train` is the loop over steps. The step itself is in `core/training_step.py`.
+"""
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -12,7 +17,9 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, RunError, TaskError
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.common.seeding import derive_seed
 from geartrain.perf.capture.compute_accounting import force_op_timing, uncharged
 from geartrain.perf.cluster.batch_split import split_global_batch
 from geartrain.perf.cluster.placement import ServicePlacement
@@ -23,7 +30,6 @@ from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME
 from geartrain.training.core.protocols import EndsEarly, EvaluatesAcrossWorkers, PreparesData
-from geartrain.training.core.step_scope import StepRngAndSyncBatchNorm
 from geartrain.training.core.strategy import (
     OnLostWorker,
     Strategy,
@@ -31,7 +37,7 @@ from geartrain.training.core.strategy import (
     check_supports_meta,
     check_task_kind,
 )
-from geartrain.training.core.sync_batch_norm import check_sync_batch_norm
+from geartrain.training.core.sync_batch_norm import SyncBatchNormMode, check_sync_batch_norm, list_data_parallel_groups
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.early_stopping import (
     EarlyStoppingMonitor,
@@ -42,7 +48,10 @@ from geartrain.training.early_stopping import (
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import evaluate_metrics
+from geartrain.training.task.rng import seed_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
+
+logger = logging.getLogger(__name__)
 
 StepCallback = Callable[[int, float | None, dict[str, float]], None]
 """Receives the number of completed steps, the worker's loss, and the metrics if it evaluated after this step."""
@@ -137,8 +146,8 @@ class Trainer:
             check_sync_batch_norm(self.strategy)
         if self.steps < 1:
             raise TaskError(f"steps must be at least 1, got {self.steps}")
-        for label, number in (("seed", seed), ("data order seed", self.seed)):
-            check_int_range(label, number, minimum=0, maximum=MAX_SEED)
+        check_int_range("seed", seed, minimum=0, maximum=MAX_SEED)
+        check_int_range("data order seed", self.seed, minimum=0, maximum=MAX_SEED)
         if self.checkpoints and self.checkpoints.resume:
             services = self.strategy.roles(num_workers).services
             metadata = read_checkpoint_metadata(self.checkpoints.resume)
@@ -168,8 +177,10 @@ class Trainer:
         self._check_options(ctx.num_workers, ctx.seed)
         if self.weights_folder and not self.weights_folder.is_dir():
             raise ConfigurationError(
-                f"rank {ctx.rank} does not see the files in {str(self.weights_folder.parent)!r}; "
-                "give --out a folder on a file system that all machines share"
+                "rank {} does not see the files in {!r}; give {} a folder on a file system that all machines share",
+                ctx.rank,
+                str(self.weights_folder.parent),
+                Option("out"),
             )
         if ctx.uses_meta_tensors:
             check_supports_meta(self.strategy)
@@ -194,11 +205,11 @@ class Trainer:
 
 def check_finished(record: RunRecord) -> None:
     """Raise `RunError` unless the `Trainer` that produced `record` ran to its end, and so has a final model."""
-    outcomes = [outcome for outcome in record.results if outcome]
-    stopped = [outcome.nonfinite_step for outcome in outcomes if outcome.nonfinite_step is not None]
-    if stopped:
-        error = RunError(f"the weights became NaN or infinite in step {stopped[0]}; lower the learning rate")
-    elif record.interrupted or not outcomes:
+    results = [result for result in record.results if result is not None]  # services and lost workers have none
+    nonfinite_steps = [result.nonfinite_step for result in results if result.nonfinite_step is not None]
+    if nonfinite_steps:
+        error = RunError(f"the weights became NaN or infinite in step {nonfinite_steps[0]}; lower the learning rate")
+    elif record.interrupted or not results:
         error = RunError(record.interrupted or "no worker finished the training")
     else:
         return
@@ -227,12 +238,14 @@ class DataConfig(Protocol):
 
 def make_worker_batches(config: DataConfig, ctx: Context) -> Batches:
     """Return this worker's data loader, with local batch sizes proportional to node speeds if given."""
-    shard = config.strategy.data_shard
-    batches = config.task.batches(*shard(ctx.rank, ctx.num_workers), config.batch, config.seed)
+    data_shard = config.strategy.data_shard
+    shard_index, num_shards = data_shard(ctx.rank, ctx.num_workers)
+    batches = config.task.batches(shard_index, num_shards, config.batch, config.seed)
     if config.worker_speeds is not None:
-        # A user's loader may implement `Batches` without inheriting from it.
+        sizes = split_global_batch(config.batch, ctx.nodes[: ctx.num_workers], config.worker_speeds, data_shard)
+        # A user's loader may implement `Batches` without inheriting the default method, which explains the problem.
         set_sizes = getattr(type(batches), "set_local_batch_sizes", Batches.set_local_batch_sizes)
-        set_sizes(batches, split_global_batch(config.batch, ctx.nodes[: ctx.num_workers], config.worker_speeds, shard))
+        set_sizes(batches, sizes)
     return batches
 
 
@@ -253,18 +266,24 @@ class _WorkerLoop:
             self._batches = make_worker_batches(trainer, ctx)
             if isinstance(worker, PreparesData):
                 worker.prepare_data(self._batches)
-        self._seeded_step_context = StepRngAndSyncBatchNorm(ctx, trainer.strategy, trainer.task)
-        self._nonfinite_flag_param = worker.nonfinite_flag_param
         self._early_ending_worker = worker if isinstance(worker, EndsEarly) else None
+        self._nonfinite_flag_param = worker.nonfinite_flag_param
+        self._rng_stream, _ = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
+        self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
+        if trainer.task.sync_batch_norm:
+            self._batch_norm_mode = SyncBatchNormMode(ctx, list_data_parallel_groups(trainer.strategy, ctx.num_workers))
         self._losses: list[float | None] = []
         self._samples = 0
         self._paused_seconds = 0.0
+
         if trainer.targets and ctx.uses_meta_tensors:
             raise ConfigurationError("a timing-only run (meta=True) has no loss and no metric; leave out the targets")
-        needs_monitor = trainer.targets is not None or ctx.control_plane.elastic
         self._targets = trainer.targets or StoppingTargets()
-        self._monitor = EarlyStoppingMonitor(self._targets, ctx.num_workers) if needs_monitor else None
-        self._coordination_log = ctx.control_plane.open_coordination_log(PROGRESS_LOG_NAME) if needs_monitor else None
+        self._monitor = EarlyStoppingMonitor(self._targets, ctx.num_workers)
+        # Workers report their steps to each other only if they may have to agree on stopping early.
+        self._progress_log = None
+        if trainer.targets is not None or ctx.control_plane.elastic:
+            self._progress_log = ctx.control_plane.open_coordination_log(PROGRESS_LOG_NAME)
 
     def run(self) -> WorkerResult:
         # Simulated ranks are threads, which must not fork, and loading takes them no virtual time.
@@ -276,43 +295,36 @@ class _WorkerLoop:
     def _train(self) -> WorkerResult:
         trainer = self._trainer
         ctx = self._ctx
-        checkpoint_manager = self._checkpoint_manager
+        monitor = self._monitor
         first_step = self._resume()
         nonfinite_step = None
         for step in range(first_step, trainer.steps):
-            if self._monitor and self._monitor.stop_step is not None and step > self._monitor.stop_step:
+            if monitor.stop_step is not None and step > monitor.stop_step:
                 break
             if self._has_completed_schedule():
                 break
             begin = self._now()
             result = self._step(step)
+            # A worker with a non-finite loss has raised in `_step`. The others learn of it from their weights.
             if not ctx.uses_meta_tensors and is_nonfinite(self._nonfinite_flag_param):
                 nonfinite_step = step
                 break
             self._report_step(step, result, begin)
             if trainer.on_step and ctx.rank == 0:
-                trainer.on_step(step + 1, result.loss, self._monitor.evaluations.get(step, {}) if self._monitor else {})
-            ends_early = self._has_completed_schedule()
-            if checkpoint_manager and (
-                self._exits_for_worker_count_change(step)
-                or (checkpoint_manager.is_due(step + 1, ends_early=ends_early) and not self._is_stop_step(step))
-            ):
-                self._save(checkpoint_manager, step + 1)
-        metric: dict[str, float] = {}
-        resize_step = (
-            self._monitor.stop_step + 1
-            if self._monitor and self._monitor.stop_step is not None and self._exits_for_worker_count_change()
-            else None
-        )
+                trainer.on_step(step + 1, result.loss, monitor.evaluations.get(step, {}))
+            self._save_if_due(step)
+
+        resize_step = self._resize_step()
+        metrics = {}
         if nonfinite_step is None and resize_step is None:
-            metric = self._finish()
+            metrics = self._finish()
         return WorkerResult(
             losses=self._losses,
             samples=self._samples,
-            metrics=metric,
+            metrics=metrics,
             notes=list(self._worker.notes),
-            evaluations=list(self._monitor.evaluations.items()) if self._monitor else [],
-            time_to_target=self._monitor.time_to_target if self._monitor else None,
+            evaluations=list(monitor.evaluations.items()),
+            time_to_target=monitor.time_to_target,
             nonfinite_step=nonfinite_step,
             resumed_from_step=first_step or None,
             resize_step=resize_step,
@@ -347,15 +359,23 @@ class _WorkerLoop:
     def _step(self, step: int) -> StepResult:
         ctx = self._ctx
         ctx.mark_step(step, "begin")
-        with self._seeded_step_context(step):
+        if not ctx.uses_meta_tensors:
+            # Random numbers depend only on the seed, the data shard and the step. So they stay correct after resuming
+            # with another layout, where saved generator states would not.
+            seed_rng(derive_seed(ctx.seed, self._rng_stream, f"step {step}"))
+        with self._batch_norm_mode:
             result = self._worker.step(self._batches)
-        items = {} if result.items is None else {"items": result.items}
-        staleness = {} if result.staleness is None else {"staleness": result.staleness}
+
+        values: dict[str, Any] = {"loss": result.loss, "samples": result.samples}
+        if result.items is not None:
+            values["items"] = result.items
+        if result.staleness is not None:
+            values["staleness"] = result.staleness
         paused_seconds = round(self._paused_seconds, 9)  # a resumed run recomputes it with another rounding error
-        paused = {"paused_seconds": paused_seconds} if paused_seconds else {}
-        ctx.mark_step(
-            step, "end", loss=result.loss, samples=result.samples, **items, **staleness, **paused, **result.values
-        )
+        if paused_seconds:
+            values["paused_seconds"] = paused_seconds
+        ctx.mark_step(step, "end", **values, **result.values)
+
         self._losses.append(result.loss)
         self._samples += result.samples
         if result.loss is not None and not math.isfinite(result.loss):
@@ -369,92 +389,107 @@ class _WorkerLoop:
 
     # --- targets ----------------------------------------------------------------------------------------------------
 
-    def _is_stop_step(self, step: int) -> bool:
-        return self._monitor is not None and self._monitor.stop_step == step
-
-    def _exits_for_worker_count_change(self, step: int | None = None) -> bool:
-        """Return whether training stops early, after `step` if given, to restart with a different number of workers."""
-        monitor = self._monitor
-        if (
-            monitor is None
-            or monitor.stop_step is None
-            or not monitor.membership_changed
-            or monitor.stop_step + 1 >= self._trainer.steps
-        ):
-            return False
-        return step is None or monitor.stop_step == step
+    def _resize_step(self) -> int | None:
+        """Return the number of steps after which all workers save and exit because workers join or leave, if any."""
+        stop_step = self._monitor.stop_step
+        if stop_step is None or not self._monitor.membership_changed:
+            return None
+        if stop_step + 1 >= self._trainer.steps:  # the run ends by then anyway
+            return None
+        return stop_step + 1
 
     def _report_step(self, step: int, result: StepResult, begin: float) -> None:
         """Share this step's loss with the other workers, evaluate if due, and update the early-stopping decision."""
-        targets = self._targets
-        monitor = self._monitor
-        coordination_log = self._coordination_log
-        if monitor is None or coordination_log is None:
+        log = self._progress_log
+        if log is None:
             return
         end = self._now()
-        coordination_log.post(make_step_log_entry(step, self._ctx.rank, result.loss, result.loss_weight, begin, end))
-        is_last_chance = targets.metric is not None and step + 1 == self._trainer.steps
-        if is_last_chance or (targets.eval_interval and (step + 1) % targets.eval_interval == 0):
-            with force_op_timing() if targets.charge_evaluation else uncharged():
-                self._evaluate(step, end, targets)
-        monitor.process_entries(coordination_log.read())
+        log.post(make_step_log_entry(step, self._ctx.rank, result.loss, result.loss_weight, begin, end))
+        if self._is_evaluation_due(step):
+            with force_op_timing() if self._targets.charge_evaluation else uncharged():
+                self._evaluate(step, end)
+        self._monitor.process_entries(log.read())
 
-    def _evaluate(self, step: int, end: float, targets: StoppingTargets) -> None:
+    def _is_evaluation_due(self, step: int) -> bool:
+        targets = self._targets
+        if targets.metric is not None and step + 1 == self._trainer.steps:  # the last chance to meet the target
+            return True
+        return targets.eval_interval > 0 and (step + 1) % targets.eval_interval == 0
+
+    def _evaluate(self, step: int, step_end: float) -> None:
         """Evaluate the model on the lowest live rank and share the metrics.
 
         Outside simulation, the other workers pause too, so that waiting for it does not inflate their step times.
         """
-        monitor = self._monitor
-        coordination_log = self._coordination_log
         ctx = self._ctx
-        assert monitor is not None and coordination_log is not None
+        monitor = self._monitor
+        log = self._progress_log
+        assert log is not None
+        has_real_clock = not ctx.control_plane.has_virtual_clock
         pause_start = ctx.clock.now()
-        if not ctx.control_plane.has_virtual_clock:
+        if has_real_clock:
             self._worker.pause()
         self._worker.apply_pending_updates()
         self._worker.prepare_evaluation()
-        while (
-            not ctx.control_plane.has_virtual_clock
-            and monitor.last_evaluated_step < step
-            and not self._is_lowest_live_rank()
-        ):
-            monitor.process_entries(coordination_log.wait())  # also reports if the evaluating worker is lost
+        if has_real_clock:
+            # If the evaluating worker is lost meanwhile, the log says so, and the next rank takes over.
+            while monitor.last_evaluated_step < step and not self._is_lowest_live_rank():
+                monitor.process_entries(log.wait())
+
         if self._is_lowest_live_rank() and monitor.last_evaluated_step < step:
             with uncharged(), self._worker.evaluation_model() as model:
                 metrics = self._compute_metrics(model)
-                timestamp = self._now() if targets.charge_evaluation else end
-                target_met = self._meets_target(metrics, targets.metric)
+                timestamp = self._now() if self._targets.charge_evaluation else step_end
+                target_met = self._meets_target(metrics, self._targets.metric)
                 if target_met:
                     self._save_target_weights(model)
-            coordination_log.post(make_metric_log_entry(step, target_met, timestamp, metrics))
-        if not targets.charge_evaluation:
+            log.post(make_metric_log_entry(step, target_met, timestamp, metrics))
+        if not self._targets.charge_evaluation:
             self._paused_seconds += ctx.clock.now() - pause_start
 
     def _save_target_weights(self, model: nn.Module) -> None:
-        if folder := self._trainer.target_weights_folder:
-            with force_op_timing(False), uncharged():  # takes no virtual time, even if evaluation does
-                state_dict = {  # copying reads the weights that `evaluation_model` loads on demand
-                    name: value.to("cpu", copy=True) if isinstance(value, Tensor) else value
-                    for name, value in model.state_dict().items()
-                }
-                write_unsharded_weights(state_dict, folder)
+        folder = self._trainer.target_weights_folder
+        if folder is None:
+            return
+        with force_op_timing(False), uncharged():  # takes no virtual time, even if evaluation does
+            state_dict = {}
+            for name, value in model.state_dict().items():
+                if isinstance(value, Tensor):
+                    value = value.to("cpu", copy=True)  # reads the weights that `evaluation_model` loads on demand
+                state_dict[name] = value
+            write_unsharded_weights(state_dict, folder)
 
     def _is_lowest_live_rank(self) -> bool:
         """Return whether this worker has the lowest rank among the live workers."""
-        if self._monitor is None or self._coordination_log is None:
-            return self._ctx.rank == 0
-        self._monitor.process_entries(self._coordination_log.read())
+        self._read_progress()
         return self._ctx.rank == min(self._monitor.live_workers)
+
+    def _read_progress(self) -> None:
+        if self._progress_log is not None:
+            self._monitor.process_entries(self._progress_log.read())
 
     def _meets_target(self, metrics: dict[str, float], target: float | None) -> bool:
         if target is None:
             return False
         if not metrics:
             raise TaskError(f"task {self._trainer.task.name!r} has no metric; give a loss as the target")
-        name, value = next(iter(metrics.items()))
+        name, value = next(iter(metrics.items()))  # the main metric comes first
         return self._trainer.task.meets_target(name, value, target)
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
+
+    def _save_if_due(self, step: int) -> None:
+        manager = self._checkpoint_manager
+        if manager is None:
+            return
+        completed_steps = step + 1
+        if self._resize_step() == completed_steps:
+            self._save(manager, completed_steps)
+        elif manager.is_due(completed_steps, ends_early=self._has_completed_schedule()):
+            if step == self._monitor.stop_step:
+                logger.debug("Skipping the checkpoint of step %d, because training stops there", completed_steps)
+            else:
+                self._save(manager, completed_steps)
 
     def _save(self, checkpoint_manager: CheckpointManager, steps: int) -> None:
         pause_start = self._ctx.clock.now()
@@ -464,12 +499,11 @@ class _WorkerLoop:
         self._paused_seconds += self._ctx.clock.now() - pause_start
 
     def _state(self, training_time: float) -> dict[str, Any]:
-        if self._monitor and self._coordination_log:
-            self._monitor.process_entries(self._coordination_log.read())
+        self._read_progress()
         return {
             "worker": self._worker.state_dict(),
             "batches": self._batches.state_dict(),
-            "early_stopping": self._monitor.state_dict() if self._monitor else None,
+            "early_stopping": self._monitor.state_dict() if self._progress_log else None,
             "losses": self._losses,
             "samples": self._samples,
             "time": training_time,
@@ -486,9 +520,9 @@ class _WorkerLoop:
     def _load_state(self, checkpoint_manager: CheckpointManager, state: dict[str, Any]) -> None:
         self._worker.load_state_dict(state["worker"])
         self._batches.load_state_dict(state["batches"])
-        if self._monitor and state["early_stopping"]:
+        if self._progress_log and state["early_stopping"]:
             self._monitor.load_state_dict(state["early_stopping"])
-        if checkpoint_manager.has_same_layout:
+        if checkpoint_manager.has_same_layout:  # otherwise the saved losses are those of another worker
             self._losses = [None if loss is None else float(loss) for loss in state["losses"]]
             self._samples = int(state["samples"])
         self._paused_seconds = checkpoint_manager.checkpoint_time - state["time"]

@@ -28,17 +28,26 @@ def cache_op_costs_if_static_graph(
     Args:
         tag: Distinguishes passes within a step that run different operations.
     """
-    return cache_op_costs(model, batch.shapes, tag) if task.static_graph else nullcontext()
+    if not task.static_graph:
+        return nullcontext()
+    return cache_op_costs(model, batch.shapes, tag)
+
+
+def optimizer_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all parameter groups, in order."""
+    parameters = []
+    for group in optimizer.param_groups:
+        parameters.extend(group["params"])
+    return parameters
 
 
 def step_optimizer(task: Task, optimizer: Optimizer) -> None:
-    """Call `optimizer.step()`. If the task has a static graph, the simulator may reuse an earlier step's traced
-    cost.
-    """
+    """Call `optimizer.step()`. With a static graph, the simulator may reuse the traced cost of an earlier step."""
     if not task.static_graph:
         step_in_place(optimizer)
         return
-    has_grad = tuple(parameter.grad is not None for group in optimizer.param_groups for parameter in group["params"])
+    # The first step also creates the state, and parameters without a gradient are skipped. Both change the cost.
+    has_grad = tuple(parameter.grad is not None for parameter in optimizer_parameters(optimizer))
     with cache_op_costs(optimizer, len(optimizer.state), has_grad):
         step_in_place(optimizer)
 
@@ -49,21 +58,26 @@ def step_in_place(optimizer: Optimizer) -> None:
     Strategies give optimizers views of shards, buckets and shared memory. An assignment would detach the parameter from
     those, and state that refers to `p.grad` would be overwritten by the next gradient.
     """
+    # PyTorch's own optimizers always update in place.
     if type(optimizer).__module__.startswith("torch.optim.") and not has_step_hooks(optimizer):
         optimizer.step()
         return
-    parameters = (p for group in optimizer.param_groups for p in group["params"] if _has_local_memory(p))
-    originals = {parameter: parameter.data for parameter in parameters}
+    originals = {p: p.data for p in optimizer_parameters(optimizer) if _has_local_memory(p)}
     optimizer.step()
     with uncharged(), torch.no_grad():
         for parameter, original in originals.items():
-            moved = parameter.data_ptr() != original.data_ptr()
-            reused = (parameter.grad, original if moved else None)
-            addresses = {tensor.data_ptr() for tensor in reused if _has_local_memory(tensor)}
-            for key, value in (state := optimizer.state.get(parameter, {})).items():
-                if _has_local_memory(value) and value.data_ptr() in addresses:
+            was_reassigned = parameter.data_ptr() != original.data_ptr()
+            # State must not alias memory that is about to be overwritten.
+            reused_addresses = set()
+            if _has_local_memory(parameter.grad):
+                reused_addresses.add(parameter.grad.data_ptr())
+            if was_reassigned:
+                reused_addresses.add(original.data_ptr())
+            state = optimizer.state.get(parameter, {})
+            for key, value in state.items():
+                if _has_local_memory(value) and value.data_ptr() in reused_addresses:
                     state[key] = value.clone()
-            if moved:
+            if was_reassigned:
                 parameter.data = original.copy_(parameter)
 
 
@@ -79,21 +93,27 @@ def step_optimizer_on_host(task: Task, optimizer: Optimizer, state_multiplier: f
     """
     with uncharged():
         step_optimizer(task, optimizer)
-    updated = [p for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
+    updated = [parameter for parameter in optimizer_parameters(optimizer) if parameter.grad is not None]
     param_bytes = sum(parameter.nbytes for parameter in updated)
-    if param_bytes and state_multiplier is None:
-        state_values = (value for parameter in updated for value in optimizer.state[parameter].values())
-        state_multiplier = (
-            sum(value.nbytes for value in state_values if isinstance(value, Tensor) and value.dim()) / param_bytes
-        )
-    if param_bytes:
-        add_simulated_op_time(host_optimizer_step_cost(param_bytes, state_multiplier or 0.0))
+    if not param_bytes:
+        return
+    if state_multiplier is None:
+        state_bytes = 0
+        for parameter in updated:
+            for value in optimizer.state[parameter].values():
+                if isinstance(value, Tensor) and value.dim() > 0:  # scalars are step counters
+                    state_bytes += value.nbytes
+        state_multiplier = state_bytes / param_bytes
+    add_simulated_op_time(host_optimizer_step_cost(param_bytes, state_multiplier))
 
 
 def weighted_backward(loss: Tensor, weight: float) -> None:
     """Accumulate the gradient of `weight * loss` into the parameters."""
     # Simulations treat `ones_like` as the free seed of a plain `loss.backward()`; `full_like` costs a kernel.
-    run_backward(loss, torch.ones_like(loss) if weight == 1 else torch.full_like(loss, weight))
+    if weight == 1:
+        run_backward(loss, torch.ones_like(loss))
+    else:
+        run_backward(loss, torch.full_like(loss, weight))
 
 
 def first_element(tensor: Tensor) -> Tensor:

@@ -43,12 +43,15 @@ class ValidatedBatchWeight:
         self._cached_weight = None
         if self._ctx.uses_meta_tensors:
             return
-        weights = [local_weight] if self._ctx.num_workers == 1 else self._all_gather_weights(local_weight)
-        total = math.fsum(weights) if all(map(math.isfinite, weights)) else math.nan
+        weights = self._all_gather_weights(local_weight)
+        total = math.nan
+        if all(math.isfinite(weight) for weight in weights):  # `fsum` raises for infinities of both signs
+            total = math.fsum(weights)
         if min(weights) >= 0 and abs(total - 1) <= WEIGHT_SUM_TOLERANCE:
             return
+        weights_text = ", ".join(f"{weight:.6g}" for weight in weights)
         raise RunError(
-            f"the batch weights of the workers are {', '.join(f'{weight:.6g}' for weight in weights)}, which add up to "
+            f"the batch weights of the workers are {weights_text}, which add up to "
             f"{total:.6g}; they must be 0 or more and add up to 1.\n"
             "  let batch_weight return the samples of this worker divided by those of all workers in the same step",
             rank=self._ctx.rank,
@@ -56,8 +59,11 @@ class ValidatedBatchWeight:
         )
 
     def _all_gather_weights(self, local_weight: float) -> list[float]:
+        if self._ctx.num_workers == 1:
+            return [local_weight]
         # Use a separate group so that this does not queue behind the strategy's in-flight collectives.
-        self._group = self._group or self._ctx.group(range(self._ctx.num_workers))
+        if self._group is None:
+            self._group = self._ctx.group(range(self._ctx.num_workers))
         sent = torch.tensor([local_weight], dtype=torch.float64, device=self._ctx.device)
         gathered = [torch.empty_like(sent) for _ in range(self._ctx.num_workers)]
         dist.all_gather(gathered, sent, group=self._group)

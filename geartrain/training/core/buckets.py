@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -48,7 +49,7 @@ class BucketLayout:
 
     def slices(self) -> list[slice]:
         """Return each bucket's slice of the flat tensor."""
-        return [slice(begin, end) for begin, end in zip(self.boundaries, self.boundaries[1:], strict=False)]
+        return [slice(begin, end) for begin, end in pairwise(self.boundaries)]
 
 
 @dataclass(eq=False)
@@ -105,9 +106,14 @@ def even_split_offsets(numel: int, count: int) -> tuple[int, ...]:
 
 def bucket_layouts(parameters: Sequence[nn.Parameter], limit: int | None) -> list[BucketLayout]:
     """Group `parameters` into gradient buckets, starting a new one after `limit` bytes; see `assign_buckets`."""
-    assignment = assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], limit)
-    groups = [tuple(parameters[index] for index in indices) for indices in assignment]
-    return [BucketLayout(group, (0, sum(p.numel() for p in group))) for group in groups]
+    sizes = [parameter.nbytes for parameter in parameters]
+    keys = [(parameter.dtype, parameter.device) for parameter in parameters]
+    layouts = []
+    for indices in assign_buckets(sizes, keys, limit):
+        members = tuple(parameters[index] for index in indices)
+        numel = sum(parameter.numel() for parameter in members)
+        layouts.append(BucketLayout(members, boundaries=(0, numel)))
+    return layouts
 
 
 def flatten_parameters(layout: BucketLayout, out: Tensor | None = None) -> Tensor:
@@ -169,17 +175,18 @@ class GradientBuckets:
     def _allocate_buckets(self, layout: BucketLayout, overlap: bool) -> None:
         first = layout.parameters[0]
         flat = torch.zeros(layout.numel, dtype=first.dtype, device=first.device)
-        buckets = [Bucket(len(self.buckets) + k, flat[part], 0) for k, part in enumerate(layout.slices())]
+        slices = layout.slices()
+        buckets = []
+        for part in slices:
+            buckets.append(Bucket(index=len(self.buckets) + len(buckets), flat=flat[part], num_params=0))
         offset = 0
         for parameter, view in zip(layout.parameters, _parameter_views(flat, layout), strict=True):
             end = offset + parameter.numel()
-            overlapping = [
-                bucket
-                for bucket, part in zip(buckets, layout.slices(), strict=True)
-                if part.start < end and offset < part.stop
-            ]
-            for bucket in overlapping:
-                bucket.num_params += 1
+            overlapping = []
+            for bucket, part in zip(buckets, slices, strict=True):
+                if part.start < end and offset < part.stop:
+                    bucket.num_params += 1
+                    overlapping.append(bucket)
             self._slots[parameter] = _GradientSlot(view, overlapping)
             if overlap:
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(self._grad_hook))
@@ -210,18 +217,20 @@ class GradientBuckets:
         """Make `parameter.grad` a view into its bucket, copying its current value (zeros if it is None)."""
         view = self._slots[parameter].view
         gradient = parameter.grad
-        if gradient is view:
+        if gradient is view:  # autograd has accumulated a later micro-batch in place
             return
         if gradient is None:
-            view.fill_(-0.0)
+            view.fill_(-0.0)  # marks the parameter as unused
         elif gradient.layout is not torch.strided:
             raise RunError("sparse gradients cannot be bucketed; create the embedding with sparse=False")
         elif gradient.is_meta or gradient.requires_grad:
             copy_or_simulate_copy(view, gradient)
         else:
             torch.add(gradient, 0, out=view)  # a copy that turns -0.0 into 0.0
-        if self._nonfinite_signal is not None and self._nonfinite_signal[0] is parameter:
-            view.view(-1)[0] -= self._nonfinite_signal[1]  # subtracting zero preserves -0.0
+        if self._nonfinite_signal is not None:
+            flag_parameter, signal = self._nonfinite_signal
+            if flag_parameter is parameter:
+                view.view(-1)[0] -= signal  # subtracting zero preserves -0.0
         parameter.grad = view
 
     def move_all_grads_to_buckets(self) -> None:
@@ -239,12 +248,10 @@ class GradientBuckets:
             bucket.num_pending -= 1
             if bucket.num_pending == 0 and not self._in_order:
                 self._dispatch_bucket(bucket)
-        while (
-            self._in_order
-            and self._next_bucket < len(self.buckets)
-            and self.buckets[self._next_bucket].num_pending == 0
-        ):
-            self._dispatch_bucket(self.buckets[self._next_bucket])
+        if self._in_order:
+            # A complete bucket waits for all earlier ones, so this gradient may release several.
+            while self._next_bucket < len(self.buckets) and self.buckets[self._next_bucket].num_pending == 0:
+                self._dispatch_bucket(self.buckets[self._next_bucket])
 
     def _dispatch_bucket(self, bucket: Bucket) -> None:
         bucket.num_pending = -1
@@ -274,4 +281,10 @@ def _parameter_views(flat: Tensor, layout: BucketLayout) -> list[Tensor]:
     """Return a view of `flat` for each parameter, in that parameter's shape."""
     numels = [parameter.numel() for parameter in layout.parameters]
     parts = flat[: sum(numels)].split(numels)
-    return [p if q.dim() == 1 else p.view(q.shape) for p, q in zip(parts, layout.parameters, strict=True)]
+    views = []
+    for part, parameter in zip(parts, layout.parameters, strict=True):
+        if parameter.dim() == 1:
+            views.append(part)
+        else:
+            views.append(part.view(parameter.shape))
+    return views

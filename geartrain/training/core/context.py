@@ -231,8 +231,9 @@ class Context(ABC):
         sizes = tuple(size for _, size in dimensions)
         if math.prod(sizes) != self.num_workers or min(sizes, default=0) < 1:
             shape_text = " x ".join(f"{name} {size}" for name, size in dimensions)
+            mesh_size = math.prod(sizes) if sizes else 0
             raise ConfigurationError(
-                f"a mesh of {shape_text or 'no dimensions'} has {math.prod(sizes) if sizes else 0} rank(s), "
+                f"a mesh of {shape_text or 'no dimensions'} has {mesh_size} rank(s), "
                 f"but there are {self.num_workers} worker(s); "
                 "the product of the sizes must equal the number of workers"
             )
@@ -248,5 +249,10 @@ class Context(ABC):
         if grid.shape[dimension] == self.num_workers:
             return self.workers
         rows = grid.movedim(dimension, -1).reshape(-1, grid.shape[dimension]).tolist()
-        groups = [self.group(row) for row in rows]
-        return next(group for group in groups if group is not None)
+        own_group = None
+        for row in rows:  # every rank takes part in creating every group
+            group = self.group(row)
+            if group is not None:
+                own_group = group
+        assert own_group is not None, "each worker is in one row"
+        return own_group

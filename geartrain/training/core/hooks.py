@@ -16,7 +16,6 @@ the loop then gets an `OptimizerWrapper`, because an optimizer hook cannot cance
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -28,7 +27,7 @@ from torch.optim import Optimizer
 from geartrain.perf.capture.compute_accounting import cache_op_costs
 from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.state_dict_mixin import Stateful
+from geartrain.training.core.stateful import Stateful
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -94,7 +93,7 @@ class StepHooks(Stateful):
         """Return the ranks whose gradients make up one update, or None if each worker applies its own.
 
         These ranks share the float16 loss scale and the item count, such as tokens, that normalizes the loss.
-        `TaskWorker` calls this once, on all workers.
+        Called once, on all workers, and not in a user's loop.
         """
         return ctx.workers if self.sums_gradients else None
 
@@ -121,7 +120,7 @@ class StepHooks(Stateful):
     def observe(self, loss: Tensor) -> None:
         """Receive this worker's mean loss, once per step and before the step ends.
 
-        `TaskWorker` calls this automatically. If the strategy adapts to the loss, a user's loop must call
+        Training a task calls this automatically. If the strategy adapts to the loss, a user's loop must call
         `geartrain.attached(optimizer).observe(loss)`.
         """
         return
@@ -220,7 +219,10 @@ def bucketed_hooks(
     if is_single_worker and not isinstance(loop, TaskLoop):
         return NoOpHooks()
     layouts = bucket_layouts(trainable_parameters(loop.model), bucket_size)
-    exchange = BucketExchange() if is_single_worker else make_exchange(layouts)
+    if is_single_worker:
+        exchange = BucketExchange()
+    else:
+        exchange = make_exchange(layouts)
     return GradientSyncHooks(loop, layouts, exchange, ctx.workers, overlap=overlap)
 
 
@@ -256,11 +258,11 @@ class GradientSyncHooks(StepHooks):
         self._overlap = overlap
         self._sync_started = False
         self._weight = 1.0
-        self._parameters = [parameter for layout in layouts for parameter in layout.parameters]
-        existing_grads = [parameter.grad for parameter in self._parameters]
+        self._parameters: list[nn.Parameter] = []
+        for layout in layouts:
+            self._parameters.extend(layout.parameters)
+        # The buckets need no autograd hooks of their own, because the loop calls `on_grad_ready`.
         self._buckets = GradientBuckets(layouts, self._start_bucket, overlap=False)
-        for parameter, gradient in zip(self._parameters, existing_grads, strict=True):
-            parameter.grad = gradient
 
     @property
     def needs_grad_hooks(self) -> bool:
@@ -286,18 +288,23 @@ class GradientSyncHooks(StepHooks):
         """Start reducing all buckets that have not been started yet."""
         if not self._sync_started:
             self._begin_sync()
-        used = [parameter.grad is not None for parameter in self._parameters] if self._skip_unused else ()
-        with cache_op_costs(self._buckets) if self._static_graph else nullcontext():
+        if self._static_graph:
+            with cache_op_costs(self._buckets):
+                self._buckets.flush()
+        else:
             self._buckets.flush()
         if self._skip_unused:
-            self._clear_unused_grads(used)
+            self._clear_unused_grads()
 
     def wait_for_all(self) -> None:
         """Block until all gradients are synchronized."""
         self.exchange.wait()
         self._sync_started = False
 
-    def _clear_unused_grads(self, used: Sequence[bool]) -> None:
+    def _clear_unused_grads(self) -> None:
+        # `flush` has given every parameter a gradient, but it remembers which had none.
+        locally_unused = set(self._buckets.locally_unused)
+        used = [parameter not in locally_unused for parameter in self._parameters]
         used_on_any_rank = torch.tensor(used, dtype=torch.uint8, device=self._parameters[0].device)
         dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=self._workers)
         for parameter, flag in zip(self._parameters, used_on_any_rank.tolist(), strict=True):
@@ -305,10 +312,12 @@ class GradientSyncHooks(StepHooks):
                 parameter.grad = None
 
     def _begin_sync(self) -> None:
-        self._sync_started, self._weight = True, self._get_batch_weight()
+        self._sync_started = True
+        self._weight = self._get_batch_weight()
         self._buckets.reset_pending()
 
     def _start_bucket(self, bucket: Bucket) -> None:
+        # Weighting before the exchange turns its sum into the mean over the global batch.
         if self._weight != 1:
             bucket.flat.mul_(self._weight)
         self.exchange.start(bucket.flat)

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.gradient_buckets import assign_buckets
+from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop
@@ -29,36 +30,47 @@ def check_same_configuration(strategy: str, loop: TrainingLoop, ctx: Context) ->
     """Raise `StrategyError` if workers differ in strategy, `attach` options, model structure or optimizer."""
     if ctx.num_workers == 1 or ctx.uses_meta_tensors:
         return
+    has_batch_weight = isinstance(loop.batch_weight, ValidatedBatchWeight)
     descriptions = {
         "strategy": [strategy],
-        "accumulate, skip_unused or whether there is a batch_weight": [
-            f"{loop.num_microbatches} {loop.skip_unused} {isinstance(loop.batch_weight, ValidatedBatchWeight)}"
+        "num_microbatches, skip_unused or whether there is a batch_weight": [
+            f"{loop.num_microbatches} {loop.skip_unused} {has_batch_weight}"
         ],
-        "parameter names, shapes, dtypes or requires_grad": [
-            *(f"{name} {tuple(p.shape)} {p.dtype} {p.requires_grad}" for name, p in loop.model.named_parameters()),
-            *(f"{name} {tuple(b.shape)} {b.dtype}" for name, b in loop.model.named_buffers()),
-        ],
+        "parameter names, shapes, dtypes or requires_grad": _describe_model(loop.model),
         "optimizer, its options or its step count": _describe_optimizer(loop),
     }
-    digests = [hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest() for lines in descriptions.values()]
-    hashes = [int.from_bytes(digest, "little", signed=True) for digest in digests]
-    local_hashes = torch.tensor(hashes, device=_model_tensors(loop.model)[0].device)
+    # Hashes have the same size on all workers, so the all-gather works however much the models differ.
+    hashes = []
+    for lines in descriptions.values():
+        digest = hashlib.blake2b("\n".join(lines).encode(), digest_size=8).digest()
+        hashes.append(int.from_bytes(digest, "little", signed=True))
+    tensors = _model_tensors(loop.model)
+    local_hashes = torch.tensor(hashes, device=tensors[0].device)
     gathered = [torch.empty_like(local_hashes) for _ in range(ctx.num_workers)]
     dist.all_gather(gathered, local_hashes, group=ctx.workers)
-    mismatched_workers = [
-        worker for worker, worker_hashes in enumerate(gathered) if not torch.equal(worker_hashes, gathered[0])
-    ]
-    if mismatched_workers:
-        differs = torch.stack(gathered).ne(gathered[0]).any(0).tolist()
-        raise StrategyError(
-            f"worker(s) {', '.join(map(str, mismatched_workers))} "
-            "attach something different from worker 0; what differs: "
-            f"{'; '.join(aspect for aspect, is_different in zip(descriptions, differs, strict=True) if is_different)}"
-            ".\n"
-            f"  here, on worker {ctx.rank}: {strategy}, num_microbatches={loop.num_microbatches}, "
-            f"{type(loop.optimizer).__name__}, "
-            f"{sum(tensor.numel() for tensor in _model_tensors(loop.model)):,} elements"
-        )
+
+    mismatched = [str(rank) for rank in range(ctx.num_workers) if not torch.equal(gathered[rank], gathered[0])]
+    if not mismatched:
+        return
+    differs = torch.stack(gathered).ne(gathered[0]).any(0).tolist()
+    aspects = [aspect for aspect, is_different in zip(descriptions, differs, strict=True) if is_different]
+    numel = sum(tensor.numel() for tensor in tensors)
+    raise StrategyError(
+        f"worker(s) {', '.join(mismatched)} attach something different from worker 0; "
+        f"what differs: {'; '.join(aspects)}.\n"
+        f"  here, on worker {ctx.rank}: {strategy}, num_microbatches={loop.num_microbatches}, "
+        f"{type(loop.optimizer).__name__}, {numel:,} elements"
+    )
+
+
+def _describe_model(model: nn.Module) -> list[str]:
+    """Describe the model's structure, without its values, as lines to compare across workers."""
+    lines = []
+    for name, parameter in model.named_parameters():
+        lines.append(f"{name} {tuple(parameter.shape)} {parameter.dtype} {parameter.requires_grad}")
+    for name, buffer in model.named_buffers():
+        lines.append(f"{name} {tuple(buffer.shape)} {buffer.dtype}")
+    return lines
 
 
 def _describe_optimizer(loop: TrainingLoop) -> list[str]:
@@ -69,7 +81,10 @@ def _describe_optimizer(loop: TrainingLoop) -> list[str]:
         lines += [f"{key} {_stable_repr(value)}" for key, value in group.items() if key != "params"]
         lines += [names[id(parameter)] for parameter in group["params"]]
     for parameter, key, value in _iter_optimizer_state(loop.optimizer):
-        text = f"{tuple(value.shape)} {value.dtype}" if isinstance(value, Tensor) else _stable_repr(value)
+        if isinstance(value, Tensor):
+            text = f"{tuple(value.shape)} {value.dtype}"
+        else:
+            text = _stable_repr(value)
         lines.append(f"{names.get(id(parameter))} {key} {text}")
     return lines
 
@@ -78,15 +93,17 @@ def _stable_repr(value: object) -> str:
     """Format a value for comparison, using only the type name if its repr might contain an address."""
     if isinstance(value, Tensor):
         return str(value.tolist())
-    return repr(value) if isinstance(value, int | float | str | bytes | tuple | None) else type(value).__name__
+    if isinstance(value, int | float | str | bytes | tuple | None):
+        return repr(value)
+    return type(value).__name__
 
 
 def _iter_optimizer_state(optimizer: Optimizer) -> Iterator[tuple[Tensor, str, object]]:
     """Yield `(parameter, key, value)` for the optimizer state, in parameter group order."""
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            optimizer_state = optimizer.state.get(parameter, {})
-            yield from ((parameter, key, optimizer_state[key]) for key in sorted(optimizer_state, key=str))
+    for parameter in optimizer_parameters(optimizer):
+        state = optimizer.state.get(parameter, {})
+        for key in sorted(state, key=str):  # the order of insertion may differ between workers
+            yield parameter, key, state[key]
 
 
 def check_same_weights(model: nn.Module, ctx: Context) -> None:
@@ -117,14 +134,11 @@ def check_same_digest(digest: str, ctx: Context) -> None:
         if all(len(digests) > check_index for digests in digests_by_worker.values()):
             break
         entries = coordination_log.wait()
-    mismatched_workers = [
-        worker
-        for worker, digests in digests_by_worker.items()
-        if digests[check_index] != digests_by_worker[0][check_index]
-    ]
-    if mismatched_workers:
+    expected = digests_by_worker[0][check_index]
+    mismatched = [str(rank) for rank, digests in digests_by_worker.items() if digests[check_index] != expected]
+    if mismatched:
         raise StrategyError(
-            f"worker(s) {', '.join(map(str, mismatched_workers))} start from different weights than worker 0, "
+            f"worker(s) {', '.join(mismatched)} start from different weights than worker 0, "
             "so their models cannot be averaged.\n"
             "  make the task's model depend on the seed only: draw its weights from the global random generators"
         )
@@ -136,14 +150,16 @@ def broadcast_initial_state(loop: TrainingLoop, ctx: Context) -> None:
     if ctx.num_workers == 1:
         return
     optimizer_state = [value for _, _, value in _iter_optimizer_state(loop.optimizer) if isinstance(value, Tensor)]
-    tensors = [*_model_tensors(loop.model), *map(local_tensor, optimizer_state)]
+    tensors = _model_tensors(loop.model) + [local_tensor(value) for value in optimizer_state]
     tensors = [tensor for tensor in tensors if tensor.numel()]
-    for indices in assign_buckets([t.nbytes for t in tensors], [t.device for t in tensors], _BROADCAST_BUCKET_BYTES):
+    sizes = [tensor.nbytes for tensor in tensors]
+    devices = [tensor.device for tensor in tensors]
+    for indices in assign_buckets(sizes, devices, _BROADCAST_BUCKET_BYTES):
         parts = [tensors[index] for index in indices]
         # Send raw bytes, to mix dtypes in a bucket and support dtypes that the backend does not.
         flat = torch.cat([part.contiguous().view(-1).view(torch.uint8) for part in parts]).to(ctx.device)
         dist.broadcast(flat, group=ctx.workers, group_src=0)
-        if ctx.rank:
+        if ctx.rank != 0:
             for part, values in zip(parts, flat.split([part.nbytes for part in parts]), strict=True):
                 # Clone because the slice may not be aligned to the element size.
                 part.copy_(values.clone().view(part.dtype).view(part.shape))
@@ -151,9 +167,4 @@ def broadcast_initial_state(loop: TrainingLoop, ctx: Context) -> None:
 
 def _model_tensors(model: nn.Module) -> list[Tensor]:
     """Return the model's parameters and buffers, detached and without duplicates."""
-    return [local_tensor(tensor) for tensor in _iter_params_and_buffers(model)]
-
-
-def _iter_params_and_buffers(model: nn.Module) -> Iterator[Tensor]:
-    yield from model.parameters()
-    yield from model.buffers()
+    return [local_tensor(tensor) for tensor in (*model.parameters(), *model.buffers())]

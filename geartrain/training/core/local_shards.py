@@ -42,14 +42,15 @@ class LocalShards:
 
     def __init__(self, parameters: Mapping[str, nn.Parameter]) -> None:
         self._named = parameters
-        self.local = {
-            p: nn.Parameter(local_tensor(p), p.requires_grad) if is_dtensor(p) else p for p in parameters.values()
-        }
+        self.local: dict[nn.Parameter, nn.Parameter] = {}
+        for parameter in parameters.values():
+            if is_dtensor(parameter):
+                self.local[parameter] = nn.Parameter(local_tensor(parameter), parameter.requires_grad)
+            else:
+                self.local[parameter] = parameter
 
     def refresh_views(self) -> None:
-        """Re-point the plain-tensor views at the DTensors' local data and gradients, which `fully_shard` may
-        reallocate.
-        """
+        """Point the views at the DTensors' current data and gradients, which `fully_shard` may reallocate."""
         for parameter, local in self.local.items():
             if local is not parameter:
                 local.data = local_tensor(parameter)
@@ -70,9 +71,11 @@ class LocalShards:
     def as_module(self, buffers: Mapping[str, Tensor], device: torch.device) -> nn.Module:
         """Return a skeleton module that holds the non-empty local shards and `buffers` under their names."""
         root = nn.Module()
-        for name, tensor in {**{name: self.local[p] for name, p in self._named.items()}, **buffers}.items():
+        tensors: dict[str, Tensor] = {name: self.local[parameter] for name, parameter in self._named.items()}
+        tensors.update(buffers)
+        for name, tensor in tensors.items():
             module = root
-            (*path, attribute) = name.split(".")
+            *path, attribute = name.split(".")
             for child in path:
                 if not hasattr(module, child):
                     module.add_module(child, nn.Module())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from geartrain.common.errors import RunError
-from geartrain.training.core.state_dict_mixin import Stateful
+from geartrain.training.core.stateful import Stateful
 from geartrain.training.task.definition import Task
 
 # the defaults of torch.amp.GradScaler
@@ -39,10 +39,12 @@ class LossScaler(Stateful):
     def update(self, overflowed: bool) -> None:
         """Halve the scale after an overflow, and double it after many steps without one."""
         self.overflowed = overflowed
-        self._finite_steps = 0 if overflowed else self._finite_steps + 1
         if overflowed:
+            self._finite_steps = 0
             self.scale /= 2
-        elif self._finite_steps % _GROWTH_INTERVAL == 0:
-            self.scale *= 2
+        else:
+            self._finite_steps += 1
+            if self._finite_steps % _GROWTH_INTERVAL == 0:
+                self.scale *= 2
         if self.scale < _MIN_SCALE:
             raise RunError("the float16 gradients are not finite at any loss scale; use autocast=torch.bfloat16")

@@ -10,10 +10,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_in_place
 from geartrain.training.core.backward import step_optimizer
 from geartrain.training.core.loss_scaler import LossScaler
-from geartrain.training.core.named_optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from geartrain.training.core.shardability import is_optimizer_shardable, reject_lbfgs
 from geartrain.training.task.definition import Task
 
@@ -55,10 +55,16 @@ class OptimizerStep:
         self._norm_exclude = {id(p) for p in norm_exclude}
         self._named_parameters = dict(model.named_parameters())
         self.parameters = [p for p in self._named_parameters.values() if p.requires_grad]
-        self.optimizer = task.build_optimizer(model) if self.parameters else torch.optim.SGD([{"params": []}])
-        reject_lbfgs(self.optimizer)
-        self.scheduler = task.build_scheduler(self.optimizer) if self.parameters else None
-        mark_optimizer_stepped(self.optimizer)  # the first update may be skipped or deferred
+        if self.parameters:
+            self.optimizer = task.build_optimizer(model)
+            reject_lbfgs(self.optimizer)
+            self.scheduler = task.build_scheduler(self.optimizer)
+        else:
+            # A pipeline stage may have nothing to train, and optimizers reject an empty parameter list.
+            self.optimizer = torch.optim.SGD([{"params": []}])
+            self.scheduler = None
+        # The first update may be skipped or deferred, and the scheduler would warn that it is stepped too early.
+        mark_optimizer_stepped(self.optimizer)
         self.scaler = LossScaler.for_task(task)
         self._lr_scale = lr_scale * task.lr_scale
         self._multiply_learning_rates(self._lr_scale)
@@ -70,11 +76,12 @@ class OptimizerStep:
 
     @property
     def lr_factor(self) -> float:
-        """The current learning rate of the first parameter group divided by its base rate, before scheduling or
-        scaling.
-        """
+        """The first parameter group's current learning rate, relative to its rate before scheduling and scaling."""
+        if self.scheduler is None:
+            return self._lr_scale
         group = self.optimizer.param_groups[0]
-        return float(group["lr"] / group.get("max_lr", group["initial_lr"])) if self.scheduler else self._lr_scale
+        base_lr = group.get("max_lr", group["initial_lr"])  # `OneCycleLR` sets "initial_lr" to where warmup starts
+        return float(group["lr"] / base_lr)
 
     def replace_parameters(self, replacements: Mapping[nn.Parameter, Sequence[nn.Parameter]]) -> None:
         """Replace each optimizer parameter `p` by the tensors `replacements[p]`, such as its shards, in the same group.
@@ -82,12 +89,20 @@ class OptimizerStep:
         Parameters that are not in `replacements` are removed from the optimizer.
         """
         for group in self.optimizer.param_groups:
-            originals = group["params"]
+            new_parameters: list[nn.Parameter] = []
+            new_names = []
+            for index, original in enumerate(group["params"]):
+                parts = replacements.get(original, ())
+                new_parameters.extend(parts)
+                if "param_names" in group:
+                    new_names.extend([group["param_names"][index]] * len(parts))
+            group["params"] = new_parameters
             if "param_names" in group:
-                pairs = zip(originals, group["param_names"], strict=True)
-                group["param_names"] = [name for p, name in pairs for _ in replacements.get(p, ())]
-            group["params"] = [new for p in originals for new in replacements.get(p, ())]
-        self.parameters = [new for parts in replacements.values() for new in parts]
+                group["param_names"] = new_names
+        self.parameters = []
+        for parts in replacements.values():
+            self.parameters.extend(parts)
+        # Some optimizers, such as Adagrad, create their state in the constructor.
         for parameter in self.optimizer.state.keys() - set(self.parameters):
             del self.optimizer.state[parameter]
 
@@ -99,11 +114,16 @@ class OptimizerStep:
     @torch.no_grad()
     def normalize_gradients(self, count: float | Tensor) -> None:
         """Divide the reduced gradients by `count` and the loss scale, and detect a float16 overflow on any shard."""
-        divisor = (torch.where(count > 0, count, 1) if isinstance(count, Tensor) else count or 1) * self.loss_scale
+        # A step without any items has zero gradients, which must not become NaN.
+        if isinstance(count, Tensor):
+            count = torch.where(count > 0, count, 1)
+        elif count == 0:
+            count = 1
+        divisor = count * self.loss_scale
         if isinstance(divisor, Tensor) or divisor != 1:
             scale_tensors_in_place(_local_gradients(self.parameters), 1 / divisor)
         if self.scaler:
-            norm = self.grad_norm()
+            norm = self.grad_norm()  # includes all shards, so all ranks decide alike
             self.scaler.update(overflowed=not norm.is_meta and not norm.isfinite())
 
     def step(self) -> None:
@@ -116,6 +136,7 @@ class OptimizerStep:
     def clip(self) -> None:
         """Scale the gradients down to the task's `max_grad_norm`. Call on all ranks that share the norm."""
         if self._task.max_grad_norm is not None:
+            # The factor stays on the device, so that clipping does not make the host wait.
             factor = (self._task.max_grad_norm / (self.grad_norm() + _CLIP_EPSILON)).clamp(max=1.0)
             scale_tensors_in_place(_local_gradients(self.parameters), factor)
 
@@ -147,15 +168,22 @@ class OptimizerStep:
         for parameter in self.parameters:
             if id(parameter) not in self._norm_exclude:
                 by_sharding.setdefault(_sharding_groups(parameter), []).append(parameter)
-        if self._norm_group is None and not any(by_sharding):
+        is_sharded = any(len(groups) > 0 for groups in by_sharding)
+        if self._norm_group is None and not is_sharded:
             return nn.utils.get_total_norm(_local_gradients(by_sharding.get((), ())))
-        device = next((parameter.device for parameter in self._named_parameters.values()), None)
+
+        # Squares add up across shards. Each parameter is summed only over the groups that shard it, so that its
+        # replicas count once.
+        device = None
+        if self._named_parameters:
+            device = next(iter(self._named_parameters.values())).device
         total = torch.zeros((), dtype=torch.float64, device=device)
         for groups, parameters in by_sharding.items():
-            total += _all_reduce_over_groups(
-                nn.utils.get_total_norm(_local_gradients(parameters)).to(total).square(), groups
-            )
-        return _all_reduce_over_groups(total, () if self._norm_group is None else (self._norm_group,)).sqrt()
+            local_square = nn.utils.get_total_norm(_local_gradients(parameters)).to(total).square()
+            total += _all_reduce_over_groups(local_square, groups)
+        if self._norm_group is not None:
+            total = _all_reduce_over_groups(total, [self._norm_group])
+        return total.sqrt()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state by parameter name, with the extra keys "lr_scheduler" and "loss_scaler"."""
@@ -184,9 +212,9 @@ def reason_update_needs_all_gradients(task: Task, optimizer: Optimizer | None = 
     if task.autocast == torch.float16:
         return "the float16 overflow check"
     optimizer = optimizer or task.build_optimizer(task.build_model(0))
-    return (
-        None if is_optimizer_shardable(optimizer, "partial_steps") else f"the step of this {type(optimizer).__name__}"
-    )
+    if not is_optimizer_shardable(optimizer, "partial_steps"):
+        return f"the step of this {type(optimizer).__name__}"
+    return None
 
 
 def blocked_overlap_warnings(task: Task, lost: str) -> tuple[str, ...]:
@@ -195,24 +223,99 @@ def blocked_overlap_warnings(task: Task, lost: str) -> tuple[str, ...]:
     `lost` describes the overlap of communication and compute that this prevents.
     """
     reason = reason_update_needs_all_gradients(task)
-    return (f"{reason} needs all gradients, so {lost}; the analytical model ignores this",) if reason else ()
+    if reason is None:
+        return ()
+    return (f"{reason} needs all gradients, so {lost}; the analytical model ignores this",)
 
 
 def _local_gradients(parameters: Iterable[Any]) -> list[Tensor]:
-    gradients = (parameter.grad for parameter in parameters if parameter.grad is not None)
-    return [gradient.to_local() if hasattr(gradient, "to_local") else gradient for gradient in gradients]
+    gradients = []
+    for parameter in parameters:
+        gradient = parameter.grad
+        if hasattr(gradient, "to_local"):
+            gradients.append(gradient.to_local())
+        elif gradient is not None:
+            gradients.append(gradient)
+    return gradients
 
 
 def _sharding_groups(parameter: Any) -> tuple[dist.ProcessGroup, ...]:
     """Return the process groups across which a DTensor parameter is sharded, or `()` for a plain tensor."""
-    placements = enumerate(getattr(parameter, "placements", ()))
-    return tuple(parameter.device_mesh.get_group(dim) for dim, placement in placements if not placement.is_replicate())
+    groups = []
+    for dim, placement in enumerate(getattr(parameter, "placements", ())):
+        if not placement.is_replicate():
+            groups.append(parameter.device_mesh.get_group(dim))
+    return tuple(groups)
 
 
 def _all_reduce_over_groups(value: Tensor, groups: Iterable[dist.ProcessGroup]) -> Tensor:
     for group in groups:
         if group.size() > 1:
-            message = value.cuda() if value.is_cpu and dist.get_backend(group) == "nccl" else value
+            message = value
+            if value.is_cpu and dist.get_backend(group) == "nccl":  # offloaded gradients; NCCL needs GPU memory
+                message = value.cuda()
             dist.all_reduce(message, group=group)
             value = message.to(value.device)
     return value
+
+
+def optimizer_state_by_name(optimizer: Optimizer, parameters: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return `optimizer.state_dict()` with parameter names in place of indices.
+
+    Unlike indices, names do not depend on how the model is split among ranks. The result has the form of
+    `torch.distributed.checkpoint.state_dict.get_optimizer_state_dict`. That function is not used because it runs an
+    optimizer step if the state is empty.
+
+    Args:
+        parameters: The optimizer's parameters (and possibly others), by their name in the original model.
+    """
+    state = optimizer.state_dict()
+    names = []  # `state_dict` numbers the parameters across all groups
+    for group_names in _names_by_group(optimizer, parameters):
+        names.extend(group_names)
+    groups = []
+    for group in state["param_groups"]:
+        groups.append({**group, "params": [names[index] for index in group["params"]]})
+    by_name = {names[index]: values for index, values in state["state"].items()}
+    return {**state, "state": by_name, "param_groups": groups}
+
+
+def load_optimizer_state_by_name(
+    optimizer: Optimizer, parameters: Mapping[str, Tensor], state: Mapping[str, Any]
+) -> None:
+    """Load a state returned by `optimizer_state_by_name`, ignoring the parameters of other ranks.
+
+    Raises:
+        ConfigurationError: If the saved optimizer did not train one of this optimizer's parameters.
+    """
+    saved_groups = {name: group for group in state["param_groups"] for name in group["params"]}
+    indices: dict[str, int] = {}
+    groups = []
+    for group, names in zip(optimizer.param_groups, _names_by_group(optimizer, parameters), strict=True):
+        missing = [name for name in names if name not in saved_groups]
+        if missing:
+            raise ConfigurationError(
+                f"the checkpoint has no optimizer state for the parameter {missing[0]!r}\n"
+                "  resume with the model and optimizer that it was saved from"
+            )
+        if names:
+            options = dict(saved_groups[names[0]])
+        else:  # all parameters of this group are on other ranks
+            options = dict(group)
+        options.pop("param_names", None)  # the optimizer keeps its own
+        for name in names:
+            indices.setdefault(name, len(indices))
+        options["params"] = [indices[name] for name in names]
+        groups.append(options)
+    by_index = {indices[name]: values for name, values in state["state"].items() if name in indices}
+    optimizer.load_state_dict({**state, "state": by_index, "param_groups": groups})
+
+
+def _names_by_group(optimizer: Optimizer, parameters: Mapping[str, Tensor]) -> list[list[str]]:
+    names: dict[int, str] = {}
+    for name, parameter in parameters.items():
+        names.setdefault(id(parameter), name)  # a tied parameter goes by its first name
+    names_by_group = []
+    for group in optimizer.param_groups:
+        names_by_group.append([names[id(parameter)] for parameter in group["params"]])
+    return names_by_group

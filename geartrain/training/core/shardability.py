@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import has_step_hooks
 from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.task.rng import fork_rng
 
 OptimizerScope = Literal["model", "tensor", "element", "partial_steps"]
@@ -57,15 +58,16 @@ def check_optimizer_shardable(optimizer: Optimizer, scope: OptimizerScope, what:
             "  clip with Task(max_grad_norm=...) and schedule with Task(lr_scheduler=...), or use ddp"
         )
     if not is_optimizer_shardable(optimizer, scope):
-        alternative = ", or parameter_server:partition=tensors" if is_optimizer_shardable(optimizer, "tensor") else ""
-        raise StrategyError(
-            f"{what} {_UNSHARDABLE_OPTIMIZER_MESSAGES[scope].format(type(optimizer).__name__)}.\n  use ddp{alternative}"
-        )
+        problem = _UNSHARDABLE_OPTIMIZER_MESSAGES[scope].format(type(optimizer).__name__)
+        advice = "use ddp"
+        if is_optimizer_shardable(optimizer, "tensor"):
+            advice += ", or parameter_server:partition=tensors"
+        raise StrategyError(f"{what} {problem}.\n  {advice}")
 
 
 def optimizer_needs_unsharded_tensors(name: str) -> bool:
     """Return whether the optimizer with this lower-case class name is known not to work on slices of tensors."""
-    return name.endswith("8bit") or name in map(str.lower, _PER_TENSOR_OPTIMIZERS)
+    return name.endswith("8bit") or any(name == known.lower() for known in _PER_TENSOR_OPTIMIZERS)
 
 
 def is_optimizer_shardable(optimizer: Optimizer, scope: OptimizerScope) -> bool:
@@ -76,38 +78,61 @@ def is_optimizer_shardable(optimizer: Optimizer, scope: OptimizerScope) -> bool:
     name = type(optimizer).__name__
     if has_step_hooks(optimizer):
         return False
-    if type(optimizer) is getattr(torch.optim, name, None) and name in _ELEMENTWISE_OPTIMIZERS | _PER_TENSOR_OPTIMIZERS:
-        return name in _ELEMENTWISE_OPTIMIZERS or scope != "element"
-    if all(parameter.is_meta for group in optimizer.param_groups for parameter in group["params"]):
+    if type(optimizer) is getattr(torch.optim, name, None):  # not a subclass, and not a namesake
+        if name in _ELEMENTWISE_OPTIMIZERS:
+            return True
+        if name in _PER_TENSOR_OPTIMIZERS:
+            return scope != "element"
+    if all(parameter.is_meta for parameter in optimizer_parameters(optimizer)):
         return True  # a timing-only run has no values to get wrong
     with uncharged(), fork_rng(0):
-        return all(
-            _sharded_update_matches_unsharded(optimizer, group, scope)
-            for group in optimizer.param_groups
-            if group["params"]
-        )
+        for group in optimizer.param_groups:
+            if group["params"] and not _sharded_update_matches_unsharded(optimizer, group, scope):
+                return False
+    return True
 
 
 def _sharded_update_matches_unsharded(optimizer: Optimizer, group: dict[str, Any], scope: OptimizerScope) -> bool:
-    # Some optimizers treat matrices differently only from a size of 128.
-    shapes = [((), (130,), (130, 128))[ndim] for ndim in sorted({min(p.dim(), 2) for p in group["params"]})] * 2
-    device = group["params"][0].device
-    # Each tensor stacks the initial value and the gradient of each step.
-    inputs = [
-        torch.randn(1 + _NUM_TRIAL_OPTIMIZER_STEPS, *shape, device=device) * (k + 1) for k, shape in enumerate(shapes)
-    ]
-    if scope == "element":
-        splits = [[part] for x in inputs for part in x.view(len(x), -1).tensor_split([3], dim=1) if part.numel()]
-    else:
-        splits = [[x] for x in inputs] if scope == "tensor" else [inputs]
+    inputs = _make_trial_inputs(group["params"])
+    inputs_by_rank = _split_trial_inputs(inputs, scope)
     try:
         expected = _run_trial_update(optimizer, group, inputs, one_by_one=False)
-        actual = torch.cat(
-            [_run_trial_update(optimizer, group, x, one_by_one=scope == "partial_steps") for x in splits]
-        )
+        updates = []
+        for rank_inputs in inputs_by_rank:
+            updates.append(_run_trial_update(optimizer, group, rank_inputs, one_by_one=scope == "partial_steps"))
+        actual = torch.cat(updates)
     except Exception:  # whatever it raises, the optimizer does not work on such tensors
         return False
-    return bool(expected.any()) and (scope == "model" or torch.allclose(actual, expected, rtol=1e-4, atol=2e-6))
+    if not expected.any():  # the copy did not update the trial tensors, so agreement would prove nothing
+        return False
+    return scope == "model" or torch.allclose(actual, expected, rtol=1e-4, atol=2e-6)
+
+
+def _make_trial_inputs(parameters: Sequence[Tensor]) -> list[Tensor]:
+    """Return random tensors, each of which stacks a trial parameter's initial value and its gradient in each step."""
+    # Some optimizers treat matrices differently only from a size of 128.
+    shape_by_ndim = {0: (), 1: (130,), 2: (130, 128)}
+    ndims = sorted({min(parameter.dim(), 2) for parameter in parameters})
+    # Two tensors of each shape, on different scales, reveal statistics that are taken across tensors.
+    inputs = []
+    for scale, ndim in enumerate(ndims * 2, start=1):
+        values = torch.randn(1 + _NUM_TRIAL_OPTIMIZER_STEPS, *shape_by_ndim[ndim], device=parameters[0].device)
+        inputs.append(values * scale)
+    return inputs
+
+
+def _split_trial_inputs(inputs: list[Tensor], scope: OptimizerScope) -> list[list[Tensor]]:
+    """Return the inputs of each optimizer instance when the optimizer is split at granularity `scope`."""
+    if scope == "tensor":
+        return [[stacked] for stacked in inputs]
+    if scope != "element":
+        return [inputs]
+    slices = []
+    for stacked in inputs:
+        for part in stacked.view(len(stacked), -1).tensor_split([3], dim=1):
+            if part.numel():
+                slices.append([part])
+    return slices
 
 
 def _run_trial_update(
@@ -119,8 +144,10 @@ def _run_trial_update(
     """
     parameters = [torch.nn.Parameter(x[0].clone()) for x in inputs]
     clone = _copy_without_state(optimizer)
-    # A warmup schedule may have set the learning rate to zero.
-    clone.param_groups = [{**group, "params": parameters, **({} if group.get("lr") is None else {"lr": 0.1})}]
+    trial_group = {**group, "params": parameters}
+    if group.get("lr") is not None:
+        trial_group["lr"] = 0.1  # a warmup schedule may have set it to zero
+    clone.param_groups = [trial_group]
     for step in range(_NUM_TRIAL_OPTIMIZER_STEPS):
         for parameter, values in zip(parameters, inputs, strict=True):
             parameter.grad = values[1 + step].clone()
@@ -133,7 +160,7 @@ def _run_trial_update(
 def _copy_without_state(optimizer: Optimizer) -> Optimizer:
     """Copy an optimizer with its subclass's attributes, which `copy.deepcopy` would drop."""
     clone = object.__new__(type(optimizer))
-    shared = {id(parameter): parameter for group in optimizer.param_groups for parameter in group["params"]}
+    shared = {id(parameter): parameter for parameter in optimizer_parameters(optimizer)}  # not to be copied
     # A scheduler sets "step" to a wrapper that is bound to the original.
     attributes = {key: value for key, value in vars(optimizer).items() if key not in ("state", "param_groups", "step")}
     vars(clone).update(copy.deepcopy(attributes, shared), state=defaultdict(dict))

@@ -22,8 +22,9 @@ from geartrain.training.core.strategy import Strategy
 
 def check_supports_sharded_replicas(strategy: Strategy) -> None:
     """Raise `StrategyError` unless `strategy` can synchronize the replicas of a sharded model."""
-    needs = strategy.requirements
-    if not needs.attachable or needs.closure or needs.whole_model or getattr(strategy, "num_microbatches", 1) != 1:
+    requirements = strategy.requirements
+    needs_own_step = requirements.closure or getattr(strategy, "num_microbatches", 1) != 1
+    if not requirements.attachable or requirements.whole_model or needs_own_step:
         raise StrategyError(
             f"{strategy} needs the whole model or its own training step, so it cannot run on shards.\n"
             "  synchronize sharded replicas with diloco, local_sgd, dpsgd, powersgd, top_k or a similar strategy"
@@ -53,17 +54,24 @@ class _ReplicaContext:
     def __init__(self, parent: Context, peers: Sequence[Sequence[int]]) -> None:
         self._parent = parent
         self._peers = peers
-        own = next(ranks for ranks in peers if parent.rank in ranks)
-        self.rank = own.index(parent.rank)
-        self.nodes = tuple(parent.nodes[rank] for rank in own)
-        self.num_workers = self.world_size = len(own)
-        self.workers = self.everyone = self.group(range(len(own)))
+        [own_ranks] = [ranks for ranks in peers if parent.rank in ranks]
+        self.rank = own_ranks.index(parent.rank)
+        self.nodes = tuple(parent.nodes[rank] for rank in own_ranks)
+        self.num_workers = len(own_ranks)
+        self.world_size = self.num_workers
+        self.workers = self.group(range(self.num_workers))
+        self.everyone = self.workers
         self.control_plane = copy.copy(parent.control_plane)
         self.control_plane.elastic = False  # a replica cannot continue without one of its shards
 
     def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
-        groups = [self._parent.group([row[rank] for rank in ranks]) for row in self._peers]
-        return next((group for group in groups if group is not None), None)
+        # All of the parent's ranks must create the same groups, so each creates those of the other shards too.
+        own_group = None
+        for shard_ranks in self._peers:
+            group = self._parent.group([shard_ranks[rank] for rank in ranks])
+            if group is not None:
+                own_group = group
+        return own_group
 
     def __getattr__(self, name: str) -> Any:
         if name in ("mesh", "datagrams", "tensor_shared_within_node"):
@@ -96,7 +104,7 @@ class LocalShardStepHooks(StepHooks):
 
     def after_backward(self) -> None:
         self._shards.refresh_views()
-        for parameter in reversed(self._parameters):
+        for parameter in reversed(self._parameters):  # the order in which backward would have reported them
             if parameter.grad is not None:
                 self._inner.on_grad_ready(parameter, last=True)
         self._inner.after_backward()
@@ -108,11 +116,11 @@ class LocalShardStepHooks(StepHooks):
         self._shards.copy_gradients_to_dtensors()
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        def push_and_step() -> Any:
+        def copy_gradients_and_step() -> Any:
             self._shards.copy_gradients_to_dtensors()
             return optimizer_step()
 
-        self._inner.step(push_and_step)
+        self._inner.step(copy_gradients_and_step)
 
     def after_step(self) -> None:
         self._inner.after_step()

@@ -14,12 +14,19 @@ def modules_with_sparse_gradients(model: nn.Module, include_tied: bool = False) 
 
     A weight that is tied to a dense layer gets a dense total gradient, so it counts only with `include_tied`.
     """
-    modules = dict(model.named_modules())
-    sparse = {name: m for name, m in modules.items() if isinstance(m, nn.Embedding | nn.EmbeddingBag) and m.sparse}
-    dense = {p for name, module in modules.items() if name not in sparse for p in module.parameters(recurse=False)}
-    return tuple(
-        name for name, m in sparse.items() if m.weight.requires_grad and (include_tied or m.weight not in dense)
-    )
+    sparse_tables = {}
+    dense_parameters: set[nn.Parameter] = set()
+    for name, module in model.named_modules():
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.sparse:
+            sparse_tables[name] = module
+        else:
+            dense_parameters.update(module.parameters(recurse=False))
+    names = []
+    for name, table in sparse_tables.items():
+        is_tied = table.weight in dense_parameters
+        if table.weight.requires_grad and (include_tied or not is_tied):
+            names.append(name)
+    return tuple(names)
 
 
 def reject_sparse_gradients(

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from abc import ABC
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, ClassVar, Literal
 
 from geartrain.common.errors import StrategyError, TaskError
+from geartrain.common.options import Option, Placeholder
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
@@ -40,7 +41,10 @@ class Paper:
     section: str = ""
 
     def __str__(self) -> str:
-        return f"{self.authors}: {self.title} ({self.year}, {self.venue}{', ' + self.section if self.section else ''})"
+        details = f"{self.year}, {self.venue}"
+        if self.section:
+            details += f", {self.section}"
+        return f"{self.authors}: {self.title} ({details})"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,7 +126,7 @@ class Equivalence:
 class Roles:
     """The non-training ranks, such as parameter servers, that a strategy needs, with their preferred placement."""
 
-    services: tuple[ServicePlacement, ...] = field(default=())
+    services: tuple[ServicePlacement, ...] = ()
 
 
 class Strategy(ABC):
@@ -161,6 +165,26 @@ class Strategy(ABC):
     def __str__(self) -> str:
         return format_strategy(self)
 
+    # --- training: define one of these two ----------------------------------------------------------------------------
+
+    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        """Create this worker's `StepHooks` for `loop`.
+
+        All workers call this at the same point, with bitwise equal models. It is called for a user's loop only if
+        `requirements.attachable` is set.
+        """
+        raise StrategyError(f"{self.name} defines neither `attach` nor `bind`; implement one of them")
+
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
+        """Create this rank's `Worker`, or its `Service` on a server. All ranks must call this at the same point.
+
+        The default is a `TaskWorker` that uses the hooks from `attach`. Override it if the strategy needs its own
+        training step, as with servers, pipelines and sharded models.
+        """
+        return TaskWorker(ctx, task, self.attach)
+
+    # --- what the strategy declares -----------------------------------------------------------------------------------
+
     @property
     def effect(self) -> TrainingEffect:
         """How the strategy changes training; see `EFFECT_DESCRIPTIONS`.
@@ -179,44 +203,23 @@ class Strategy(ABC):
         """Whether a single worker produces bitwise the same weights as a plain training loop."""
         return True
 
-    @property
-    def on_resize(self) -> OnResize:
-        """The state that a worker loads when resuming with a different number of workers.
+    def equivalences(self) -> Sequence[Equivalence]:
+        """Return the special cases in which this strategy must match a simpler one."""
+        return ()
 
-        "equal": any worker's, since all are identical. "own": its own, or a peer's if it is new. "parts": its shard of
-        the resharded model. "refused": resizing is not supported.
-        """
-        return "refused"
+    # --- before the ranks start ---------------------------------------------------------------------------------------
 
     def roles(self, num_workers: int) -> Roles:
         """Return the non-training ranks, such as servers, needed besides `num_workers` workers. The default is none."""
         return Roles()
 
-    def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        """Create this rank's `Worker`, or its `Service` on a server. All ranks must call this at the same point.
+    def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
+        """Return `(shard_index, num_shards)`, the part of each global batch that a worker receives.
 
-        The default is a `TaskWorker` that uses the hooks from `attach`. Override it if the strategy needs its own
-        training step, as with servers, pipelines and sharded models.
+        `(0, 1)` is the entire batch, for model-parallel workers that all process the same samples. Workers with the
+        same index also draw the same random numbers, such as dropout masks.
         """
-        return TaskWorker(ctx, task, self.attach)
-
-    @property
-    def optimizer_split_granularity(self) -> OptimizerScope | None:
-        """The granularity at which the strategy shards the optimizer, such as by tensor, or None if it uses it
-        as is.
-        """
-        return None
-
-    def check_task(self, task: Task, num_workers: int) -> None:
-        """Raise `StrategyError` if this strategy cannot train `task` correctly. Called before any rank starts."""
-        if self.optimizer_split_granularity:
-            check_optimizer_shardable(
-                task.build_optimizer(task.build_model(0)), self.optimizer_split_granularity, self.name
-            )
-
-    def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        """Return what a user should know about training `task` with this strategy, such as lost overlap."""
-        return ()
+        return rank, num_workers
 
     def resolve_options(
         self,
@@ -237,33 +240,43 @@ class Strategy(ABC):
         """
         return self
 
-    def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        """Return `(shard_index, num_shards)`, the part of each global batch that a worker receives.
+    @property
+    def optimizer_split_granularity(self) -> OptimizerScope | None:
+        """The granularity at which the strategy shards the optimizer, such as by tensor, or None if it does not."""
+        return None
 
-        `(0, 1)` is the entire batch, for model-parallel workers that all process the same samples. Workers with the
-        same index also draw the same random numbers, such as dropout masks.
+    def check_task(self, task: Task, num_workers: int) -> None:
+        """Raise `StrategyError` if this strategy cannot train `task` correctly. Called before any rank starts."""
+        if self.optimizer_split_granularity:
+            optimizer = task.build_optimizer(task.build_model(0))
+            check_optimizer_shardable(optimizer, self.optimizer_split_granularity, self.name)
+
+    def warnings_for_task(self, task: Task) -> tuple[str, ...]:
+        """Return what a user should know about training `task` with this strategy, such as lost overlap."""
+        return ()
+
+    # --- predictions and reports --------------------------------------------------------------------------------------
+
+    def cost(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
+    ) -> Cost:
+        """Return the analytical cost of one training step, averaged over `steps_per_period` steps.
+
+        Implementing this is optional and speeds up `plan` and `predict`. Byte and message counts are exact from the
+        second cycle on, excluding shutdown traffic.
+
+        Args:
+            workload: Description of one training step.
+            placement: Assignment of workers and services to devices.
+            batch: Global batch size.
+            compute_model: Estimates compute time on the devices.
         """
-        return rank, num_workers
-
-    def samples_per_step(self, task: Task, batch: int) -> int:
-        """Return the number of samples per step, for reports. Strategies that use the whole dataset ignore `batch`."""
-        return batch
-
-    def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        """Create this worker's `StepHooks` for `loop`.
-
-        All workers call this at the same point, with bitwise equal models. It is called for a user's loop only if
-        `requirements.attachable` is set.
-        """
-        raise StrategyError(f"{self.name} defines neither `attach` nor `bind`; implement one of them")
+        raise StrategyError(f"{self.name} has no analytical model; `geartrain predict` simulates it")
 
     @property
-    def has_layout_independent_state(self) -> bool:
-        """Whether the workers' state is only a model and an optimizer, on which all replicas agree.
-
-        Such strategies resume each other's checkpoints, with any layout and number of workers.
-        """
-        return self.on_resize == "parts"
+    def has_analytical_model(self) -> bool:
+        """Whether the strategy implements `cost`. If not, `predict` simulates a few steps instead."""
+        return type(self).cost is not Strategy.cost
 
     @property
     def steps_per_period(self) -> int:
@@ -277,32 +290,32 @@ class Strategy(ABC):
         These steps are not representative, so timing-only runs exclude them from averages. Without an analytical
         model, the default is the first cycle of a periodic strategy, in which staggered transfers are still starting.
         """
-        return 0 if self.has_analytical_model or self.steps_per_period == 1 else self.steps_per_period
+        if self.has_analytical_model or self.steps_per_period == 1:
+            return 0
+        return self.steps_per_period
+
+    def samples_per_step(self, task: Task, batch: int) -> int:
+        """Return the number of samples per step, for reports. Strategies that use the whole dataset ignore `batch`."""
+        return batch
+
+    # --- resuming with another number of workers ----------------------------------------------------------------------
 
     @property
-    def has_analytical_model(self) -> bool:
-        """Whether the strategy implements `cost`. If not, `predict` simulates a few steps instead."""
-        return type(self).cost is not Strategy.cost
+    def on_resize(self) -> OnResize:
+        """The state that a worker loads when resuming with a different number of workers.
 
-    def cost(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
-    ) -> Cost:
-        """Return the analytical cost of one training step, averaged over `steps_per_period` steps.
-
-        Implementing this is optional and speeds up `plan` and `sweep`. Byte and message counts are exact from the
-        second cycle on, excluding shutdown traffic.
-
-        Args:
-            workload: Description of one training step.
-            placement: Assignment of workers and services to devices.
-            batch: Global batch size.
-            compute_model: Estimates compute time on the devices.
+        "equal": any worker's, since all are identical. "own": its own, or a peer's if it is new. "parts": its shard of
+        the resharded model. "refused": resizing is not supported.
         """
-        raise StrategyError(f"{self.name} has no analytical model; `geartrain predict` simulates it")
+        return "refused"
 
-    def equivalences(self) -> Sequence[Equivalence]:
-        """Return the special cases in which this strategy must match a simpler one."""
-        return ()
+    @property
+    def has_layout_independent_state(self) -> bool:
+        """Whether the workers' state is only a model and an optimizer, on which all replicas agree.
+
+        Such strategies resume each other's checkpoints, with any layout and number of workers.
+        """
+        return self.on_resize == "parts"
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
         """Return the state for worker `rank` from a checkpoint saved by a different number of workers.
@@ -314,7 +327,9 @@ class Strategy(ABC):
         """
         if self.on_resize == "refused":
             raise StrategyError(f"{self.name} cannot resume with {num_workers} workers from the state of {len(states)}")
-        return states[0 if self.on_resize == "equal" else rank % len(states)]
+        if self.on_resize == "equal":
+            return states[0]
+        return states[rank % len(states)]
 
 
 def check_task_kind(strategy: Strategy, task: Task | None) -> None:
@@ -336,15 +351,16 @@ def check_task_kind(strategy: Strategy, task: Task | None) -> None:
 def check_supports_meta(strategy: Strategy) -> None:
     """Raise `StrategyError` if the strategy needs the values of tensors, which meta tensors lack."""
     if strategy.requirements.real_batches:
-        raise StrategyError(
-            f"{strategy.name} traces the model on real batches, which a timing-only run lacks.\n"
-            "  train with it: geartrain compare --task NAME"
-        )
-    if strategy.requirements.data_dependent:
-        raise StrategyError(
-            f"the messages of {strategy.name} depend on gradient values, which a timing-only run lacks.\n"
-            "  train with it: geartrain compare --task NAME"
-        )
+        problem = f"{strategy.name} traces the model on real batches"
+    elif strategy.requirements.data_dependent:
+        problem = f"the messages of {strategy.name} depend on gradient values"
+    else:
+        return
+    raise StrategyError(
+        "{}, which a timing-only run lacks.\n  train with it: compare it with {}",
+        problem,
+        Option("task", Placeholder("NAME")),
+    )
 
 
 def check_batch_size(strategy: Strategy, num_workers: int, batch: int) -> None:
@@ -352,9 +368,10 @@ def check_batch_size(strategy: Strategy, num_workers: int, batch: int) -> None:
     _, num_shards = strategy.data_shard(0, num_workers)
     if num_shards <= batch:
         return
-    replicas_note = "" if num_shards == num_workers else f" in {num_shards} data-parallel replicas"
+    workers_text = f"{num_workers} workers"
+    if num_shards != num_workers:
+        workers_text += f" in {num_shards} data-parallel replicas"
     raise TaskError(
-        f"a global batch of {batch} cannot be split among {num_workers} workers{replicas_note}: "
-        "each needs at least one "
-        f"sample.\n  give a batch of {num_shards} or more, or fewer workers"
+        f"a global batch of {batch} cannot be split among {workers_text}: each needs at least one sample.\n"
+        f"  give a batch of {num_shards} or more, or fewer workers"
     )

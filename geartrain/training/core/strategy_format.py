@@ -1,4 +1,4 @@
-"""Formats strategies as `name:key=value,key=value`, the inverse of `strategy_parse`."""
+"""Formats strategies as `name:key=value,key=value`, the inverse of `strategy_parser`."""
 
 from __future__ import annotations
 
@@ -10,20 +10,22 @@ from geartrain.training.core.strategy_options import OptionType, option_fields, 
 
 def format_strategy(strategy: Any) -> str:
     """Return `name:key=value,...` with the non-default options. Parsing it gives an equal strategy."""
-    parts = [
-        f"{field.name}={text}"
-        for field, text in zip(option_fields(type(strategy)), format_options(strategy).values(), strict=True)
-        if getattr(strategy, field.name) != field.default
-    ]
-    return f"{strategy.name}:{','.join(parts)}" if parts else strategy.name
+    texts = format_options(strategy)
+    parts = []
+    for field in option_fields(type(strategy)):
+        if getattr(strategy, field.name) != field.default:
+            parts.append(f"{field.name}={texts[field.name]}")
+    if not parts:
+        return str(strategy.name)
+    return f"{strategy.name}:{','.join(parts)}"
 
 
 def format_options(strategy: Any) -> dict[str, str]:
     """Return all options of a strategy by name, in command-line syntax."""
-    return {
-        name: format_option_value(getattr(strategy, name), option_type)
-        for name, option_type in option_types(type(strategy)).items()
-    }
+    texts = {}
+    for name, option_type in option_types(type(strategy)).items():
+        texts[name] = format_option_value(getattr(strategy, name), option_type)
+    return texts
 
 
 def format_option_value(value: Any, option_type: OptionType) -> str:
@@ -36,7 +38,9 @@ def format_option_value(value: Any, option_type: OptionType) -> str:
         return format_exact(value, "size").replace(" ", "")
     if hasattr(value, "bind"):  # a nested strategy, whose commas would end the option
         return str(value).replace(",", ":")
-    return str(value) if isinstance(value, str) else repr(value)
+    if isinstance(value, str):
+        return str(value)
+    return repr(value)
 
 
 def unnest_options(text: str) -> str:

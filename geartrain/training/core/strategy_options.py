@@ -36,13 +36,16 @@ class Range:
     def __str__(self) -> str:
         if self.min is not None and self.max is not None:
             return f"{self.min} to {self.max}"
-        bounds = {
-            "{} or more": self.min,
-            "a number above {}": self.above,
-            "at most {}": self.max,
-            "below {}": self.below,
-        }
-        return " and ".join(template.format(bound) for template, bound in bounds.items() if bound is not None)
+        parts = []
+        if self.min is not None:
+            parts.append(f"{self.min} or more")
+        if self.above is not None:
+            parts.append(f"a number above {self.above}")
+        if self.max is not None:
+            parts.append(f"at most {self.max}")
+        if self.below is not None:
+            parts.append(f"below {self.below}")
+        return " and ".join(parts)
 
 
 Count = Annotated[int, Range(1)]
@@ -107,19 +110,21 @@ class OptionType:
 
     @property
     def max_magnitude(self) -> float:
-        """The hard limit on the absolute value of a numeric option, which applies in addition to its declared
-        `range`.
-        """
-        return MAX_INT_OPTION if self.type is int and not self.is_size else MAX_FLOAT_OPTION
+        """The hard limit on the absolute value of a numeric option, which applies in addition to its `range`."""
+        if self.type is int and not self.is_size:
+            return MAX_INT_OPTION
+        return MAX_FLOAT_OPTION
 
     def _format_validation_error(self, error_type: str, value: Any) -> str:
-        if "_than" not in error_type:
+        if not error_type.startswith(("greater_than", "less_than")):  # pydantic's names for a violated bound
             return f"is invalid; expected {self}"
         if abs(value) > self.max_magnitude:
             return "is too large; give a smaller number"
         if math.isnan(value):
             return "is not a finite number; give a finite value"
-        return f"is too {'small' if error_type.startswith('greater') else 'large'}; give {self.range}"
+        if error_type.startswith("greater_than"):
+            return f"is too small; give {self.range}"
+        return f"is too large; give {self.range}"
 
 
 @functools.cache
@@ -160,19 +165,31 @@ def _cached_option_types(strategy_cls: Any) -> Mapping[str, OptionType]:
 
 
 def _parse_annotation(hint: Any) -> OptionType:
-    alternatives = get_args(hint) if get_origin(hint) in (Union, types.UnionType) else (hint,)
-    base_type, *annotations = next(
-        get_args(p) if get_origin(p) is Annotated else (p,) for p in alternatives if p is not type(None)
-    )
-    ranges = [annotation for annotation in annotations if isinstance(annotation, Range)]
-    return OptionType(base_type, type(None) in alternatives, "size" in annotations, ranges[-1] if ranges else Range(0))
+    """Convert an annotation like `Annotated[int, Range(1)] | None`. Of a union, only the first type is checked."""
+    alternatives = [hint]
+    if get_origin(hint) in (Union, types.UnionType):
+        alternatives = list(get_args(hint))
+    optional = types.NoneType in alternatives
+    if optional:
+        alternatives.remove(types.NoneType)
+
+    base_type = alternatives[0]
+    annotations = []
+    if get_origin(base_type) is Annotated:
+        base_type, *annotations = get_args(base_type)
+    bounds = Range(0)
+    for annotation in annotations:
+        if isinstance(annotation, Range):  # the last one wins, so an alias like `Count` can be narrowed
+            bounds = annotation
+    return OptionType(base_type, optional=optional, is_size="size" in annotations, range=bounds)
 
 
 def validate_options(strategy: Any) -> None:
     """Raise `StrategyError` if an option has the wrong type, is not a valid choice, or is out of range."""
     for key, option_type in option_types(type(strategy)).items():
         value = getattr(strategy, key)
-        if problem := option_type.validation_error(value):
+        problem = option_type.validation_error(value)
+        if problem:
             raise StrategyError(f"{strategy.name}: {key}={value!r} {problem}")
 
 

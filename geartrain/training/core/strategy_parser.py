@@ -24,15 +24,19 @@ _VALUE_PARSERS: dict[type, Callable[[str], Any]] = {int: parse_int, float: parse
 def split_strategy_list(text: str) -> list[str]:
     """Split a comma-separated list of strategies. A bare `key=value` belongs to the preceding strategy."""
     items: list[str] = []
-    for token in (token.strip() for token in text.split(",")):
+    for part in text.split(","):
+        token = part.strip()
         if not token:
             raise StrategyError(f"{text!r} has an empty item; write strategies as name:key=value,key=value,name,...")
-        if "=" not in token or ":" in token.partition("=")[0]:
+        before_value, equals, _ = token.partition("=")
+        if not equals or ":" in before_value:  # "name" or "name:key=value"
             items.append(token)
         elif not items:
             raise StrategyError(f"{text!r} begins with an option; put the name of a strategy before {token!r}")
+        elif ":" in items[-1]:
+            items[-1] += f",{token}"
         else:
-            items[-1] += ("," if ":" in items[-1] else ":") + token
+            items[-1] += f":{token}"
     return items
 
 
@@ -61,16 +65,19 @@ def with_options(strategy: _StrategyT, options: Mapping[str, Any]) -> _StrategyT
 def describe_options(strategy_cls: type[Strategy]) -> dict[str, str]:
     """Return a description of each option's valid values and default, by option name."""
     types_by_name = option_types(strategy_cls)
-    return {
-        field.name: f"{types_by_name[field.name]} ({format_option_value(field.default, types_by_name[field.name])})"
-        for field in option_fields(strategy_cls)
-        if field.default is not MISSING
-    }
+    descriptions = {}
+    for field in option_fields(strategy_cls):
+        if field.default is not MISSING:
+            option_type = types_by_name[field.name]
+            descriptions[field.name] = f"{option_type} ({format_option_value(field.default, option_type)})"
+    return descriptions
 
 
 def _parse_option_value(name: str, key: str, raw_value: Any, option_type: OptionType) -> Any:
     """Convert a string or TOML value to the option's type. Raises `StrategyError` if that fails."""
-    text = str(raw_value).lower() if isinstance(raw_value, bool) else str(raw_value).strip()
+    text = str(raw_value).strip()
+    if isinstance(raw_value, bool):
+        text = text.lower()
     if text == "none" and option_type.optional:
         return None
     try:
@@ -80,7 +87,8 @@ def _parse_option_value(name: str, key: str, raw_value: Any, option_type: Option
             return {str(choice): choice for choice in option_type.choices}[text]
         if option_type.type is bool:
             return {"true": True, "false": False}[text.lower()]
-        return _VALUE_PARSERS.get(option_type.type, option_type.type)(text)
+        parse_value = _VALUE_PARSERS.get(option_type.type, option_type.type)
+        return parse_value(text)
     except UnitError as error:
         raise StrategyError(f"{name}: {key}={raw_value!r} does not fit. {error}") from error
     except (KeyError, ValueError) as error:

@@ -37,6 +37,7 @@ def list_data_parallel_groups(strategy: Strategy, num_workers: int) -> list[tupl
     replicas = defaultdict[int, list[int]](list)
     for rank in range(num_workers):
         replicas[strategy.data_shard(rank, num_workers)[0]].append(rank)
+    # The k-th ranks of all replicas hold the same layers.
     return list(zip(*replicas.values(), strict=True))
 
 
@@ -50,8 +51,13 @@ class SyncBatchNormMode(TorchFunctionMode):
     def __init__(self, ctx: Context, rank_groups: Iterable[Sequence[int]]) -> None:
         super().__init__()
         self._group: dist.ProcessGroup | None = None
-        for peers in (ranks for ranks in rank_groups if len(ranks) > 1):
-            group = ctx.workers if len(peers) == ctx.num_workers else ctx.group(sorted(peers))
+        for peers in rank_groups:
+            if len(peers) <= 1:
+                continue
+            if len(peers) == ctx.num_workers:
+                group: dist.ProcessGroup | None = ctx.workers
+            else:
+                group = ctx.group(sorted(peers))  # every rank takes part in creating every group
             if ctx.rank in peers:
                 self._group = group
 
@@ -73,22 +79,28 @@ class SyncBatchNormMode(TorchFunctionMode):
         eps: float,
     ) -> Tensor:
         values = inputs.movedim(1, -1).to(torch.promote_types(inputs.dtype, torch.float32))
-        mean, variance, count = (
-            moment.to(values.dtype) for moment in self._all_reduce_batch_statistics(values.flatten(0, -2))
-        )
+        mean, variance, count = self._all_reduce_batch_statistics(values.flatten(0, -2))
+        mean = mean.to(values.dtype)
+        variance = variance.to(values.dtype)
+        count = count.to(values.dtype)
         if running_mean is not None and running_var is not None:
             with torch.no_grad():
                 running_mean.lerp_(mean.to(running_mean.dtype), momentum)
+                # As in PyTorch, the running variance is unbiased, and the one that normalizes the batch is not.
                 running_var.lerp_((variance * count / (count - 1)).to(running_var.dtype), momentum)
         outputs = (values - mean) * (variance + eps).rsqrt()
-        outputs = outputs if weight is None else outputs * weight
-        outputs = outputs if bias is None else outputs + bias
+        if weight is not None:
+            outputs = outputs * weight
+        if bias is not None:
+            outputs = outputs + bias
         return torch.empty_like(inputs).copy_(outputs.movedim(-1, 1))  # not a view, which FSDP hooks cannot handle
 
     def _all_reduce_batch_statistics(self, rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Return each channel's mean, biased variance and count over all ranks' `(values, channels)` tensors."""
+        variance, mean = torch.var_mean(rows, dim=0, correction=0)
         # In float64, because E[x^2] - E[x]^2 cancels.
-        variance, mean = (moment.double() for moment in torch.var_mean(rows, dim=0, correction=0))
+        variance = variance.double()
+        mean = mean.double()
         local_sums = len(rows) * torch.stack([mean, variance + mean.square(), torch.ones_like(mean)])
         total, squares, count = _DifferentiableAllReduce.apply(local_sums, self._group)  # type: ignore[no-untyped-call]
         return total / count, squares / count - (total / count).square(), count

@@ -18,9 +18,10 @@ from geartrain.perf.capture.compute_accounting import pause_op_cost_cache
 from geartrain.training.core.backward import cache_op_costs_if_static_graph, weighted_backward
 from geartrain.training.core.buckets import GradientBuckets, find_nonfinite_flag_param, trainable_parameters
 from geartrain.training.core.loss_scaler import LossScaler
-from geartrain.training.core.state_dict_mixin import Stateful
+from geartrain.training.core.stateful import Stateful
 from geartrain.training.task.batch import Batch
-from geartrain.training.task.definition import BatchLoss, Task
+from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
 
 
 class TaskBackward(Stateful):
@@ -54,7 +55,11 @@ class TaskBackward(Stateful):
         self._samples = 0
         self._items_per_sample = 1.0
         self._finite_flags: list[Tensor] = []
-        self._hooks = [parameter.register_hook(self._unscale_gradient) for parameter in self._parameters if self.scaler]
+        self._hooks = []
+        if self.scaler:
+            # A tensor hook runs before the gradient is accumulated, and so before any strategy sees it.
+            for parameter in self._parameters:
+                self._hooks.append(parameter.register_hook(self._unscale_gradient))
 
     def count_loss_items(self, loss: BatchLoss, batch: Batch, *, last: bool = True) -> None:
         """Count a micro-batch's loss items, such as tokens, before backward. The `last` one all-reduces the count."""
@@ -62,7 +67,8 @@ class TaskBackward(Stateful):
             return
         is_first = not self._samples
         estimate = self._items_per_sample
-        self._items, self._samples = self._items + loss.items, self._samples + batch.num_samples
+        self._items += loss.items
+        self._samples += batch.num_samples
         if is_first:  # an estimate until all items are known
             self._items_per_sample = self._items / self._samples or 1.0
         if not last:
@@ -72,10 +78,10 @@ class TaskBackward(Stateful):
         self._samples = 0
         self._items_per_sample = items / samples or 1.0
         if not is_first:
-            scale_tensors_in_place(
-                [p.grad for p in self._parameters if p.grad is not None], estimate / self._items_per_sample
-            )
-            self.on_rescale(estimate / self._items_per_sample)
+            # The earlier micro-batches were divided by the estimate.
+            correction = estimate / self._items_per_sample
+            scale_tensors_in_place([p.grad for p in self._parameters if p.grad is not None], correction)
+            self.on_rescale(correction)
 
     def backward(self, loss: BatchLoss, batch: Batch, weight: float) -> float:
         """Backpropagate `weight * loss.mean`, and return the weight that was actually applied.
@@ -85,16 +91,17 @@ class TaskBackward(Stateful):
         """
         if loss.items is not None:
             weight *= loss.items / batch.num_samples / self._items_per_sample
-        weighted_backward(loss.mean, weight * self.scaler.scale if self.scaler else weight)
+        loss_scale = self.scaler.scale if self.scaler else 1.0
+        weighted_backward(loss.mean, weight * loss_scale)
         return weight
 
     def _unscale_gradient(self, gradient: Tensor) -> Tensor:
-        """Divide a gradient by the float16 loss scale, or zero it on overflow to keep infinities out of a strategy's
-        state.
-        """
+        """Divide a gradient by the float16 loss scale."""
         assert self.scaler is not None, "the hook is only registered with a scaler"
-        self._finite_flags.append(gradient.isfinite().all())
-        return torch.where(self._finite_flags[-1], gradient / self.scaler.scale, 0)
+        is_finite = gradient.isfinite().all()
+        self._finite_flags.append(is_finite)
+        # An infinity would stay in a strategy's state, such as its residuals, even though the step is skipped.
+        return torch.where(is_finite, gradient / self.scaler.scale, 0)
 
     def check_overflow(self, loss: Tensor) -> bool:
         """Return whether a float16 gradient overflowed in the group, and adapt the scale. Call once per step."""
@@ -114,7 +121,9 @@ class TaskBackward(Stateful):
         with pause_op_cost_cache():
             sums = torch.tensor(values, dtype=torch.float32, device=self._nonfinite_flag_param.device)
             dist.all_reduce(sums, group=self.group)
-            return values if sums.is_meta else tuple(sums.tolist())
+            if sums.is_meta:
+                return values
+            return tuple(sums.tolist())
 
     def backward_into_buckets(self, buckets: GradientBuckets, batch: Batch) -> BatchLoss:
         """Run forward and backward, leave this rank's weighted gradient in `buckets`, and return the detached loss.
@@ -132,7 +141,7 @@ class TaskBackward(Stateful):
             self.count_loss_items(loss, batch)
             self.backward(loss, batch, batch.weight)
             if self.check_overflow(mean):
-                buckets.begin_step()
+                buckets.begin_step()  # discards the gradients
             buckets.flush()
         return loss.detach()
 

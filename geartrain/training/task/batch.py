@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError, TaskError
+from geartrain.common.options import Option
 from geartrain.common.torch_compat import tree_map
 
 SplitFn = Callable[[Any, int, int], Any]
@@ -22,7 +23,9 @@ def shard_range(total: int, num_shards: int, index: int) -> range:
     """Return contiguous shard `index` of `range(total)`. The first shards take the remainder."""
     size, extra = divmod(total, num_shards)
     start = index * size + min(index, extra)
-    return range(start, start + size + (index < extra))
+    if index < extra:
+        size += 1
+    return range(start, start + size)
 
 
 @dataclass(frozen=True)
@@ -93,12 +96,20 @@ class Batch:
 
     def map(self, function: Callable[[Tensor], Any]) -> Batch:
         """Return a batch with new containers in which `function` has been applied to every tensor."""
-        data = _map_leaves(lambda leaf: function(leaf) if isinstance(leaf, Tensor) else leaf, self.data)
+
+        def map_leaf(leaf: Any) -> Any:
+            return function(leaf) if isinstance(leaf, Tensor) else leaf
+
+        data = _map_leaves(map_leaf, self.data)
         return Batch(data, self.num_samples, self.weight, self.split_fn)
 
     def to(self, device: torch.device | str) -> Batch:
         """Return the batch on `device`. Moves tensors and other objects with a `to` method, such as graphs."""
-        data = _map_leaves(lambda leaf: leaf.to(device) if hasattr(leaf, "to") else leaf, self.data)
+
+        def move_leaf(leaf: Any) -> Any:
+            return leaf.to(device) if hasattr(leaf, "to") else leaf
+
+        data = _map_leaves(move_leaf, self.data)
         return Batch(data, self.num_samples, self.weight, self.split_fn)
 
     def slice(self, start: int, stop: int) -> Batch:
@@ -109,7 +120,8 @@ class Batch:
             data = self.split_fn(self.data, start, stop)
         else:
             data = _map_leaves(lambda leaf: _slice_leaf(leaf, self.num_samples, start, stop), self.data)
-        return Batch(data, stop - start, self.weight * (stop - start) / self.num_samples, self.split_fn)
+        num_samples = stop - start
+        return Batch(data, num_samples, self.weight * num_samples / self.num_samples, self.split_fn)
 
     def split(self, count: int) -> list[Batch]:
         """Return `count` near-equal micro-batches. Raises `StrategyError` if there are too few samples."""
@@ -153,7 +165,9 @@ def _slice_leaf(leaf: Any, num_samples: int, start: int, stop: int) -> Any:
     if isinstance(leaf, _SCALAR_TYPES):
         return leaf
     if _is_scalar_list(leaf):
-        return leaf[start:stop] if len(leaf) == num_samples else leaf
+        if len(leaf) == num_samples:
+            return leaf[start:stop]
+        return leaf  # not one value per sample, so it describes the whole batch
     description = f"a {type(leaf).__name__}"
     if isinstance(leaf, Tensor | np.ndarray):
         if leaf.ndim == 0:
@@ -161,7 +175,8 @@ def _slice_leaf(leaf: Any, num_samples: int, start: int, stop: int) -> Any:
         is_dense = not isinstance(leaf, Tensor) or leaf.layout == torch.strided
         if is_dense and len(leaf) == num_samples:
             return leaf[start:stop]
-        description = f"a {'' if is_dense else 'sparse '}tensor of shape {tuple(leaf.shape)}"
+        kind = "tensor" if is_dense else "sparse tensor"
+        description = f"a {kind} of shape {tuple(leaf.shape)}"
     raise TaskError(
         f"a batch of {num_samples} samples cannot be split, because it contains {description}.\n"
         "  put the samples along dim 0 of dense tensors, or give Task(split_batch=lambda batch, start, stop: ...)"
@@ -183,8 +198,9 @@ class Batches(Protocol):
         """Split future global batches into shards of the given sizes instead of evenly."""
         raise TaskError(
             "the batches of this task can only be split into equal local batches.\n"
-            "  leave out --batch-split (and `batch_split` of the cluster file), "
-            "or give them a method set_local_batch_sizes(sizes)"
+            "  leave out {} (and `batch_split` of the cluster file), "
+            "or give them a method set_local_batch_sizes(sizes)",
+            Option("batch_split"),
         )
 
     def state_dict(self) -> dict[str, Any]: ...

@@ -73,13 +73,13 @@ class DataSource:
         hub = sys.modules.get("huggingface_hub.hf_file_system")
         cache = getattr(getattr(hub, "HfFileSystem", None), "_cache", None)
         try:
-            return copy.deepcopy(dataset, {id(cache): cache})
+            return copy.deepcopy(dataset, memo={id(cache): cache})
         except TypeError as error:
             if not self._is_lazy:
                 raise TaskError(
                     f"{self.task_argument_name} cannot be copied: {error}; pass a function that creates it"
                 ) from error
-        with fork_rng(0):
+        with fork_rng(0):  # a new dataset is as good as a copy
             return self.data()
 
     def load(self, indices: Tensor) -> Any:
@@ -87,7 +87,8 @@ class DataSource:
         dataset = self.dataset
         if self.is_plain_tensors:
             return dataset[indices]
-        if get_many := getattr(dataset, "__getitems__", None):
+        get_many = getattr(dataset, "__getitems__", None)  # the batched lookup that `DataLoader` also prefers
+        if get_many:
             return self.collate(get_many(indices.tolist()))
         return self.collate([dataset[index] for index in indices.tolist()])
 

@@ -21,7 +21,6 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from geartrain.common.errors import TaskError
 from geartrain.perf.capture.model_blocks import find_blocks_without_tracing
 from geartrain.perf.workload.spec import Block
-from geartrain.training.task.argument_validation import check_task_arguments
 from geartrain.training.task.batch import Batch, Batches, SplitFn
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.kind import TaskKind
@@ -49,9 +48,7 @@ _BUILT_MODULES: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueD
 
 @dataclass(frozen=True)
 class _TaskConstructorArgs:
-    """The functions and datasets passed to `Task`. They may be None in a subclass that overrides the methods
-    instead.
-    """
+    """The functions and datasets passed to `Task`. They may be None in a subclass that overrides the methods."""
 
     model: Callable[[], nn.Module] | None = None
     loss: Callable[[Any, Any], LossOutput] | None = None
@@ -162,25 +159,40 @@ class Task(CloudpickleMixin):
         lower_is_better: Collection[str] = (),
         name: str | None = None,
     ) -> None:
-        check_task_arguments(locals())
-        train = DataSource(train_data, collate_fn, split_batch, shuffle, loader_workers)
-        held_out = None if eval_data is None else DataSource(eval_data, collate_fn, task_argument_name="eval_data")
-        # Subclasses may be frozen dataclasses of options, and may set defaults as class attributes.
-        vars(self).update(
-            _parts=_TaskConstructorArgs(
-                model, loss, optimizer, lr_scheduler, metrics, train, held_out, eval_batch_size, split_points
-            ),
-            name=name or self.name,
-            max_grad_norm=max_grad_norm or self.max_grad_norm,
-            autocast=autocast or self.autocast,
-            sync_batch_norm=sync_batch_norm or self.sync_batch_norm,
-            static_graph=static_graph or self.static_graph,
-            lower_is_better=self.lower_is_better | set(lower_is_better),
+        _check_arguments(locals())
+        train_source = DataSource(train_data, collate_fn, split_batch, shuffle, loader_workers)
+        eval_source = None
+        if eval_data is not None:
+            eval_source = DataSource(eval_data, collate_fn, task_argument_name="eval_data")
+        parts = _TaskConstructorArgs(
+            model=model,
+            loss=loss,
+            optimizer=optimizer,
+            lr_scheduler=lr_scheduler,
+            metrics=metrics,
+            train_data=train_source,
+            eval_data=eval_source,
+            eval_batch_size=eval_batch_size,
+            split_points=split_points,
         )
+        # A subclass may set defaults as class attributes.
+        attributes = {
+            "_parts": parts,
+            "name": name or self.name,
+            "max_grad_norm": max_grad_norm or self.max_grad_norm,
+            "autocast": autocast or self.autocast,
+            "sync_batch_norm": sync_batch_norm or self.sync_batch_norm,
+            "static_graph": static_graph or self.static_graph,
+            "lower_is_better": self.lower_is_better | set(lower_is_better),
+        }
+        for key, value in attributes.items():
+            object.__setattr__(self, key, value)  # a subclass may be a frozen dataclass of options
 
     def meets_target(self, metric: str, value: float, target: float) -> bool:
         """Return whether `value` of the named metric is at least as good as `target`."""
-        return value <= target if metric in self.lower_is_better else value >= target
+        if metric in self.lower_is_better:
+            return value <= target
+        return value >= target
 
     def __init_subclass__(cls) -> None:
         """Reject a subclass method like `loss` or `model` that would never be called.
@@ -189,7 +201,9 @@ class Task(CloudpickleMixin):
         """
         members = vars(cls)
         for argument, method in _TASK_METHOD_BY_CONSTRUCTOR_ARGUMENT.items():
-            if inspect.isfunction(members.get(argument)) and not members.keys() & {"__init__", "__post_init__", method}:
+            # A subclass with its own constructor, or with the proper method, may call it from there.
+            may_be_called = any(name in members for name in ("__init__", "__post_init__", method))
+            if inspect.isfunction(members.get(argument)) and not may_be_called:
                 raise TaskError(
                     f"{cls.__name__}.{argument} would never be called; use Task({argument}=...), or override {method}"
                 )
@@ -209,13 +223,14 @@ class Task(CloudpickleMixin):
     def with_lr_scale(self, scale: float) -> Task:
         """Return a copy of this task that trains with `scale` times its learning rates."""
         task = copy.copy(self)
-        vars(task)["lr_scale"] = self.lr_scale * scale
+        object.__setattr__(task, "lr_scale", self.lr_scale * scale)  # a subclass may be frozen
         return task
 
     def build_model(self, seed: int) -> nn.Module:
         """Return a new model in training mode, initialized from `seed`. The global RNG state is unchanged."""
         with fork_rng(seed):
-            model = _check_return_type("model", self._require_argument("model", self._parts.model)(), nn.Module)
+            make_model = self._require_argument("model", self._parts.model)
+            model = _check_return_type("model", make_model(), nn.Module)
         _check_model_is_fresh_instance(model)
         if any(isinstance(parameter, nn.UninitializedParameter) for parameter in model.parameters()):
             raise TaskError("model returned lazy modules; run one batch through the model before returning it")
@@ -225,9 +240,8 @@ class Task(CloudpickleMixin):
 
     def build_optimizer(self, model: nn.Module) -> Optimizer:
         """Return a new optimizer for `model`."""
-        return _check_return_type(
-            "optimizer", self._require_argument("optimizer", self._parts.optimizer)(model), Optimizer
-        )
+        make_optimizer = self._require_argument("optimizer", self._parts.optimizer)
+        return _check_return_type("optimizer", make_optimizer(model), Optimizer)
 
     def build_scheduler(self, optimizer: Optimizer) -> LRScheduler | None:
         """Return a new learning rate scheduler for `optimizer`, or None if the task has no schedule."""
@@ -240,13 +254,19 @@ class Task(CloudpickleMixin):
 
     def batch_loss(self, model: nn.Module, batch: Batch) -> LossOutput:
         """Return the raw result of the user's loss function. `compute_loss` adds autocast and the batch's weight."""
-        return self._require_argument("loss", self._parts.loss)(model, _copy_batch_containers(batch))
+        loss_fn = self._require_argument("loss", self._parts.loss)
+        return loss_fn(model, _copy_batch_containers(batch))
 
     def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
         """Run the forward pass under autocast, and return the mean loss with its weight in the global batch."""
         if self.autocast is None:
             return BatchLoss.from_output(self.batch_loss(model, batch), batch)
-        with self.autocast_context(next(iter(batch.tensors() or model.parameters())).device):
+        tensors = batch.tensors()
+        if tensors:
+            device = tensors[0].device
+        else:
+            device = next(model.parameters()).device
+        with self.autocast_context(device):
             return BatchLoss.from_output(self.batch_loss(model, batch), batch)
 
     def autocast_context(self, device: torch.device) -> AbstractContextManager[Any]:
@@ -261,13 +281,16 @@ class Task(CloudpickleMixin):
 
         Call this through `evaluate_metrics`, which sets eval mode and protects the training state.
         """
-        if self._parts.eval_data is None or (device := next(model.parameters()).device).type == "meta":
+        if self._parts.eval_data is None:
+            return {}
+        device = next(model.parameters()).device
+        if device.type == "meta":
             return {}
         sums = defaultdict[str, float](float)
         counts = defaultdict[str, float](float)
         for batch in self.eval_batches():
             for name, (mean, count) in self.evaluate_batch(model, batch.to(device)).items():
-                sums[name] += mean * count if count else 0.0
+                sums[name] += mean * count if count else 0.0  # the mean over no items may be NaN
                 counts[name] += count
         return {name: total / counts[name] for name, total in sums.items() if counts[name]}
 
@@ -278,18 +301,26 @@ class Task(CloudpickleMixin):
 
     def evaluate_batch(self, model: nn.Module, batch: Batch) -> dict[str, tuple[float, float]]:
         """Return each metric's mean over `batch` and the number of items that it averages."""
-        with self.autocast_context(next(model.parameters()).device):
-            metrics = self._parts.metrics(model, _copy_batch_containers(batch)) if self._parts.metrics else {}
+        metrics: Mapping[str, Any] = {}
+        if self._parts.metrics:
+            with self.autocast_context(next(model.parameters()).device):
+                metrics = self._parts.metrics(model, _copy_batch_containers(batch))
+        means = {}
         try:
-            pairs = {k: v if isinstance(v, tuple) else (v, batch.num_samples) for k, v in metrics.items()}
-            means = {name: (float(mean), float(count)) for name, (mean, count) in pairs.items()}
+            for name, value in metrics.items():
+                mean = value
+                count = batch.num_samples
+                if isinstance(value, tuple):
+                    mean, count = value
+                means[name] = (float(mean), float(count))
         except (AttributeError, TypeError, ValueError, RuntimeError) as error:
             raise TaskError(
                 f'metrics returned {reprlib.repr(metrics)}; return means over the batch, like {{"accuracy": 0.97}}'
             ) from error
         if "loss" not in means:
             loss = self.compute_loss(model, batch)
-            means["loss"] = loss.mean.item(), batch.num_samples if loss.items is None else loss.items
+            items = batch.num_samples if loss.items is None else loss.items
+            means["loss"] = (loss.mean.item(), items)
         return means
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
@@ -338,13 +369,17 @@ def _check_return_type(argument: str, value: Any, expected: type[_T]) -> _T:
 def _check_model_is_fresh_instance(model: nn.Module) -> None:
     """Raise `TaskError` if `model` reuses a trainable module, which simulated ranks and later runs would share."""
     for name, module in model.named_modules():
-        if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
-            if id(module) in _BUILT_MODULES:
-                raise TaskError(
-                    f"model returned the same {type(module).__name__}{f' ({name!r})' if name else ''} in two calls; "
-                    "build a new model in each call, or return copy.deepcopy(model)"
-                )
-            _BUILT_MODULES[id(module)] = module
+        if not any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
+            continue  # a frozen module may be shared
+        if id(module) in _BUILT_MODULES:
+            description = type(module).__name__
+            if name:
+                description += f" ({name!r})"
+            raise TaskError(
+                f"model returned the same {description} in two calls; "
+                "build a new model in each call, or return copy.deepcopy(model)"
+            )
+        _BUILT_MODULES[id(module)] = module
 
 
 def loss_closure_and_globals(task: Task) -> dict[str, Any]:
@@ -353,3 +388,74 @@ def loss_closure_and_globals(task: Task) -> dict[str, Any]:
         return {}
     variables = inspect.getclosurevars(task._parts.loss)
     return {**variables.globals, **variables.nonlocals}
+
+
+# --- validation of the constructor's arguments ------------------------------------------------------------------------
+
+
+def _is_function_with_arity(value: Any, num_args: int) -> bool:
+    if not callable(value) or isinstance(value, nn.Module):
+        return False
+    if isinstance(value, type) and issubclass(value, torch.optim.Optimizer):  # takes parameters, not a model
+        return False
+    try:
+        inspect.signature(value).bind(*range(num_args))
+    except TypeError:
+        return False
+    except ValueError:  # some built-in functions have no signature
+        pass
+    return True
+
+
+def _is_string_collection(value: Any) -> bool:
+    return isinstance(value, Collection) and not isinstance(value, str) and all(isinstance(v, str) for v in value)
+
+
+_ValidationRule = tuple[Callable[[Any], bool], str]
+_BOOLEAN_ARGUMENT_RULE: _ValidationRule = (lambda v: isinstance(v, bool), "True or False")
+_REQUIRED_ARGUMENT_RULES: dict[str, _ValidationRule] = {
+    "model": (
+        lambda v: _is_function_with_arity(v, 0),
+        "a function that returns a new model, like lambda: copy.deepcopy(model)",
+    ),
+    "loss": (lambda v: _is_function_with_arity(v, 2), "a function (model, batch) -> mean loss"),
+    "optimizer": (lambda v: _is_function_with_arity(v, 1), "a function like lambda model: AdamW(model.parameters())"),
+    "loader_workers": (lambda v: type(v) is int and v >= 0, "an integer of 0 or more"),
+    "eval_batch_size": (lambda v: type(v) is int and v >= 1, "an integer of 1 or more"),
+    "lower_is_better": (_is_string_collection, "a list of metric names"),
+    "shuffle": _BOOLEAN_ARGUMENT_RULE,
+    "sync_batch_norm": _BOOLEAN_ARGUMENT_RULE,
+    "static_graph": _BOOLEAN_ARGUMENT_RULE,
+}
+_OPTIONAL_ARGUMENT_RULES: dict[str, _ValidationRule] = {
+    "metrics": (lambda v: _is_function_with_arity(v, 2), "a function (model, batch) -> {name: value}"),
+    "lr_scheduler": (lambda v: _is_function_with_arity(v, 1), "a function (optimizer) -> LRScheduler"),
+    "collate_fn": (callable, "a function (list of samples) -> batch"),
+    "split_batch": (lambda v: _is_function_with_arity(v, 3), "a function (batch, start, stop) -> batch"),
+    "max_grad_norm": (lambda v: isinstance(v, int | float) and v is not True and v > 0, "a positive number, or None"),
+    "autocast": (lambda v: v in (torch.bfloat16, torch.float16), "torch.bfloat16, torch.float16 or None"),
+    "split_points": (_is_string_collection, "a list of submodule names"),
+    "name": (lambda v: isinstance(v, str) and bool(v), "a non-empty string"),
+}
+
+
+def _check_arguments(arguments: Mapping[str, Any]) -> None:
+    """Raise a `TaskError` that names the first invalid argument and what it should be."""
+    for name, (is_valid, expected) in (_REQUIRED_ARGUMENT_RULES | _OPTIONAL_ARGUMENT_RULES).items():
+        value = arguments[name]
+        if value is None and name in _OPTIONAL_ARGUMENT_RULES:
+            continue
+        if not is_valid(value):
+            raise TaskError(f"Task: {name} is {_describe_value(value)}; give {expected}")
+    if arguments["metrics"] is not None and arguments["eval_data"] is None:
+        raise TaskError("Task: metrics is given without eval_data; pass the dataset to compute them on")
+
+
+def _describe_value(value: Any) -> str:
+    if inspect.isfunction(value):
+        return f"a function of ({', '.join(inspect.signature(value).parameters)})"
+    if isinstance(value, type):
+        return f"the class {value.__name__}"
+    if isinstance(value, str | int | float | list | torch.dtype | None):
+        return reprlib.repr(value)
+    return f"an instance of {type(value).__name__}"

@@ -40,7 +40,8 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
     with fork_rng(seed):
         with _wrap_task_argument_errors("train_data"):
             batches = task.batches(0, 1, batch, seed)
-        if type(task) is not Task and type(task).__module__.startswith("geartrain."):
+        is_builtin = type(task) is not Task and type(task).__module__.startswith("geartrain.")
+        if is_builtin:
             return ()
         with _wrap_task_argument_errors("train_data or collate_fn"):
             first_batch = batches.take()
@@ -53,7 +54,9 @@ def validate_task(task: Task, batch: int, seed: int = 0) -> tuple[str, ...]:
         if torch.cuda.is_available() or _is_too_large_for_dry_run(model):
             return ()
         counts_items = _dry_run_train_and_eval(task, model, example)
-    return (UNCOUNTED_LABELS_NOTE,) if not counts_items and _has_varying_ignored_label_counts(first_batch) else ()
+    if not counts_items and _has_varying_ignored_label_counts(first_batch):
+        return (UNCOUNTED_LABELS_NOTE,)
+    return ()
 
 
 @contextmanager
@@ -97,9 +100,7 @@ def _check_optimizer(task: Task, model: nn.Module) -> None:
 
 
 def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch) -> bool:
-    """Try the task's loss, backward and metrics once, and return whether the loss also reports an item (token)
-    count.
-    """
+    """Try the task's loss, backward and metrics once, and return whether the loss counts items, such as tokens."""
     with _wrap_task_argument_errors("loss"), torch.enable_grad():
         loss = task.compute_loss(model, example)
         if loss.mean.requires_grad:
@@ -114,8 +115,11 @@ def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch) -> boo
 
 def _has_varying_ignored_label_counts(batch: Batch) -> bool:
     """Return whether the samples have different numbers of labels that cross entropy ignores."""
-    return any(
-        len((tensor == _IGNORE_INDEX).reshape(len(tensor), -1).sum(1).unique()) > 1
-        for tensor in batch.tensors()
-        if tensor.dtype == torch.long and tensor.layout == torch.strided and tensor.dim() and tensor.numel()
-    )
+    for tensor in batch.tensors():
+        may_hold_labels = tensor.dtype == torch.long and tensor.layout == torch.strided
+        if not may_hold_labels or tensor.dim() == 0 or tensor.numel() == 0:
+            continue
+        ignored_per_sample = (tensor == _IGNORE_INDEX).reshape(len(tensor), -1).sum(1)
+        if len(ignored_per_sample.unique()) > 1:
+            return True
+    return False

@@ -36,17 +36,26 @@ class BatchLoss:
     @classmethod
     def from_output(cls, output: Any, batch: Batch) -> BatchLoss:
         """Interpret the result of a task's loss function. Raises `TaskError` if it has the wrong form."""
-        mean, count = output if isinstance(output, tuple) and len(output) == 2 else (output, None)
+        mean = output
+        count = None
+        if isinstance(output, tuple) and len(output) == 2:
+            mean, count = output
         if not isinstance(mean, Tensor) or mean.numel() != 1:
             raise TaskError(
                 f"loss returned {_describe_value(mean)}; return the mean loss as a scalar tensor, or "
-                f"(mean loss, item count)"
+                "(mean loss, item count)"
             )
-        mean = mean.reshape(()) if mean.dim() else mean
+        if mean.dim() > 0:
+            mean = mean.reshape(())
         if count is None:
             return cls(mean, batch.weight)
-        items = float(batch.num_samples) if mean.is_meta else _validate_loss_item_count(count)
-        return cls(mean if items else _zero_loss_for_empty_batch(mean), batch.weight * items / batch.num_samples, items)
+        if mean.is_meta:  # the count has no value, so assume one item per sample
+            items = float(batch.num_samples)
+        else:
+            items = _validate_loss_item_count(count)
+        if items == 0:
+            mean = _zero_loss_for_empty_batch(mean)
+        return cls(mean, batch.weight * items / batch.num_samples, items)
 
     def detach(self) -> BatchLoss:
         """Return this loss without its autograd graph."""
@@ -58,9 +67,11 @@ class BatchLoss:
         if len(losses) == 1:
             return losses[0].detach()
         weight = sum(loss.weight for loss in losses)
-        mean = torch.stack([loss.mean.detach() * (loss.weight / (weight or 1.0)) for loss in losses]).sum()
+        divisor = weight or 1.0  # the weight is 0 if no micro-batch has an item
+        mean = torch.stack([loss.mean.detach() * (loss.weight / divisor) for loss in losses]).sum()
         counts = [loss.items for loss in losses if loss.items is not None]
-        return cls(mean, weight, sum(counts) if counts else None)
+        items = sum(counts) if counts else None
+        return cls(mean, weight, items)
 
 
 def _describe_value(value: Any) -> str:
@@ -70,12 +81,13 @@ def _describe_value(value: Any) -> str:
 
 
 def _validate_loss_item_count(count: Any) -> float:
-    number = count.item() if isinstance(count, Tensor) and count.numel() == 1 else count
+    number = count
+    if isinstance(count, Tensor) and count.numel() == 1:
+        number = count.item()
     if not isinstance(number, Real) or not 0 <= float(number) < math.inf:
         raise TaskError(
-            f"the item count that loss returned is {_describe_value(number)}; return (mean loss, number "
-            f"of items that it "
-            "averages), such as (loss, (labels != -100).sum())"
+            f"the item count that loss returned is {_describe_value(number)}; "
+            "return (mean loss, number of items that it averages), such as (loss, (labels != -100).sum())"
         )
     return float(number)
 
@@ -98,4 +110,9 @@ def _zero_loss_for_empty_batch(mean: Tensor) -> Tensor:
 
 
 def _replace_nan_gradients(grads: Sequence[Tensor | None], _: Any) -> tuple[Tensor | None, ...]:
-    return tuple(grad if grad is None or grad.is_sparse else grad.nan_to_num() for grad in grads)
+    replaced = []
+    for grad in grads:
+        if grad is not None and not grad.is_sparse:
+            grad = grad.nan_to_num()
+        replaced.append(grad)
+    return tuple(replaced)

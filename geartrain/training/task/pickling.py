@@ -30,6 +30,7 @@ class CloudpickleMixin:
         return _unpickle, (import_folders(), sorted(pickler.user_files), buffer.getvalue())
 
     def __copy__(self) -> Self:
+        # By default, `copy.copy` would go through `__reduce__` and pickle the datasets.
         duplicate = object.__new__(type(self))
         vars(duplicate).update(vars(self))
         return duplicate
@@ -46,10 +47,12 @@ class _UserCodePickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.user_files: set[Path] = set()
 
     def reducer_override(self, obj: Any) -> Any:
-        if isinstance(obj, CloudpickleMixin):
+        if isinstance(obj, CloudpickleMixin):  # its own `__reduce__` would recurse forever
             return object.__new__, (type(obj),), vars(obj)
-        if isinstance(obj, type | FunctionType) and (path := user_module_path(obj.__module__)):
-            self.user_files.add(path)
+        if isinstance(obj, type | FunctionType):
+            path = user_module_path(obj.__module__)
+            if path:
+                self.user_files.add(path)
         return super().reducer_override(obj)
 
 

@@ -40,8 +40,10 @@ def fork_rng(seed: int | None = None) -> Iterator[None]:
 
 def get_global_rng_state() -> dict[str, Any]:
     """Return the state of the global generators, including that of the current CUDA device if CUDA is in use."""
-    cuda = {"cuda": torch.cuda.get_rng_state()} if _cuda_devices() else {}
-    return {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state(), **cuda}
+    state = {"python": random.getstate(), "numpy": np.random.get_state(), "torch": torch.get_rng_state()}
+    if _cuda_devices():
+        state["cuda"] = torch.cuda.get_rng_state()
+    return state
 
 
 def set_global_rng_state(state: Mapping[str, Any]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -41,22 +41,28 @@ class ShardedBatches(Batches):
     """
 
     def __init__(self, source: DataSource, *, rank: int, num_workers: int, batch: int, seed: int) -> None:
-        if not num_workers <= batch <= (source.size or batch):
-            raise TaskError(
-                f"a global batch of {batch} cannot be split: give at least one sample per worker ({num_workers})"
-                + (f" and at most all samples ({source.size})" if source.size else "")
-            )
+        exceeds_dataset = source.size is not None and batch > source.size
+        if batch < num_workers or exceeds_dataset:
+            advice = f"give at least one sample per worker ({num_workers})"
+            if source.size is not None:
+                advice += f" and at most all samples ({source.size})"
+            raise TaskError(f"a global batch of {batch} cannot be split: {advice}")
         self.source = source
         self._rank = rank
         self._num_workers = num_workers
         self._batch = batch
         self._seed = seed
-        self._reader = (_IterableDatasetReader if source.size is None else _MapStyleDatasetReader)(source, batch, seed)
+        self._reader = self._make_reader()
         self._shard = shard_range(batch, num_workers, rank)
         self._next_batch = 0
         self._next_sample = 0
         self._use_loader_workers = False
         self._prefetched: Iterator[Any] | None = None
+
+    def _make_reader(self) -> _BatchReader:
+        if self.source.size is None:
+            return _IterableDatasetReader(self.source, self._batch, self._seed)
+        return _MapStyleDatasetReader(self.source, self._batch, self._seed)
 
     def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
         """Set the local batch size of each worker; see `Batches.set_local_batch_sizes`."""
@@ -66,16 +72,13 @@ class ShardedBatches(Batches):
 
     @contextmanager
     def prefetching(self) -> Iterator[None]:
-        """Within this context, prefetch batches in `DataLoader` worker processes, if configured. The data is
-        unchanged.
-        """
+        """Within this context, load the same batches ahead in `DataLoader` worker processes, if configured."""
         self._use_loader_workers = self.source.loader_workers > 0
         try:
             yield
         finally:
-            # releasing the iterator stops the processes
             self._use_loader_workers = False
-            self._prefetched = None
+            self._prefetched = None  # releasing the iterator stops the processes
 
     def take(self, num_samples: int | None = None) -> Batch:
         """Return this worker's shard of the next global batch, or `num_samples` from its local stream.
@@ -99,13 +102,17 @@ class ShardedBatches(Batches):
         if not self._use_loader_workers:
             return self._reader[self._next_batch, self._shard]
         if self._prefetched is None:
+            worker_init_fn = None
+            if self.source.size is None:
+                # An iterable dataset that sees the worker info would shard itself, and change the batches.
+                worker_init_fn = hide_loader_worker_info
             loader = DataLoader(
-                type(self._reader)(self.source, self._batch, self._seed),
+                self._make_reader(),  # a new one, since a reader's open stream cannot be sent to a process
                 batch_size=None,
                 sampler=zip(itertools.count(self._next_batch), itertools.repeat(self._shard)),
                 num_workers=self.source.loader_workers,
                 collate_fn=_identity_collate,
-                worker_init_fn=hide_loader_worker_info if self.source.size is None else None,
+                worker_init_fn=worker_init_fn,
                 generator=torch.Generator(),  # otherwise it draws from the generator that dropout uses
             )
             self._prefetched = iter(loader)
@@ -122,9 +129,11 @@ class ShardedBatches(Batches):
         """
         expected = self._sampling_config()
         del expected["rank"], expected["num_workers"]
-        if mismatches := [
-            f"{key} {state.get(key)!r}, here {expected[key]!r}" for key in expected if state.get(key) != expected[key]
-        ]:
+        mismatches = []
+        for key, value in expected.items():
+            if state.get(key) != value:
+                mismatches.append(f"{key} {state.get(key)!r}, here {value!r}")
+        if mismatches:
             raise TaskError(f"the saved data position is from another run: {'; '.join(mismatches)}")
         self._next_batch = state["next_batch"]
         self._prefetched = None
@@ -158,27 +167,32 @@ class _BatchReader(CloudpickleMixin, Dataset[Any]):
 
     def __getitem__(self, key: tuple[int, range]) -> Any:
         index, shard = key
-        split = self._source.split_batch if len(shard) < self._batch else None
-        with self.isolated_rng(0 if split else shard.start, f"batch {index}"):
-            if split:
-                return split(self.read_global_batch_shard(index, range(self._batch)), shard.start, shard.stop)
-            return self.read_global_batch_shard(index, shard)
+        split_batch = self._source.split_batch
+        if split_batch is None or len(shard) == self._batch:
+            with self.isolated_rng(shard.start, f"batch {index}"):
+                return self.read_global_batch_shard(index, shard)
+        # Every worker collates the whole global batch, with the same random numbers, and keeps its own part.
+        with self.isolated_rng(0, f"batch {index}"):
+            global_batch = self.read_global_batch_shard(index, range(self._batch))
+            return split_batch(global_batch, shard.start, shard.stop)
 
     @contextmanager
     def isolated_rng(self, stream: int, position: str) -> Iterator[None]:
         """Run the user's data loading code with separately seeded RNGs, and exclude it from simulated compute time."""
         runs_user_code = not self._source.is_plain_tensors or self._source.split_batch
-        with uncharged(), fork_rng(derive_seed(self._seed, stream, position)) if runs_user_code else nullcontext():
-            yield
+        with uncharged():
+            if runs_user_code:
+                with fork_rng(derive_seed(self._seed, stream, position)):
+                    yield
+            else:
+                yield
 
     def read_global_batch_shard(self, index: int, shard: range) -> Any:
         """Load and collate the samples at positions `shard` within the `index`-th global batch."""
         raise NotImplementedError
 
     def read_local_samples(self, rank: int, num_workers: int, positions: range) -> Any:
-        """Load and collate the samples at `positions` in one worker's own shard of the dataset, counting across
-        epochs.
-        """
+        """Load and collate the samples at `positions`, counted across epochs, in one worker's shard of the dataset."""
         raise NotImplementedError
 
 
@@ -207,10 +221,15 @@ class _MapStyleDatasetReader(_BatchReader):
 
     def _epoch_order(self, epoch: int) -> Tensor:
         if epoch not in self._orders:
-            rng = np.random.default_rng([self._seed, epoch])
-            order = rng.permutation(self._size) if self._source.shuffle else np.arange(self._size)
-            # The global and the local stream may be in different epochs; older orders are not needed again.
-            self._orders = {**dict(list(self._orders.items())[-1:]), epoch: torch.from_numpy(order)}
+            if self._source.shuffle:
+                order = np.random.default_rng([self._seed, epoch]).permutation(self._size)
+            else:
+                order = np.arange(self._size)
+            # Keep two orders, because the global and the local stream may be in different epochs.
+            if len(self._orders) == 2:
+                oldest_epoch = next(iter(self._orders))
+                del self._orders[oldest_epoch]
+            self._orders[epoch] = torch.from_numpy(order)
         return self._orders[epoch]
 
 
@@ -221,14 +240,18 @@ class _IterableDatasetReader(_BatchReader):
         super().__init__(source, batch, seed)
         self._stream: Iterator[list[Any]] | None = None
         self._index = -1
-        self._samples = list[Any]()
+        self._samples: list[Any] = []
 
     def read_global_batch_shard(self, index: int, shard: range) -> Any:
         return self._source.collate(self._seek_global_batch(index)[shard.start : shard.stop])
 
     def read_local_samples(self, rank: int, num_workers: int, positions: range) -> Any:
-        locations = (divmod(position * num_workers + rank, self._batch) for position in positions)
-        return self._source.collate([self._seek_global_batch(index)[offset] for index, offset in locations])
+        samples = []
+        for position in positions:
+            # The length is unknown, so shards cannot be contiguous. The workers take samples in turn.
+            index, offset = divmod(position * num_workers + rank, self._batch)
+            samples.append(self._seek_global_batch(index)[offset])
+        return self._source.collate(samples)
 
     def _seek_global_batch(self, index: int) -> list[Any]:
         if self._stream is None or index < self._index:

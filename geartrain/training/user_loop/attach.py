@@ -5,24 +5,25 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
 from types import TracebackType
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from torch import nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
+from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
+from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
-from geartrain.training.core.strategy import Strategy
-from geartrain.training.user_loop.attach_compatibility import check_attachable
+from geartrain.training.core.strategy import Requirements, Strategy
 from geartrain.training.user_loop.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher
 from geartrain.training.user_loop.optimizer_wrapper import innermost_optimizer, unwrap_optimizer
 from geartrain.training.user_loop.registry import ATTACHED_LOOPS
+from geartrain.training.user_loop.wrappers import check_model_not_distributed, check_optimizer_not_distributed
 
 
 def attach(
@@ -100,7 +101,13 @@ def attach(
     def block(ctx: Context) -> Iterator[Optimizer]:
         replicas = sharded_replica_context(strategy, model, ctx)
         ctx = replicas or ctx
-        get_batch_weight = ValidatedBatchWeight(batch_weight, ctx) if batch_weight else lambda: 1 / ctx.num_workers
+
+        def equal_batch_weight() -> float:
+            return 1 / ctx.num_workers
+
+        get_batch_weight: Callable[[], float] = equal_batch_weight
+        if batch_weight is not None:
+            get_batch_weight = ValidatedBatchWeight(batch_weight, ctx)
         user_optimizer = unwrap_optimizer(optimizer)  # an earlier attach block may have wrapped it
         loop = TrainingLoop(
             model=model,
@@ -109,13 +116,14 @@ def attach(
             batch_weight=get_batch_weight,
             skip_unused=skip_unused,
         )
-        check_attachable(strategy, loop, ctx, on_shards=replicas is not None)
+        _check_attachable(strategy, loop, ctx, on_shards=replicas is not None)
         check_same_configuration(str(strategy), loop, ctx)
         broadcast_initial_state(loop, ctx)
         dispatcher = HookDispatcher(loop, ctx, last_backward)
-        step_hooks = (partial(attach_to_shards, strategy) if replicas else strategy.attach)(
-            ctx, dispatcher.strategy_loop
-        )
+        if replicas is None:
+            step_hooks = strategy.attach(ctx, dispatcher.strategy_loop)
+        else:
+            step_hooks = attach_to_shards(strategy, ctx, dispatcher.strategy_loop)
         try:
             optimizer_wrapper = dispatcher.register_hooks(step_hooks)
             if optimizer_wrapper is not None and user_optimizer is not loop.optimizer:
@@ -124,7 +132,7 @@ def attach(
                     "  pass the unwrapped optimizer to attach, or use a strategy like ddp"
                 )
             yield optimizer_wrapper or user_optimizer
-            step_hooks.finish()
+            step_hooks.finish()  # not after an error: it may wait for workers that have failed
         finally:
             dispatcher.close()
             step_hooks.close()
@@ -165,9 +173,7 @@ class _AttachContextManager(AbstractContextManager[Optimizer]):
 
 
 def _disable_hooks_after_detach(step_hooks: StepHooks) -> None:
-    """Make the user-facing methods of `step_hooks` raise after `with attach(...)` ends, rather than hang or do
-    nothing.
-    """
+    """Make the user-facing methods of `step_hooks` raise after the block, rather than hang or do nothing."""
 
     def raise_closed(*args: object) -> NoReturn:
         raise StrategyError("the attach block has ended; call this inside the block")
@@ -188,3 +194,76 @@ def attached(optimizer: Optimizer) -> StepHooks:
     if loop is None:
         raise StrategyError("this optimizer is not attached; call this inside the `with attach(...)` block")
     return loop.step_hooks
+
+
+def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, on_shards: bool = False) -> None:
+    """Raise `StrategyError` if the strategy, model and optimizer are incompatible. Does not communicate."""
+    model = loop.model
+    optimizer = loop.optimizer
+    if ctx.role != "worker":
+        raise StrategyError(f"rank {ctx.rank} is a {ctx.role}, not a worker: only workers can attach a training loop")
+    if not strategy.requirements.attachable:
+        raise _not_attachable_error(strategy, ctx.num_workers)
+    if loop.num_microbatches < 1:
+        raise StrategyError(f"num_microbatches must be at least 1, got {loop.num_microbatches}")
+    num_microbatches = getattr(strategy, "num_microbatches", 1)
+    if num_microbatches not in (1, loop.num_microbatches):
+        raise StrategyError(
+            f"{strategy} has {num_microbatches} micro-batches per step, but the loop has {loop.num_microbatches}; "
+            "set `num_microbatches` only in attach(num_microbatches=...)"
+        )
+    if not on_shards:
+        check_model_not_distributed(model)
+    check_optimizer_not_distributed(optimizer)
+    parameters = trainable_parameters(model)
+    if not parameters:
+        raise StrategyError("the model has no parameter that requires a gradient; nothing would be trained")
+    model_parameters = set(model.parameters())
+    foreign_params = [parameter for parameter in optimizer_parameters(optimizer) if parameter not in model_parameters]
+    if foreign_params:
+        raise StrategyError(
+            f"the optimizer has {len(foreign_params)} parameter(s) that are not in the model and would not be "
+            "synchronized.\n"
+            "  attach one module that contains all of them, or attach each module separately with its own optimizer"
+        )
+    if any(obj in ATTACHED_LOOPS for obj in [optimizer, *parameters]):
+        raise StrategyError("a strategy is already attached to this model or optimizer; leave its `with` block first")
+
+
+def _not_attachable_error(strategy: Strategy, num_workers: int) -> StrategyError:
+    """Return an error that explains why `strategy` cannot run in a user's training loop, and lists alternatives."""
+    services = strategy.roles(num_workers).services
+    if strategy.attach_unsupported_reason:
+        reason = strategy.attach_unsupported_reason
+    elif services:
+        reason = (
+            f"it needs {len(services)} {services[0].name}(s), which store the weights and run the optimizer, "
+            "so the optimizer, the schedulers and the clipping of your loop would have no effect"
+        )
+    else:
+        reason = "it builds the model and the optimizer itself, from a task"
+    lines = [f"{strategy.name} cannot be attached to a loop: {reason}."]
+
+    for equivalence in strategy.equivalences():
+        always_holds = equivalence.special_case == strategy and equivalence.num_workers is None
+        if always_holds and equivalence.reference.requirements.attachable and num_workers > 1:
+            lines.append(f"attach {equivalence.reference.name} instead: it gives the same weights")
+            break
+
+    task_hint = f"to train your model with {strategy.name}, write it as a task, and pass that to geartrain.train"
+    if services:
+        task_hint += f", which also starts the {services[0].name}(s)"
+    lines.append(task_hint)
+    lines.append(f"attachable: {', '.join(_attachable_strategy_names(Strategy))}")
+    return StrategyError("\n  ".join(lines))
+
+
+def _attachable_strategy_names(strategy_cls: Any) -> list[str]:
+    """Return the names of all imported attachable strategies, skipping unnamed base classes."""
+    names = set()
+    for subclass in strategy_cls.__subclasses__():
+        names.update(_attachable_strategy_names(subclass))
+    requirements = strategy_cls.requirements  # a property object, unless the class declares fixed requirements
+    if isinstance(requirements, Requirements) and requirements.attachable and hasattr(strategy_cls, "name"):
+        names.add(strategy_cls.name)
+    return sorted(names)

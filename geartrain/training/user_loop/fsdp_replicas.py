@@ -32,13 +32,15 @@ def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) 
     """
     parameters: list[Any] = [parameter for parameter in model.parameters() if parameter.requires_grad]
     meshes = {parameter.device_mesh for parameter in parameters if is_dtensor(parameter)}
-    ranks = max((mesh.mesh.flatten() for mesh in meshes), key=len, default=None)
-    if ranks is None or len(ranks) >= ctx.num_workers:
+    if not meshes:
+        return None
+    # The largest mesh spans the replica. Some parameters may be sharded over only a part of it.
+    ranks = max((mesh.mesh.flatten() for mesh in meshes), key=len)
+    if len(ranks) >= ctx.num_workers:
         return None
     check_supports_sharded_replicas(strategy)
-    if not is_sharding_invariant(strategy) and not all(
-        _is_fully_sharded(parameter, len(ranks)) for parameter in parameters
-    ):
+    is_fully_sharded = all(_is_fully_sharded(parameter, len(ranks)) for parameter in parameters)
+    if not is_fully_sharded and not is_sharding_invariant(strategy):
         raise StrategyError(
             f"some parameters are replicated within a sharded replica, and {strategy.name} would make their copies "
             "differ.\n  shard all parameters over the whole mesh, or use diloco or local_sgd"
@@ -46,7 +48,8 @@ def sharded_replica_context(strategy: Strategy, model: nn.Module, ctx: Context) 
     gathered = [torch.empty_like(ranks, device=ctx.device) for _ in range(ctx.num_workers)]
     dist.all_gather(gathered, ranks.to(ctx.device).contiguous(), group=ctx.workers)
     replicas = sorted({tuple(replica.tolist()) for replica in gathered})
-    return replica_context(ctx, list(zip(*replicas, strict=True)))
+    ranks_by_shard = list(zip(*replicas, strict=True))
+    return replica_context(ctx, ranks_by_shard)
 
 
 def _is_fully_sharded(parameter: Any, replica_size: int) -> bool:
@@ -63,6 +66,8 @@ def attach_to_shards(strategy: Strategy, ctx: Context, loop: TrainingLoop) -> St
 
 
 class _ShardOptimizerView(OptimizerWrapper):
+    """Shows a strategy the local shards as the optimizer's parameters, while the optimizer steps the DTensors."""
+
     def __init__(self, wrapped: Optimizer, shards: LocalShards) -> None:
         def step(closure: Callable[[], Any] | None) -> Any:
             shards.copy_gradients_to_dtensors()
@@ -77,8 +82,11 @@ class _ShardOptimizerView(OptimizerWrapper):
 
     @property
     def param_groups(self) -> list[Any]:  # type: ignore[override]
-        groups = self.wrapped.param_groups
-        return [_ParamGroupView(group, [self._shards.local[p] for p in group["params"]]) for group in groups]
+        views = []
+        for group in self.wrapped.param_groups:
+            shards: list[Tensor] = [self._shards.local[parameter] for parameter in group["params"]]
+            views.append(_ParamGroupView(group, shards))
+        return views
 
 
 class _ParamGroupView(MutableMapping[str, Any]):

@@ -23,6 +23,7 @@ from geartrain.common.torch_compat import (
     in_nested_backward,
     num_collectives_started,
 )
+from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
@@ -78,18 +79,22 @@ class HookDispatcher:
     def register_hooks(self, step_hooks: StepHooks) -> Optimizer | None:
         """Register all hooks. Return an optimizer wrapper if the strategy controls the step, else None."""
         self.step_hooks = step_hooks
-        ATTACHED_LOOPS.register(
-            self, [self._loop.optimizer, *self._parameters, *([self._ctx] if self._marks_steps else [])]
-        )
         optimizer = self._loop.optimizer
+        owned_objects: list[object] = [optimizer, *self._parameters]
+        if self._marks_steps:
+            owned_objects.append(self._ctx)
+        ATTACHED_LOOPS.register(self, owned_objects)
         self._handles = [p.register_post_accumulate_grad_hook(self._on_grad_ready) for p in self._parameters]
+        wrapper = None
         if step_hooks.owns_step:
+            # An optimizer hook cannot cancel or delay a step, so the loop must call a wrapper instead.
+            wrapper = OptimizerWrapper(optimizer, self._handle_user_optimizer_step)
             self._handles.append(optimizer.register_step_pre_hook(self._reject_direct_optimizer_step))
         else:
             self._handles.append(optimizer.register_step_pre_hook(self._before_step))
             self._handles.append(optimizer.register_step_post_hook(self._after_step))
         self._mark_step("begin")
-        return OptimizerWrapper(optimizer, self._handle_user_optimizer_step) if step_hooks.owns_step else None
+        return wrapper
 
     def _mark_step(self, phase: Literal["begin", "end"], **values: float) -> None:
         if self._marks_steps:
@@ -110,8 +115,9 @@ class HookDispatcher:
     def _on_grad_ready(self, parameter: Any) -> None:
         if self._is_recomputing:
             return
-        if not self._in_backward:
-            self._in_backward = self._has_run_backward = True
+        if not self._in_backward:  # PyTorch has no hook for the start of backward, so the first gradient marks it
+            self._in_backward = True
+            self._has_run_backward = True
             self._backward_count += 1
             self._in_last_backward = self._is_last_backward()
             self._params_without_grad = set(self._names)
@@ -174,7 +180,8 @@ class HookDispatcher:
         has_closure = len(args) > 1 or kwargs.get("closure") is not None
         self._begin_optimizer_step(has_closure=has_closure)
         self._step_frame = _caller_frame()
-        self._optimizer_checked = self._optimizer_checked or has_closure
+        if has_closure:  # its backward communicates inside step(), which would look like the optimizer's doing
+            self._optimizer_checked = True
         if not self._optimizer_checked:
             self._num_collectives = num_collectives_started()
 
@@ -182,10 +189,11 @@ class HookDispatcher:
         self._check_trainable_parameters_unchanged()
         # Some loops step once before the first backward for the sake of an LR scheduler. That is not a training step
         # unless gradients exist: `torch.autograd.grad` produces them without firing a hook.
-        self._has_run_backward = self._has_run_backward or any(
-            parameter.grad is not None for parameter in self._parameters
-        )
-        if self._has_run_backward and not has_closure and (self._backward_count or not self._grads_synced):
+        if not self._has_run_backward:
+            self._has_run_backward = any(parameter.grad is not None for parameter in self._parameters)
+        # The loop may step after fewer backward passes than announced, or after one that reached no parameter.
+        needs_sync = self._backward_count > 0 or not self._grads_synced
+        if self._has_run_backward and not has_closure and needs_sync:
             self._sync_gradients()
         if self._manual_sync_detector.detect_manual_sync():
             raise self._make_run_error(
@@ -202,11 +210,13 @@ class HookDispatcher:
         if trained != self._names.keys():
             new = [name for name, p in self._loop.model.named_parameters() if id(p) in trained - self._names.keys()]
             frozen = [name for key, name in self._names.items() if key not in trained and name not in new]
-            changes = [f"{', '.join(new[:3])} became trainable"] if new else []
-            changes += [f"{', '.join(frozen[:3])} became frozen"] if frozen else []
+            changes = []
+            if new:
+                changes.append(f"{', '.join(new[:3])} became trainable")
+            if frozen:
+                changes.append(f"{', '.join(frozen[:3])} became frozen")
             raise self._make_run_error(f"{' and '.join(changes)} inside the block.\n  leave the block and attach again")
-        groups = self._loop.optimizer.param_groups
-        if any(id(parameter) not in parameters for group in groups for parameter in group["params"]):
+        if any(id(parameter) not in parameters for parameter in optimizer_parameters(self._loop.optimizer)):
             raise self._make_run_error(
                 "parameters that are not in the model were added to the optimizer inside the block, "
                 "and would not be synchronized.\n"
@@ -215,7 +225,7 @@ class HookDispatcher:
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if _caller_frame() is not self._step_frame:
-            return
+            return  # the end of a subclass's call to super().step()
         self._step_frame = None
         if not self._optimizer_checked and num_collectives_started() != self._num_collectives:
             raise self._make_run_error(
@@ -233,7 +243,7 @@ class HookDispatcher:
         self._step += 1
         self._mark_step("begin")
 
-    # --- strategy-controlled steps ---
+    # --- strategy-controlled steps ------------------------------------------------------------------------------------
 
     def _handle_user_optimizer_step(self, closure: Callable[[], Any] | None) -> Any:
         """Implement `step()` of the optimizer wrapper that `attach` yields when the strategy controls the step."""
@@ -272,7 +282,9 @@ class HookDispatcher:
         previous = self._in_strategy_step
         self._in_strategy_step = True
         try:
-            return self._loop.optimizer.step(*([] if closure is None else [closure]))
+            if closure is None:  # a custom optimizer's step() may take no argument
+                return self._loop.optimizer.step()
+            return self._loop.optimizer.step(closure)
         finally:
             self._in_strategy_step = previous
 
@@ -287,9 +299,8 @@ class HookDispatcher:
         """Raise `RunError` if another optimizer updates our parameters, unless the attached one is calling it."""
         if self._in_strategy_step or _is_on_stack(self._step_frame):
             return
-        other_param_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-        groups = self._loop.optimizer.param_groups
-        if any(id(parameter) in other_param_ids for group in groups for parameter in group["params"]):
+        attached_parameters = set(optimizer_parameters(self._loop.optimizer))
+        if not attached_parameters.isdisjoint(optimizer_parameters(optimizer)):
             raise self._make_run_error(
                 f"a second optimizer ({type(optimizer).__name__}) updates the attached parameters, "
                 "which bypasses the strategy.\n"
@@ -306,7 +317,9 @@ def _caller_frame() -> FrameType | None:
 
 def _is_on_stack(frame: FrameType | None) -> bool:
     """Return whether `frame` is on the current call stack."""
-    current = inspect.currentframe() if frame is not None else None
+    if frame is None:
+        return False
+    current = inspect.currentframe()
     while current is not None and current is not frame:
         current = current.f_back
     return current is not None

@@ -35,14 +35,14 @@ class ManualGradSyncDetector:
     def __init__(self, parameters: Sequence[nn.Parameter], ctx: Context) -> None:
         self._parameters = parameters
         self._ctx = ctx
-        self._fingerprint_after_backward: Tensor | None = None
+        self._checksum_after_backward: Tensor | None = None
         self._collectives_after_backward = 0
         self._is_done = ctx.num_workers == 1 or ctx.uses_meta_tensors
 
     def on_backward_end(self) -> None:
         """Record a checksum of the gradients, to detect later whether the user's loop all-reduces them itself."""
         if not self._is_done:
-            self._fingerprint_after_backward = self._gradient_checksum()
+            self._checksum_after_backward = self._gradient_checksum()
             self._collectives_after_backward = num_collectives_started()
 
     def detect_manual_sync(self) -> bool:
@@ -50,20 +50,28 @@ class ManualGradSyncDetector:
 
         All workers must call this at the same point, and all get the same result.
         """
-        if self._is_done or self._fingerprint_after_backward is None:
+        if self._is_done or self._checksum_after_backward is None:
             return False
-        self._is_done, sent = True, torch.tensor([float(num_collectives_started() > self._collectives_after_backward)])
-        local = torch.cat([self._fingerprint_after_backward, self._gradient_checksum(), sent]).to(self._ctx.device)
+        self._is_done = True
+        ran_collective = num_collectives_started() > self._collectives_after_backward
+        parts = [self._checksum_after_backward, self._gradient_checksum(), torch.tensor([float(ran_collective)])]
+        local = torch.cat(parts).to(self._ctx.device)
         gathered = [torch.empty_like(local) for _ in range(self._ctx.num_workers)]
         dist.all_gather(gathered, local, group=self._ctx.workers)
-        before, after, sends = torch.stack(gathered).cpu().split([2, 2, 1], dim=1)
-        return bool(sends.all() and before.ne(before[0]).any() and after.eq(after[0]).all())
+
+        before, after, ran_collectives = torch.stack(gathered).cpu().split([2, 2, 1], dim=1)
+        differed_after_backward = before.ne(before[0]).any()
+        are_equal_now = after.eq(after[0]).all()
+        return bool(ran_collectives.all() and differed_after_backward and are_equal_now)
 
     def _gradient_checksum(self) -> Tensor:
         """Return the sum of all gradients and the sum of their norms, as a tensor of shape `(2,)`."""
         total = torch.zeros(2, dtype=torch.float64)
         with uncharged(), torch.no_grad():
-            for gradient in (local_tensor(p.grad) for p in self._parameters if p.grad is not None):
+            for parameter in self._parameters:
+                if parameter.grad is None:
+                    continue
+                gradient = local_tensor(parameter.grad)
                 if gradient.is_floating_point() and gradient.layout is torch.strided:
                     norm = torch.linalg.vector_norm(gradient, dtype=torch.float64)
                     total += torch.stack([gradient.sum(dtype=torch.float64), norm]).cpu()

@@ -28,7 +28,7 @@ class OptimizerWrapper(Optimizer):
 
     def __getattr__(self, name: str) -> Any:
         # Forward all other attributes, including the hook registries.
-        if name == "wrapped":
+        if name == "wrapped":  # not yet set while unpickling, when looking it up would recurse forever
             raise AttributeError(name)
         return getattr(self.wrapped, name)
 
@@ -75,7 +75,9 @@ class OptimizerWrapper(Optimizer):
 
 def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer inside an `OptimizerWrapper`, or `optimizer` itself if it is not one."""
-    return optimizer.wrapped if type(optimizer) is OptimizerWrapper else optimizer
+    if type(optimizer) is OptimizerWrapper:
+        return optimizer.wrapped
+    return optimizer
 
 
 def innermost_optimizer(optimizer: Optimizer) -> Optimizer:

@@ -43,8 +43,9 @@ def group_consecutive_by_size(
     group_bytes = 0
     for index, size in enumerate(sizes):
         current = groups[-1] if groups else []
-        fits = (threshold is None or group_bytes + size < threshold) and (count is None or len(current) < count)
-        if current and fits and keys[index] == keys[current[-1]]:
+        fits_size = threshold is None or group_bytes + size < threshold
+        fits_count = count is None or len(current) < count
+        if current and fits_size and fits_count and keys[index] == keys[current[-1]]:
             current.append(index)
             group_bytes += size
         else:
@@ -66,7 +67,8 @@ def parameters_per_module(model: nn.Module) -> list[tuple[nn.Parameter, ...]]:
             if parameter.requires_grad and parameter not in seen:
                 seen.add(parameter)
                 by_dtype_device.setdefault((parameter.dtype, parameter.device), []).append(parameter)
-        owned += map(tuple, by_dtype_device.values())
+        for parameters in by_dtype_device.values():
+            owned.append(tuple(parameters))
     return owned
 
 
@@ -89,9 +91,9 @@ class ForwardParameterUseTracker:
         self._group_by_module: dict[nn.Module, int] = {}
         self._called_modules: set[nn.Module] = set()  # in this step
         self._first_step_done = False
-        self._hooks: dict[nn.Module, RemovableHandle] = {
-            module: module.register_forward_pre_hook(self._forward_pre_hook) for module in self._modules.values()
-        }
+        self._hooks: dict[nn.Module, RemovableHandle] = {}
+        for module in self._modules.values():
+            self._hooks[module] = module.register_forward_pre_hook(self._forward_pre_hook)
         self.last_untriggered_group = -1
         """Index of the last parameter group that no forward pre-hook covers, or -1 if there is none.
 
@@ -99,9 +101,7 @@ class ForwardParameterUseTracker:
         """
 
     def assign_groups(self, group_of: Mapping[nn.Parameter, int]) -> None:
-        """Set each parameter's group index, which is passed to the callback just before forward needs that
-        parameter.
-        """
+        """Set each parameter's group index, which the callback receives just before forward needs the parameter."""
         self._group_of = group_of
         self._group_by_module = {}
         self.last_untriggered_group = -1
@@ -117,7 +117,9 @@ class ForwardParameterUseTracker:
         Always True in the first step, and for parameters that no hook covers.
         """
         triggers = self._trigger_modules[parameter]
-        return not (self._first_step_done and triggers) or not self._called_modules.isdisjoint(triggers)
+        if not self._first_step_done or not triggers:
+            return True
+        return not self._called_modules.isdisjoint(triggers)
 
     def end_step(self, used: Iterable[nn.Parameter]) -> None:
         """Clear the record of which modules' forward passes ran in this training step.
@@ -138,8 +140,10 @@ class ForwardParameterUseTracker:
                 ancestors = [self._nearest_called_ancestor(names[module]) for module in triggers]
                 self._trigger_modules[parameter] = [module for module in ancestors if module is not None]
         self.assign_groups(self._group_of)
-        for module in [module for module in self._hooks if module not in self._group_by_module]:
-            self._hooks.pop(module).remove()
+        # The other hooks only served to find out which modules are called.
+        for module in list(self._hooks):
+            if module not in self._group_by_module:
+                self._hooks.pop(module).remove()
 
     def _nearest_called_ancestor(self, name: str) -> nn.Module | None:
         """Return the nearest ancestor of the named module that ran in this step, or None."""

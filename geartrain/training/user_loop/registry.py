@@ -11,6 +11,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.hooks import StepHooks
 from geartrain.training.user_loop.wrappers import is_parallel_wrapper, wrapped_after_attach_error
 
@@ -51,7 +52,8 @@ class AttachedLoopRegistry:
             if not self._hooks:
                 self._hooks.append(register_optimizer_step_pre_hook(self._on_optimizer_step))
                 self._hooks.append(register_module_module_registration_hook(self._on_submodule_registered))
-            self._loops.update((id(obj), loop) for obj in objects)
+            for obj in objects:
+                self._loops[id(obj)] = loop
 
     def unregister(self, loop: AttachedLoop) -> None:
         """Remove `loop` when its `attach` block exits."""
@@ -64,16 +66,18 @@ class AttachedLoopRegistry:
     def _on_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if optimizer in self:
             return  # an attached optimizer has its own hooks
-        parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
-        for loop in {id(loop): loop for loop in map(self.find_loop, parameters) if loop is not None}.values():
+        affected_loops = []
+        for parameter in optimizer_parameters(optimizer):
+            loop = self.find_loop(parameter)
+            if loop is not None and loop not in affected_loops:
+                affected_loops.append(loop)
+        for loop in affected_loops:
             loop.on_other_optimizer_step(optimizer)
 
     def _on_submodule_registered(self, module: nn.Module, name: str, submodule: nn.Module | None) -> None:
-        if (
-            submodule is not None
-            and is_parallel_wrapper(module)
-            and any(parameter in self for parameter in submodule.parameters())
-        ):
+        if submodule is None or not is_parallel_wrapper(module):
+            return
+        if any(parameter in self for parameter in submodule.parameters()):
             raise wrapped_after_attach_error(module)
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Iterator
 from typing import Any
 
 import torch.distributed as dist
@@ -20,6 +19,7 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import managed_by_fsdp
+from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.local_shards import is_dtensor
 
 _AUTOGRAD_NODE_MARKER = "geartrain"
@@ -27,9 +27,7 @@ _AUTOGRAD_NODE_MARKER = "geartrain"
 
 def check_model_not_distributed(model: nn.Module) -> None:
     """Raise `StrategyError` if something else already synchronizes the model's gradients or parameters."""
-    wrapper_description = next(_find_parallel_wrappers_in_model(model), None) or _find_parallel_wrapper_around_model(
-        model
-    )
+    wrapper_description = _find_parallel_wrapper_in_model(model) or _find_parallel_wrapper_around_model(model)
     if wrapper_description:
         raise _duplicate_grad_sync_error(wrapper_description)
 
@@ -65,42 +63,44 @@ def check_optimizer_not_distributed(optimizer: Optimizer) -> None:
 
 def _parallel_wrapper_types() -> tuple[type, ...]:
     """Return PyTorch's parallel wrapper classes. FSDP is included only if it has been imported."""
+    classes: list[type] = [DistributedDataParallel, DataParallel]
     fsdp = sys.modules.get("torch.distributed.fsdp")
-    names = ("FullyShardedDataParallel", "FSDPModule")
-    return (DistributedDataParallel, DataParallel, *(getattr(fsdp, name) for name in names if hasattr(fsdp, name)))
+    for name in ("FullyShardedDataParallel", "FSDPModule"):
+        if hasattr(fsdp, name):
+            classes.append(getattr(fsdp, name))
+    return tuple(classes)
 
 
-def _find_parallel_wrappers_in_model(model: nn.Module) -> Iterator[str]:
-    wrappers = _parallel_wrapper_types()
+def _find_parallel_wrapper_in_model(model: nn.Module) -> str | None:
+    wrapper_classes = _parallel_wrapper_types()
     for name, module in model.named_modules():
         location = f"in the submodule {name!r}" if name else "around the model"
-        if isinstance(module, wrappers):
-            yield f"{_wrapper_name(module, wrappers)} {location}"
+        for wrapper_class in wrapper_classes:
+            if not isinstance(module, wrapper_class):
+                continue
+            if wrapper_class.__name__ == "FSDPModule":  # users know it by the function that applies it
+                return f"fully_shard {location}"
+            return f"{wrapper_class.__name__} {location}"
         if managed_by_fsdp(module):
-            yield f"FSDP {location}"
+            return f"FSDP {location}"
     for name, parameter in model.named_parameters():
         if is_dtensor(parameter):
-            yield f"DTensor (the parameter {name!r})"
-
-
-def _wrapper_name(module: object, classes: tuple[type, ...]) -> str:
-    """Return a parallel wrapper's name for error messages, using "fully_shard" for the classes that it generates."""
-    name = next(cls.__name__ for cls in classes if isinstance(module, cls))
-    return "fully_shard" if name == "FSDPModule" else name
+            return f"DTensor (the parameter {name!r})"
+    return None
 
 
 def _find_parallel_wrapper_around_model(model: nn.Module) -> str | None:
     hooked_param_ids = {id(parameter) for parameter in model.parameters() if _has_live_grad_accumulator(parameter)}
     if not hooked_param_ids:
         return None
-    submodule_ids = set(map(id, model.modules()))
+    submodule_ids = {id(module) for module in model.modules()}
     wrappers = _parallel_wrapper_types()
     for obj in gc.get_objects():
         # Avoid `isinstance`, which can run arbitrary code on proxies and lazy modules.
         if not issubclass(type(obj), nn.Module | Optimizer) or id(obj) in submodule_ids:
             continue
         communicates = issubclass(type(obj), wrappers) or _holds_process_group(obj) or _holds_grad_accumulators(obj)
-        if communicates and hooked_param_ids & set(_parameter_ids(obj)):
+        if communicates and hooked_param_ids & _parameter_ids(obj):
             return f"{type(obj).__name__} around the model"
     return None
 
@@ -116,22 +116,27 @@ def _has_live_grad_accumulator(parameter: Tensor) -> bool:
     return second.metadata.pop(_AUTOGRAD_NODE_MARKER, None) is not None
 
 
-def _parameter_ids(obj: Any) -> Iterator[int]:
-    """Yield the parameter ids of a module or optimizer, which may be partly constructed or destroyed."""
+def _parameter_ids(obj: Any) -> set[int]:
+    """Return the parameter ids of a module or optimizer, which may be partly constructed or destroyed."""
     try:
-        groups = [{"params": obj.parameters()}] if isinstance(obj, nn.Module) else obj.param_groups
-        yield from (id(parameter) for group in groups for parameter in group["params"])
+        if isinstance(obj, nn.Module):
+            return {id(parameter) for parameter in obj.parameters()}
+        return {id(parameter) for parameter in optimizer_parameters(obj)}
     except (AttributeError, KeyError, TypeError):
-        return
+        return set()
 
 
 def _holds_process_group(obj: Any) -> bool:
+    classes: tuple[type, ...] = (dist.ProcessGroup,)
     mesh_module = sys.modules.get("torch.distributed.device_mesh")
-    classes = (dist.ProcessGroup, *([mesh_module.DeviceMesh] if mesh_module else []))
+    if mesh_module is not None:
+        classes += (mesh_module.DeviceMesh,)
     return any(isinstance(value, classes) for value in vars(obj).values())
 
 
 def _holds_grad_accumulators(obj: Any) -> bool:
     """Return whether `obj` stores a list of `AccumulateGrad` nodes, as is needed to hook them."""
-    lists = [value for value in vars(obj).values() if type(value) is list]
-    return any(type(item).__name__ == "AccumulateGrad" for items in lists for item in items[:1])
+    for value in vars(obj).values():
+        if type(value) is list and value and type(value[0]).__name__ == "AccumulateGrad":
+            return True
+    return False

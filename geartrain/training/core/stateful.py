@@ -34,7 +34,9 @@ def _get_state(value: Any) -> Any:
         return value.get_state()
     if hasattr(value, "state_dict"):
         return value.state_dict()
-    return asdict(value) if is_dataclass(value) and not isinstance(value, type) else value
+    if is_dataclass(value) and not isinstance(value, type):
+        return asdict(value)
+    return value
 
 
 @torch.no_grad()
@@ -47,7 +49,7 @@ def _restore_value(value: Any, state: Any) -> Any:
     elif is_dataclass(value) and not isinstance(value, type):
         return type(value)(**state)
     elif isinstance(value, Tensor) and isinstance(state, Tensor):
-        value.copy_(state)
+        value.copy_(state)  # it may be a view of a bucket or of a parameter
     elif isinstance(value, list) and value and all(isinstance(item, Tensor) for item in value):
         for tensor, item in zip(value, state, strict=True):
             tensor.copy_(item)
