@@ -103,7 +103,7 @@ class ElasticRun:
 
     def _run(self, config: CheckpointConfig) -> RunRecord:
         checkpoint = read_checkpoint_metadata(config.resume) if config.resume else None
-        start_time, absent_nodes = self._next_runnable_time(checkpoint.moment if checkpoint else 0.0, checkpoint)
+        start_time, absent_nodes = self._next_runnable_time(checkpoint.time if checkpoint else 0.0, checkpoint)
         while True:
             placement = self._placement_without_nodes(absent_nodes)
             previous = checkpoint
@@ -113,9 +113,7 @@ class ElasticRun:
                 return self._merge_records(outcome.record, placement, start_time, checkpoint)
             latest_path = latest_checkpoint(config.folder)
             checkpoint = read_checkpoint_metadata(latest_path) if latest_path else previous
-            time = (
-                outcome.node_failure.time if outcome.node_failure else checkpoint.moment if checkpoint else start_time
-            )
+            time = outcome.node_failure.time if outcome.node_failure else checkpoint.time if checkpoint else start_time
             self._record_generation(outcome, placement, start_time, previous, checkpoint, time)
             resumed, absent_nodes = self._next_runnable_time(
                 time + self._downtime_seconds(outcome, checkpoint, placement), checkpoint
@@ -209,7 +207,7 @@ class ElasticRun:
 
     def _joining_workers(self, previous: Placement, checkpoint: CheckpointMetadata) -> list[int]:
         """Return the workers that join when training resumes from `checkpoint`."""
-        _, absent_nodes = self._next_runnable_time(checkpoint.moment, checkpoint)
+        _, absent_nodes = self._next_runnable_time(checkpoint.time, checkpoint)
         present = {previous.original_ranks[rank] for rank in checkpoint.ranks if rank < previous.num_workers}
         return sorted(set(self._placement_without_nodes(absent_nodes).original_ranks) - present)
 
@@ -235,7 +233,7 @@ class ElasticRun:
         time: float,
     ) -> None:
         """Add the training done between two restarts to the run's history, up to the last checkpoint that it saved."""
-        until = max(start_time, checkpoint.moment if checkpoint else 0.0)
+        until = max(start_time, checkpoint.time if checkpoint else 0.0)
         steps = (previous.step if previous else 0, checkpoint.step if checkpoint else 0)
         generation = RestartGeneration(
             record=outcome.record,

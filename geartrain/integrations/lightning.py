@@ -87,11 +87,15 @@ class GeartrainStrategy(DDPStrategy):
         self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **options: Any
     ) -> Any:
         """Run the closure (forward and backward) before the optimizer step rather than inside it."""
-        cached_loss = [closure()]
-        active_optimizer = self._loop.optimizer or optimizer
-        return super().optimizer_step(
-            active_optimizer, lambda: cached_loss.pop() if cached_loss else closure(), model, **options
-        )
+        unread_losses = [closure()]
+
+        def get_loss() -> Any:
+            # The first call stands for the run above. A strategy may call again to recompute the gradients.
+            if unread_losses:
+                return unread_losses.pop()
+            return closure()
+
+        return super().optimizer_step(self._loop.optimizer or optimizer, get_loss, model, **options)
 
     def on_validation_start(self) -> None:
         super().on_validation_start()
@@ -116,9 +120,9 @@ class GeartrainStrategy(DDPStrategy):
         with self._loop.use_synchronized_model():
             state: dict[str, Any] = super().lightning_module_state_dict()
             if self._loop.optimizer is not None and self.is_global_zero:  # the block ends before the state is written
-                state.update(
-                    {key: value.to("cpu", copy=True) for key, value in state.items() if isinstance(value, Tensor)}
-                )
+                for key, value in state.items():
+                    if isinstance(value, Tensor):
+                        state[key] = value.to("cpu", copy=True)
         return state
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
@@ -172,14 +176,12 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
         """Attach the strategy to the optimizer and the module that has its parameters."""
         self._optimizers.append(optimizer)
         first_param = optimizer.param_groups[0]["params"][0]
-        owners = [
-            module for module in self._modules if any(first_param is parameter for parameter in module.parameters())
-        ]
-        if not owners:
-            raise StrategyError("set up the model before its optimizer: fabric.setup(model, optimizer)")
-        self._model = owners[0]
-        self._attach_strategy()
-        return optimizer
+        for module in self._modules:
+            if any(first_param is parameter for parameter in module.parameters()):
+                self._model = module
+                self._attach_strategy()
+                return optimizer
+        raise StrategyError("set up the model before its optimizer: fabric.setup(model, optimizer)")
 
     def _attach_strategy(self) -> None:
         self._loop.attach_strategy(

@@ -83,11 +83,9 @@ class TrainingLoopAdapter:
         self._attach_context = attach_context
         self._ctx = ctx
         self._model = model
-        reason = (
-            self._incompatibility_reason(uses_grad_scaler=uses_grad_scaler, clips_gradients=clips_gradients)
-            if ctx.num_workers > 1
-            else None
-        )
+        if ctx.num_workers == 1:
+            return
+        reason = self._incompatibility_reason(uses_grad_scaler=uses_grad_scaler, clips_gradients=clips_gradients)
         if reason:
             self.abort()
             raise StrategyError(reason)
@@ -133,10 +131,10 @@ class TrainingLoopAdapter:
         worker has its own replica again, so training is not affected.
         """
         self.apply_pending_updates()
-        if self.optimizer is None or self._swapped is not None:
+        if self.optimizer is None or self._swapped is not None:  # not attached, or nested in another such block
             yield
             return
-        self._swapped = self._synchronized_model_tensors() if self._ctx.num_workers > 1 else []
+        self._swapped = self._synchronized_model_tensors()
         self._swap_local_and_synchronized_weights()
         try:
             yield
@@ -146,6 +144,8 @@ class TrainingLoopAdapter:
 
     def _synchronized_model_tensors(self) -> list[tuple[Tensor, Tensor]]:
         ctx = self._ctx
+        if ctx.num_workers == 1:
+            return []
         pairs = []
         if self._replicas_can_differ:
             attached(self._attached_optimizer).state_dict()  # waits for in-flight communication
@@ -154,7 +154,9 @@ class TrainingLoopAdapter:
                 dist.all_reduce(total, group=ctx.workers)
                 pairs.append((parameter.data, (total / ctx.num_workers).to("cpu", parameter.dtype)))
         persistent = self._model.state_dict().keys()
-        for buffer in (buffer for name, buffer in self._model.named_buffers() if name in persistent):
+        for name, buffer in self._model.named_buffers():
+            if name not in persistent:
+                continue
             value = buffer.clone()
             dist.broadcast(value, group=ctx.workers, group_src=0)
             pairs.append((buffer.data, value.cpu()))
@@ -181,7 +183,8 @@ class TrainingLoopAdapter:
         self._attach_context = None
         self.optimizer = None
         if attach_context is not None:
-            error = RuntimeError("training has broken off")
+            # Leaving the block with an error skips `StepHooks.finish`, which would communicate.
+            error = RuntimeError("training was aborted")
             attach_context.__exit__(RuntimeError, error, None)
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
@@ -195,13 +198,17 @@ class TrainingLoopAdapter:
         if self.optimizer is None:
             return
         with self.use_synchronized_model():
+            # The store hashes the synchronized weights, which the library saves. The state holds this worker's own.
             store = StrategyStateStore(folder, self._ctx, self.strategy, self._model)
             self._swap_local_and_synchronized_weights()
             try:
                 state: dict[str, Any] = {"hooks": attached(self.optimizer).state_dict()}
                 if self._replicas_can_differ:
                     state.update(model=self._model.state_dict(), optimizer=self.optimizer.state_dict())
-                store.write(state if any(state.values()) else None)
+                if any(state.values()):
+                    store.write(state)
+                else:
+                    store.write(None)
             finally:
                 self._swap_local_and_synchronized_weights()
 

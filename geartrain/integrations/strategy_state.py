@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -24,6 +25,8 @@ from geartrain.training.checkpoint.serialization import read_state, report_inval
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
+
+logger = logging.getLogger(__name__)
 
 _MANIFEST_FILE = "manifest.json"
 
@@ -58,14 +61,19 @@ class StrategyStateStore:
 
     def _saved_worker_folders(self) -> dict[tuple[int, int], Path]:
         """Return the folders of saved per-worker state, keyed by (rank, world size) and sorted by rank."""
-        matches = [re.fullmatch(r"worker-(\d+)-of-(\d+)", path.name) for path in self._folder.glob("worker-*")]
-        return dict(sorted(((int(match[1]), int(match[2])), self._folder / match[0]) for match in matches if match))
+        folders = {}
+        for path in self._folder.glob("worker-*"):
+            match = re.fullmatch(r"worker-(\d+)-of-(\d+)", path.name)
+            if match:
+                folders[int(match[1]), int(match[2])] = path
+        return dict(sorted(folders.items()))
 
     def write(self, state: dict[str, Any] | None) -> None:
         """Replace this worker's saved state, or only delete it if `state` is None. Call on all workers."""
         ctx = self._ctx
-        self._count_workers_where(True)  # no worker is still looking at the old files
+        self._barrier()  # no worker is still looking at the old files
         for (rank, num_workers), old in self._saved_worker_folders().items():
+            # Rank 0 also removes what a run with another number of workers has left.
             if rank == ctx.rank or (ctx.rank == 0 and num_workers != ctx.num_workers):
                 with suppress(OSError):  # two ranks may delete the same folder
                     remove_written_files(old.parent, old.name)
@@ -76,7 +84,8 @@ class StrategyStateStore:
             write_files_atomically({folder / _MANIFEST_FILE: checksummed_json(asdict(manifest))})
             with wrap_write_errors(folder):
                 record_folder(folder, folder.name)
-        self._count_workers_where(True)  # the library may move or load the checkpoint next
+            logger.info("Saved the strategy state in %s", folder)
+        self._barrier()  # the library may move or load the checkpoint next
 
     def read(self) -> dict[str, Any] | None:
         """Return this worker's state, or None if there is none. If one worker fails, all raise `StrategyError`."""
@@ -86,16 +95,21 @@ class StrategyStateStore:
             state = self._read_local_state()
         except ConfigurationError as error:
             problem = str(error).splitlines()[0]
-        if (
-            self._count_workers_where(bool(problem))
-            or 0 < self._count_workers_where(state is None) < self._ctx.num_workers
-        ):
+        # The workers must fail together, or the others would wait for the failed one in their first collective.
+        failed = self._count_workers_where(bool(problem)) > 0
+        if not failed:
+            num_without_state = self._count_workers_where(state is None)
+            failed = 0 < num_without_state < self._ctx.num_workers
+        if failed:
             raise StrategyError(
                 f"cannot resume from the strategy state in {str(self._folder)!r}: "
                 f"{problem or 'that of another worker is damaged or missing'}\n"
                 "  use another checkpoint, or move this folder away to restart the strategy from the saved weights"
             )
         return state
+
+    def _barrier(self) -> None:
+        self._count_workers_where(True)
 
     def _count_workers_where(self, condition: bool) -> int:
         count = torch.tensor([int(condition)], device=self._ctx.device)
@@ -129,7 +143,9 @@ class StrategyStateStore:
         for name, checksum in manifest.files.items():
             if file_checksum(folder / name) != checksum:
                 raise StrategyError(f"{folder.name}/{name} is damaged")
-        return read_state(folder)
+        state = read_state(folder)
+        logger.info("Loaded the strategy state from %s", folder)
+        return state
 
 
 def _weights_digest(model: nn.Module) -> str:

@@ -79,7 +79,8 @@ class GeartrainTrainer(Trainer):
         if self._checkpoint is not None:
             self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
         # The Trainer steps Accelerate's wrapper, so replace the optimizer inside it.
-        self._original_optimizer, self.optimizer.optimizer = self.optimizer.optimizer, self._loop.optimizer
+        self._original_optimizer = self.optimizer.optimizer
+        self.optimizer.optimizer = self._loop.optimizer
 
     def _detach_strategy(self) -> None:
         if self._loop.optimizer is not None:

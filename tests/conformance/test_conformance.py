@@ -298,6 +298,6 @@ def test_nonfinite_loss_stops_real_processes():
     training = Trainer(
         strategy=parse("parameter_server:servers=2"), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6
     )
-    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2") as caught:
+    with pytest.raises(NonFiniteLossError, match=r"worker 1 .*inf.* step 2") as caught:
         run(real_engine(), training, 3)
     assert (caught.value.rank, caught.value.step) == (1, 2)

@@ -104,8 +104,8 @@ def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
 
 
 def test_new_strategy_is_simulated_by_predict_and_plan(run):
-    asked = "--task digits --strategies ddp,gathered --cluster ethernet-1g --workers 4 --json"
-    plain, gathered = json.loads(run("predict " + asked))["predictions"]
+    arguments = "--task digits --strategies ddp,gathered --cluster ethernet-1g --workers 4 --json"
+    plain, gathered = json.loads(run("predict " + arguments))["predictions"]
     assert (plain["estimator"], gathered["estimator"]) == ("analytical model", "simulated")
     assert gathered["bytes_sent_per_rank"] == pytest.approx(2 * plain["bytes_sent_per_rank"], rel=1e-6)
     assert gathered["step_time"] > plain["step_time"]

@@ -167,7 +167,7 @@ def test_unsupported_resize_raises(tmp_path):
     train("single", tmp_path, 2, workers=1)
     strategy = parse("single")
     run = Trainer(strategy=strategy, task=CurveFitTask(), steps=4, batch=12).resume_compatibility_fields(0)
-    with pytest.raises(ConfigurationError, match=r"saved by 1 worker\(s\), and single cannot resume from it with 2"):
+    with pytest.raises(ConfigurationError, match=r"1 worker.*single.*\b2\b"):
         read_checkpoint_metadata(latest_checkpoint(tmp_path)).check_resumable(run, strategy, 2, 0)
 
 

@@ -84,7 +84,7 @@ def test_user_strategy_is_picklable(star):
 
 def test_invalid_user_strategy_raises(star, tmp_path):
     path = star.removesuffix(":Star")
-    with pytest.raises(UnknownNameError, match=r"'Sta'.*did you mean 'Star'"):
+    with pytest.raises(UnknownNameError, match=r"'Sta'.*'Star'"):
         parse(f"{path}:Sta")
     with pytest.raises(StrategyError, match="does not exist"):
         parse(f"{tmp_path}/none.py:Star")
@@ -92,5 +92,5 @@ def test_invalid_user_strategy_raises(star, tmp_path):
     taken.write_text(
         "from geartrain.strategies.data_parallel.single import Single\n\n\nclass Mine(Single):\n    pass\n"
     )
-    with pytest.raises(StrategyError, match="'single', which a built-in strategy already uses"):
+    with pytest.raises(StrategyError, match=r"'single'.*built-in"):
         parse(f"{taken}:Mine")

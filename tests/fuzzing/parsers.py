@@ -78,7 +78,10 @@ def checkpoints(random, folder):
     else:
         changed.write_bytes(mutations.corrupt_bytes(random, changed.read_bytes()))
         checksum = hashlib.sha256(changed.read_bytes()).hexdigest()
-        for names, name in ((told["log"], changed.name), (told["state"], str(changed).removeprefix(f"{last}/"))):
+        for names, name in (
+            (told["log_checksums"], changed.name),
+            (told["state_checksums"], str(changed).removeprefix(f"{last}/")),
+        ):
             if name in names:
                 names[name] = checksum
     if random.random() < 0.7 and isinstance(told, dict):

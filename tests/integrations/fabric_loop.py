@@ -58,8 +58,8 @@ def main():
             checkpoint = here / "0.ckpt"
         rank, losses, model = fit(strategy, here, checkpoint=checkpoint, **options)
         weights = [parameter.double().sum().item() for parameter in model.parameters()]
-        told = {"case": case, "rank": rank, "losses": before + losses, "weights": weights}
-        sys.stdout.write(json.dumps(told) + "\n")
+        report = {"case": case, "rank": rank, "losses": before + losses, "weights": weights}
+        sys.stdout.write(json.dumps(report) + "\n")
         sys.stdout.flush()
 
 

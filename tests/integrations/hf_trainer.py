@@ -52,8 +52,8 @@ def main():
         log = trainer.state.log_history
         losses = [entry[name] for entry in log for name in ("loss", "eval_loss") if name in entry]
         weights = [parameter.double().sum().item() for parameter in trainer.model.parameters()]
-        told = {"case": case, "rank": trainer.args.process_index, "losses": losses, "weights": weights}
-        sys.stdout.write(json.dumps(told) + "\n")
+        report = {"case": case, "rank": trainer.args.process_index, "losses": losses, "weights": weights}
+        sys.stdout.write(json.dumps(report) + "\n")
         sys.stdout.flush()
 
 

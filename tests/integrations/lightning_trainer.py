@@ -73,8 +73,8 @@ def main():
             checkpoint = here / "epoch=0.ckpt"
         module = fit(strategy, here, checkpoint=checkpoint, **options)
         weights = [parameter.double().sum().item() for parameter in module.parameters()]
-        told = {"case": case, "rank": module.global_rank, "losses": before + module.losses, "weights": weights}
-        sys.stdout.write(json.dumps(told) + "\n")
+        report = {"case": case, "rank": module.global_rank, "losses": before + module.losses, "weights": weights}
+        sys.stdout.write(json.dumps(report) + "\n")
         sys.stdout.flush()
 
 

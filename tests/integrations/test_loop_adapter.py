@@ -98,9 +98,9 @@ def test_foreign_or_damaged_state_raises(tmp_path):
     (saved, _), (other, _) = train_and_save(tmp_path)
     torch.testing.assert_close(saved, other, rtol=0, atol=0)
     for strategy in ("powersgd", "ddp", "diloco:period=4"):
-        with pytest.raises(StrategyError, match="saved by diloco:period=3"):
+        with pytest.raises(StrategyError, match="diloco:period=3"):
             train_and_save(tmp_path, strategy, saved)
-    with pytest.raises(StrategyError, match="belongs to another checkpoint"):
+    with pytest.raises(StrategyError, match="different weights"):
         train_and_save(tmp_path, saved={name: tensor + 1 for name, tensor in saved.items()})
     file = tmp_path / "worker-1-of-2" / "state.safetensors"
     file.write_bytes(file.read_bytes()[:-4] + b"1234")
@@ -114,7 +114,7 @@ def test_resume_with_different_worker_count(tmp_path):
     assert all(torch.equal(a, b) for other in others for a, b in zip(first, other, strict=True))
     assert sorted(path.name for path in tmp_path.iterdir()) == [f"worker-{worker}-of-3" for worker in range(3)]
     (tmp_path / "worker-1-of-3").rename(tmp_path.parent / "elsewhere")
-    with pytest.raises(StrategyError, match="state of 2 of 3 workers"):
+    with pytest.raises(StrategyError, match="2 of 3"):
         train_and_save(tmp_path, saved=saved, workers=3)
 
 

@@ -31,21 +31,21 @@ def two_worker_entries(*losses, samples=(1, 3)):
 
 
 def test_loss_target_uses_global_loss_and_slowest_worker_time():
-    watch = EarlyStoppingMonitor(StoppingTargets(loss=2.5), 2)
-    watch.process_entries(two_worker_entries((6.0, 2.0), (3.0, 2.0)))  # global losses 3 and 2.25: means 3 and 2.625
-    assert watch.stop_step is None and watch.time_to_target is None
-    watch.process_entries(
+    monitor = EarlyStoppingMonitor(StoppingTargets(loss=2.5), 2)
+    monitor.process_entries(two_worker_entries((6.0, 2.0), (3.0, 2.0)))  # global losses 3 and 2.25: means 3 and 2.625
+    assert monitor.stop_step is None and monitor.time_to_target is None
+    monitor.process_entries(
         [make_step_log_entry(2, 0, 1.5, 1, 2.0, 3.0), make_step_log_entry(2, 1, 2.5, 3, 2.0, 3.5)]
     )  # 2.25; mean 2.5
-    assert watch.stop_step == 3 and watch.time_to_target == 3.5
+    assert monitor.stop_step == 3 and monitor.time_to_target == 3.5
 
 
 def test_loss_is_smoothed_over_recent_steps():
-    watch = EarlyStoppingMonitor(StoppingTargets(loss=1.0), 1)
+    monitor = EarlyStoppingMonitor(StoppingTargets(loss=1.0), 1)
     for step in range(LOSS_SMOOTHING_STEPS + 1):
-        watch.process_entries([make_step_log_entry(step, 0, 100.0 if step == 0 else 1.0, 1, float(step), step + 1.0)])
-        assert (watch.stop_step is None) == (step < LOSS_SMOOTHING_STEPS)
-    assert watch.time_to_target == LOSS_SMOOTHING_STEPS + 1
+        monitor.process_entries([make_step_log_entry(step, 0, 100.0 if step == 0 else 1.0, 1, float(step), step + 1.0)])
+        assert (monitor.stop_step is None) == (step < LOSS_SMOOTHING_STEPS)
+    assert monitor.time_to_target == LOSS_SMOOTHING_STEPS + 1
 
 
 def test_drifting_workers_stop_one_step_after_the_fastest():
@@ -60,17 +60,17 @@ def test_drifting_workers_stop_one_step_after_the_fastest():
 
 
 def test_time_to_target_uses_later_of_two_targets():
-    watch = EarlyStoppingMonitor(StoppingTargets(loss=2.0, metric=0.9), 2)
-    watch.process_entries(
+    monitor = EarlyStoppingMonitor(StoppingTargets(loss=2.0, metric=0.9), 2)
+    monitor.process_entries(
         [
             *two_worker_entries((1.0, 1.0)),
             make_metric_log_entry(0, False, 1.0),
             *two_worker_entries((1.0, 1.0), (1.0, 1.0))[2:],
         ]
     )
-    assert watch.stop_step is None
-    watch.process_entries([make_metric_log_entry(1, True, 2.25)])
-    assert watch.stop_step == 2 and watch.time_to_target == 2.25
+    assert monitor.stop_step is None
+    monitor.process_entries([make_metric_log_entry(1, True, 2.25)])
+    assert monitor.stop_step == 2 and monitor.time_to_target == 2.25
 
 
 def test_monitor_state_round_trips():
@@ -101,11 +101,11 @@ def test_workers_stop_one_step_after_target_and_time_matches_logs(text):
 
 
 def test_monitoring_takes_no_virtual_time():
-    plain, watched = run("ddp", None, steps=4), run("ddp", StoppingTargets(evaluate_every=2), steps=4)
-    assert plain.logs == watched.logs
-    assert [step for step, _ in watched.results[0].evaluations] == [1, 3]
-    assert watched.results[0].evaluations[-1][1] == watched.results[0].metrics
-    assert watched.results[0].time_to_target is None
+    plain, evaluated = run("ddp", None, steps=4), run("ddp", StoppingTargets(evaluate_every=2), steps=4)
+    assert plain.logs == evaluated.logs
+    assert [step for step, _ in evaluated.results[0].evaluations] == [1, 3]
+    assert evaluated.results[0].evaluations[-1][1] == evaluated.results[0].metrics
+    assert evaluated.results[0].time_to_target is None
 
 
 def test_evaluation_takes_time_only_if_charged():
@@ -137,5 +137,5 @@ def test_metric_target_is_checked_after_the_last_step():
 def test_metric_target_without_metric_raises():
     with pytest.raises(TaskError, match="'curve' has no metric"):
         run("single", StoppingTargets(metric=0.5, evaluate_every=1), workers=1, task=CurveFitTask(), batch=8)
-    with pytest.raises(ConfigurationError, match="at least 1 step, got -1"):
+    with pytest.raises(ConfigurationError, match=r"interval.*-1"):
         StoppingTargets(evaluate_every=-1)

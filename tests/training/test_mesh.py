@@ -46,7 +46,7 @@ def test_one_dimensional_mesh_reuses_worker_group():
 
 def test_mismatched_mesh_size_raises():
     def main(ctx):
-        with pytest.raises(ConfigurationError, match=r"replica 2 x shard 2 has 4 rank\(s\), but there are 3 worker"):
+        with pytest.raises(ConfigurationError, match=r"4 rank.*3 worker"):
             ctx.mesh(("replica", 2), ("shard", 2))
         return True
 

@@ -40,6 +40,6 @@ def test_all_attachable_strategies_train_under_torchrun(device):
 def test_compare_runs_strategies_with_and_without_servers(device):
     strategies = "ddp,parameter_server,async_sgd,adpsgd,fsdp"
     words = ["compare", "--engine", "real", "--task", "digits", "--workers", "2", "--steps", "5", "--json"]
-    text, told = torchrun_two_ranks(device, "-m", "geartrain", *words, "--strategies", strategies)
+    text, stderr = torchrun_two_ranks(device, "-m", "geartrain", *words, "--strategies", strategies)
     assert [run["strategy"] for run in json.loads(text) if run["final_loss"] > 0] == strategies.split(",")
-    assert ("its own CUDA device" in told) == (device == "cuda")
+    assert ("its own CUDA device" in stderr) == (device == "cuda")

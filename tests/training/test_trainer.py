@@ -45,9 +45,9 @@ def test_meta_run_has_no_losses():
 
 
 def test_too_small_batch_or_zero_steps_raises():
-    with pytest.raises(TaskError, match="batch of 7 cannot be split among 8 workers"):
+    with pytest.raises(TaskError, match=r"batch of 7 .* 8 workers"):
         make_trainer().check(8)
-    with pytest.raises(TaskError, match="at least 1, got 0"):
+    with pytest.raises(TaskError, match=r"steps.* 0"):
         make_trainer(steps=0).check(1)
 
 

@@ -53,7 +53,7 @@ def with_resume_from_checkpoint(main: Callable[..., Any], rank: RankProcess, sto
         path, resume_time = json.loads(store.get("go on"))
         config = replace(config, resume=Path(path) if path else None, resume_time=resume_time)
     checkpoint = read_checkpoint_metadata(config.resume) if config.resume and rank.rank == 0 else None
-    checkpoint_time = checkpoint.moment if checkpoint else 0.0
+    checkpoint_time = checkpoint.time if checkpoint else 0.0
     start = checkpoint_time if config.resume_time is None else config.resume_time
     _report_attempt_start(
         rank, RestartAttemptInfo(start, checkpoint.step if checkpoint else 0, checkpoint_time, str(config.folder))

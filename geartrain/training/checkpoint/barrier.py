@@ -44,8 +44,10 @@ class CheckpointBarrier:
             self._read_coordination_log()
 
     def _all_arrived(self, phase: str, steps: int, services: bool) -> bool:
-        needed = {rank for rank in self.live_ranks if services or rank < self._ctx.num_workers}
-        return needed <= self._posted[phase, steps].keys()
+        needed = self.live_ranks
+        if not services:
+            needed = {rank for rank in needed if rank < self._ctx.num_workers}
+        return needed.issubset(self._posted[phase, steps])
 
     def _read_coordination_log(self) -> None:
         for entry in self._coordination_log.wait():

@@ -12,7 +12,6 @@ the same values as JSON.
 from __future__ import annotations
 
 import hashlib
-import math
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -45,12 +44,22 @@ _HASH_CHUNK_NUMEL = 2**20  # elements
 
 def _model_and_optimizer_entries(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the model and, if it is keyed by parameter name, the optimizer of a worker's state."""
-    entries = {"model": state["model"]} if isinstance(state.get("model"), Mapping) else {}
+    entries = {}
+    if isinstance(state.get("model"), Mapping):
+        entries["model"] = state["model"]
     optimizer = state.get("optimizer")
-    groups = optimizer.get("param_groups") if isinstance(optimizer, Mapping) else None
-    if groups and all(isinstance(name, str) for group in groups for name in group["params"]):
-        entries["optimizer"] = {"state": state["optimizer"]["state"], "param_groups": groups}
+    if isinstance(optimizer, Mapping) and _is_keyed_by_name(optimizer.get("param_groups")):
+        entries["optimizer"] = {"state": optimizer["state"], "param_groups": optimizer["param_groups"]}
     return entries
+
+
+def _is_keyed_by_name(param_groups: Sequence[Mapping[str, Any]] | None) -> bool:
+    if not param_groups:
+        return False
+    for group in param_groups:
+        if not all(isinstance(name, str) for name in group["params"]):
+            return False
+    return True
 
 
 def _map_tensors(state: Mapping[str, Any], convert: Callable[[str, str, Any], Any]) -> dict[str, Any]:
@@ -70,20 +79,27 @@ def _map_tensors(state: Mapping[str, Any], convert: Callable[[str, str, Any], An
     if "model" in entries:
         result["model"] = convert_all("model", entries["model"])
     if "optimizer" in entries:
-        by_name = entries["optimizer"]["state"].items()
-        converted = {name: convert_all(f"optimizer.state.{name}", values, name) for name, values in by_name}
+        converted = {}
+        for name, values in entries["optimizer"]["state"].items():
+            converted[name] = convert_all(f"optimizer.state.{name}", values, name)
         result["optimizer"] = {**state["optimizer"], "state": converted}
     return result
 
 
 def _local_shard(tensor: Tensor) -> Tensor:
-    return (tensor.to_local() if isinstance(tensor, DTensor) else tensor).detach()
+    if isinstance(tensor, DTensor):
+        tensor = tensor.to_local()
+    return tensor.detach()
 
 
 def _num_shards(tensor: Tensor) -> int:
     if not isinstance(tensor, DTensor):
         return 1
-    return math.prod(tensor.device_mesh.size(dim) for dim, place in enumerate(tensor.placements) if place.is_shard())
+    count = 1
+    for dim, placement in enumerate(tensor.placements):
+        if placement.is_shard():
+            count *= tensor.device_mesh.size(dim)
+    return count
 
 
 def _tensor_sha256(tensor: Tensor) -> str:
@@ -117,9 +133,7 @@ class DistributedCheckpointWriter:
         return rank_folder(self._folder / STAGING_DIR, rank)
 
     def publish_shard_metadata(self) -> None:
-        """Write a list of this worker's tensor shards to the checkpoint folder, so that duplicates are saved
-        only once.
-        """
+        """List this worker's tensor shards in the checkpoint folder, so that duplicates are saved only once."""
         structure = _map_tensors(_model_and_optimizer_entries(self._state), self._record_shard)
         write_state(self._staging_folder(self._rank), {"shards": self._shards, "structure": structure})
 
@@ -127,8 +141,9 @@ class DistributedCheckpointWriter:
         local = _local_shard(tensor)
         if local.numel() or not tensor.numel():  # uneven sharding leaves some ranks without elements
             (item,) = create_default_local_save_plan({key: tensor}, is_coordinator=True).items
-            # Only replicas are compared.
-            digest = _tensor_sha256(local) if _num_shards(tensor) < self._num_workers else ""
+            digest = ""
+            if _num_shards(tensor) < self._num_workers:  # otherwise no other worker has a replica to compare with
+                digest = _tensor_sha256(local)
             self._shards[key] = (tuple(item.index.offset or ()), digest)
         return SharedTensor()
 
@@ -137,21 +152,26 @@ class DistributedCheckpointWriter:
 
         Returns the worker's state with `SharedTensor` placeholders for these tensors.
         """
-        stored: dict[str, str] = {}
-        for rank in (rank for rank in workers if rank < self._rank):
-            for key, (offsets, digest) in _read_from_staging_folder(read_state, self._staging_folder(rank))[
-                "shards"
-            ].items():
+        stored_digests: dict[str, str] = {}  # of this worker's shards that a lower rank writes
+        for rank in workers:
+            if rank >= self._rank:
+                continue
+            listed_shards = _read_from_staging_folder(read_state, self._staging_folder(rank))["shards"]
+            for key, (offsets, digest) in listed_shards.items():
                 if key in self._shards and self._shards[key][0] == offsets:
-                    stored.setdefault(key, digest)
-        owned = self._shards.keys() - stored.keys()
-        _write_rank_shards(
-            self._staging_folder(self._rank), self._rank, _model_and_optimizer_entries(self._state), owned.__contains__
-        )
-        diverged = {key for key, digest in stored.items() if digest != self._shards[key][1]}
-        return _map_tensors(
-            self._state, lambda key, _, tensor: SharedTensor(_local_shard(tensor) if key in diverged else None)
-        )
+                    stored_digests.setdefault(key, digest)
+
+        owned = self._shards.keys() - stored_digests.keys()
+        entries = _model_and_optimizer_entries(self._state)
+        _write_rank_shards(self._staging_folder(self._rank), self._rank, entries, include=lambda key: key in owned)
+
+        def make_placeholder(key: str, name: str, tensor: Tensor) -> SharedTensor:
+            has_diverged = key in stored_digests and stored_digests[key] != self._shards[key][1]
+            if has_diverged:
+                return SharedTensor(local=_local_shard(tensor))
+            return SharedTensor()
+
+        return _map_tensors(self._state, make_placeholder)
 
     def data_files(self) -> list[Path]:
         """Return the paths of the `.distcp` shard files that this worker has written to its staging folder."""
@@ -160,16 +180,21 @@ class DistributedCheckpointWriter:
     def merge(self, workers: Sequence[int]) -> None:
         """Combine the parts of all workers into one checkpoint."""
         parts = [self._staging_folder(rank) for rank in workers]
-        structure = _merge_state_dict_structures(
-            [_read_from_staging_folder(read_state, part)["structure"] for part in parts]
-        )
+        structures = [_read_from_staging_folder(read_state, part)["structure"] for part in parts]
+        structure = _merge_state_dict_structures(structures)
         write_state(self._folder / _STATE_DICT_STRUCTURE_DIR, structure)
-        parts.append(self._folder / STAGING_DIR / "values")
-        _write_rank_shards(parts[-1], max(workers) + 1, _map_tensors(structure, lambda *_: None), lambda _: True)
+
+        # The values that are not tensors go into one more file, numbered after those of the workers.
+        values = _map_tensors(structure, lambda *_: None)
+        values_folder = self._folder / STAGING_DIR / "values"
+        _write_rank_shards(values_folder, max(workers) + 1, values, include=lambda key: True)
+        parts.append(values_folder)
+
         metadata = _merge_metadata([_read_from_staging_folder(read_dcp_metadata, part) for part in parts])
         with wrap_write_errors(self._folder):
-            for file in [file for part in parts for file in part.glob("*.distcp")]:
-                file.rename(self._folder / file.name)
+            for part in parts:
+                for file in sorted(part.glob("*.distcp")):
+                    file.rename(self._folder / file.name)
             check_checkpoint_complete(metadata, self._folder)
             results = [WriteResult(index, info.length, info) for index, info in metadata.storage_data.items()]
             FileSystemWriter(self._folder).finish(metadata, [results])
@@ -195,9 +220,12 @@ def _write_rank_shards(folder: Path, file_index: int, entries: dict[str, Any], i
     paths = {key: planner.mappings[key] for key in metadata.state_dict_metadata}
     with wrap_write_errors(folder):
         # The writer names a file after the position of its plan.
-        plan = writer.prepare_global_plan([writer.prepare_local_plan(plan)] * (file_index + 1))[-1]
+        plans = [writer.prepare_local_plan(plan)] * (file_index + 1)
+        plan = writer.prepare_global_plan(plans)[file_index]
+        results: list[WriteResult] = []
         try:
-            results = writer.write_data(plan, planner).wait() if items else []
+            if items:
+                results = writer.write_data(plan, planner).wait()
         except RuntimeError as error:  # `torch.save` reports a full disk as a RuntimeError
             if isinstance(error.__context__, OSError):
                 raise error.__context__ from None
@@ -225,29 +253,35 @@ def _merge_state_dict_structures(parts: Sequence[Mapping[str, Any]]) -> dict[str
     state: dict[str, Any] = {}
     groups: list[dict[str, Any]] = []
     for part in parts:
-        model = model | part.get("model", {}) | model
+        for name, value in part.get("model", {}).items():
+            model.setdefault(name, value)
         if "optimizer" in part:
-            state = state | part["optimizer"]["state"] | state
+            for name, values in part["optimizer"]["state"].items():
+                state.setdefault(name, values)
             _merge_param_groups(groups, part["optimizer"]["param_groups"])
-    return {"model": model, "optimizer": {"state": state, "param_groups": groups}} if groups else {"model": model}
+    merged = {"model": model}
+    if groups:
+        merged["optimizer"] = {"state": state, "param_groups": groups}
+    return merged
 
 
 def _merge_param_groups(merged: list[dict[str, Any]], groups: Sequence[dict[str, Any]]) -> None:
-    """Merge one pipeline stage's optimizer parameter `groups` into `merged`, joining those with equal
-    hyperparameters.
-    """
+    """Merge one pipeline stage's parameter `groups` into `merged`, joining those with equal hyperparameters."""
 
     def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
         return {key: value for key, value in group.items() if key not in ("params", "param_names")}
 
     earlier = list(merged)
-    known = {name for group in earlier for name in group["params"]}
+    known = set()
+    for group in earlier:
+        known.update(group["params"])
     for index, group in enumerate(groups):
         names = [name for name in group["params"] if name not in known]
+        # Several groups may have equal hyperparameters, so try the one at the same position first.
         candidates = earlier[index:] + earlier[:index]
-        match = next((other for other in candidates if hyperparameters(other) == hyperparameters(group)), None)
-        if match is not None:
-            match["params"] += names
+        matches = [other for other in candidates if hyperparameters(other) == hyperparameters(group)]
+        if matches:
+            matches[0]["params"] += names
         elif names or not earlier:
             merged.append({**hyperparameters(group), "params": names})
 
@@ -264,10 +298,10 @@ def select_checkpoint_entries(folder: Path, state: Mapping[str, Any], template: 
     """
     structure = read_state_dict_structure(folder)
     optimizer = structure["optimizer"]
-    groups = [
-        {**group, "params": [name for name in group["params"] if name in template]}
-        for group in optimizer["param_groups"]
-    ]
+    groups = []
+    for group in optimizer["param_groups"]:
+        names = [name for name in group["params"] if name in template]
+        groups.append({**group, "params": names})
     by_name = {name: values for name, values in optimizer["state"].items() if name in template}
     return {
         **state,
@@ -320,6 +354,5 @@ def load_placeholder_tensors(folder: Path, state: Mapping[str, Any], template: M
 def read_model_state(folder: Path) -> dict[str, Any]:
     """Return the unsharded `state_dict` of the model in a checkpoint, on the CPU."""
     with report_invalid_state(folder):
-        return dict(
-            load_placeholder_tensors(folder, {"model": read_state_dict_structure(folder)["model"]}, {})["model"]
-        )
+        placeholders = {"model": read_state_dict_structure(folder)["model"]}
+        return dict(load_placeholder_tensors(folder, placeholders, template={})["model"])

@@ -77,20 +77,24 @@ class _PickleParser:
             self._apply_container_opcode(opcode)
         elif opcode in ("STACK_GLOBAL", "REDUCE", "NEWOBJ", "BUILD"):
             second = stack.pop()
-            stack.append(_pickled_object_as_plain_data(opcode, stack.pop(), second))
+            first = stack.pop()
+            stack.append(_pickled_object_as_plain_data(opcode, first, second))
         else:
             raise ValueError(f"{DCP_METADATA_FILE} uses the pickle opcode {opcode}, which is not allowed")
 
     def _apply_container_opcode(self, opcode: str) -> None:
-        start = (
-            -_NUM_OPERANDS_BY_PICKLE_OPCODE[opcode] if opcode in _NUM_OPERANDS_BY_PICKLE_OPCODE else self._marks.pop()
-        )
+        if opcode in _NUM_OPERANDS_BY_PICKLE_OPCODE:
+            start = -_NUM_OPERANDS_BY_PICKLE_OPCODE[opcode]
+        else:  # TUPLE, APPENDS and SETITEMS take everything since the last mark
+            start = self._marks.pop()
         items = self._stack[start:]
         del self._stack[start:]
         if opcode.startswith("TUPLE"):
             self._stack.append(items)
-        else:
-            self._stack[-1].extend(items if opcode.startswith("APPEND") else zip(items[::2], items[1::2], strict=True))
+        elif opcode.startswith("APPEND"):
+            self._stack[-1].extend(items)
+        else:  # keys and values alternate
+            self._stack[-1].extend(zip(items[::2], items[1::2], strict=True))
 
 
 def _pickled_object_as_plain_data(opcode: str, first: Any, second: Any) -> Any:
@@ -99,12 +103,17 @@ def _pickled_object_as_plain_data(opcode: str, first: Any, second: Any) -> Any:
         if name not in METADATA_PICKLE_GLOBALS and name not in _DTYPES:
             raise ValueError(f"{DCP_METADATA_FILE} names {name}, which is not plain data")
         return name
-    if opcode != "BUILD":
-        return second[0] if first == "torch.Size" else {}
+    if opcode in ("REDUCE", "NEWOBJ"):  # a class and the arguments of its constructor
+        if first == "torch.Size":
+            return second[0]
+        return {}
+    # BUILD: an object and its state
     if isinstance(second[0], str):  # the state of `TensorProperties` is a tuple that starts with the dtype
         first["dtype"] = second[0]
     else:
-        first.update((key, value) for key, value in second if isinstance(key, str))
+        for key, value in second:
+            if isinstance(key, str):
+                first[key] = value
     return first
 
 
@@ -154,14 +163,11 @@ def read_dcp_metadata(folder: Path) -> Metadata:
     with report_invalid_state(folder):
         parsed = _PickleParser().parse(data)
         schema = validate_data(_MetadataSchema, parsed, repr(str(path)), description, ConfigurationError)
-        return Metadata(
-            state_dict_metadata={key: _storage_metadata(entry) for key, entry in schema.state_dict_metadata},
-            planner_data=dict(schema.planner_data),
-            storage_data={
-                MetadataIndex(index.fqn, index.offset): make_storage_info(**vars(location))
-                for index, location in schema.storage_data
-            },
-        )
+        entries = {key: _storage_metadata(entry) for key, entry in schema.state_dict_metadata}
+        locations = {}
+        for index, location in schema.storage_data:
+            locations[MetadataIndex(index.fqn, index.offset)] = make_storage_info(**vars(location))
+        return Metadata(state_dict_metadata=entries, planner_data=dict(schema.planner_data), storage_data=locations)
 
 
 def _storage_metadata(entry: _StorageMetadataSchema) -> TensorStorageMetadata | BytesStorageMetadata:
@@ -173,13 +179,17 @@ def _storage_metadata(entry: _StorageMetadataSchema) -> TensorStorageMetadata | 
 
 def check_checkpoint_complete(metadata: Metadata, folder: Path) -> None:
     """Raise `ValueError` unless the shards add up to their tensors and the files are large enough to hold them."""
-    files = [folder / name for name in {location.relative_path for location in metadata.storage_data.values()}]
-    if missing := [file.name for file in files if file.is_symlink() or not file.is_file()]:
-        raise ValueError(f"{missing[0]} is missing or not a regular file")
+    names = {location.relative_path for location in metadata.storage_data.values()}
+    files = [folder / name for name in sorted(names)]
+    for file in files:
+        if file.is_symlink() or not file.is_file():
+            raise ValueError(f"{file.name} is missing or not a regular file")
+    # Tensors are allocated before they are read, so a forged shape could otherwise exhaust the memory.
     remaining_bytes = sum(file.stat().st_size for file in files)
     for key, entry in metadata.state_dict_metadata.items():
         if isinstance(entry, TensorStorageMetadata):
             numel = math.prod(entry.size)
             remaining_bytes -= numel * entry.properties.dtype.itemsize
-            if remaining_bytes < 0 or sum(math.prod(chunk.sizes) for chunk in entry.chunks) != numel:
+            saved_numel = sum(math.prod(chunk.sizes) for chunk in entry.chunks)
+            if remaining_bytes < 0 or saved_numel != numel:
                 raise ValueError(f"the saved shards of {key} do not add up to its shape {tuple(entry.size)}")

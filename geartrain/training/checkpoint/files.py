@@ -10,6 +10,7 @@ FOLDER/log/00000020-000.json            the rank's log since the previous checkp
 from __future__ import annotations
 
 import hashlib
+import logging
 import shutil
 import warnings
 from collections import Counter
@@ -30,7 +31,9 @@ from geartrain.perf.trace.rank_log import RankLog, RunRecord
 from geartrain.perf.trace.run_files import read_checksummed_json
 from geartrain.training.core.strategy import Strategy
 
-FORMAT_VERSION = 3
+logger = logging.getLogger(__name__)
+
+FORMAT_VERSION = 4
 """Version of the checkpoint folder layout."""
 
 METADATA_FILE = "checkpoint.json"
@@ -52,26 +55,26 @@ class CheckpointMetadata:
     Attributes:
         step: Number of completed training steps.
         run: Values that identify the run, such as strategy, task and seed.
-        portable: The strategy's `has_layout_independent_state`.
+        layout_independent: The strategy's `has_layout_independent_state`.
         num_workers, num_services: Number of ranks that saved. Lost workers are not counted.
-        moment: Time of the checkpoint on the run's clock, in seconds.
-        process: Number of times the run had been resumed before this checkpoint.
+        time: Time of the checkpoint on the run's clock, in seconds.
+        resume_count: Number of times the run had been resumed before this checkpoint.
         ranks: Ranks that saved, workers first.
-        state: Checksum of each state file, by path relative to the checkpoint.
-        log: Checksum of each log segment since the start of the run, by file name.
+        state_checksums: Checksum of each state file, by path relative to the checkpoint.
+        log_checksums: Checksum of each log segment since the start of the run, by file name.
     """
 
     path: Path
     step: NonNegativeInt
     run: dict[str, Any]
-    portable: bool
+    layout_independent: bool
     num_workers: int
     num_services: NonNegativeInt
-    moment: NonNegativeFloat
-    process: NonNegativeInt
+    time: NonNegativeFloat
+    resume_count: NonNegativeInt
     ranks: Sequence[NonNegativeInt]
-    state: Checksums
-    log: Checksums
+    state_checksums: Checksums
+    log_checksums: Checksums
 
     def state_folder(self, position: int) -> Path:
         """Return the folder holding the state of `ranks[position]`."""
@@ -79,12 +82,13 @@ class CheckpointMetadata:
 
     def check_resumable(self, run: Mapping[str, Any], strategy: Strategy, num_workers: int, num_services: int) -> None:
         """Raise `ConfigurationError` if the checkpoint is from another run or cannot be resumed at this size."""
-        keys = [
-            key for key in run if key != "strategy" or not (self.portable and strategy.has_layout_independent_state)
-        ]
-        mismatches = [
-            f"{key} {self.run.get(key)!r}, here {run[key]!r}" for key in keys if self.run.get(key) != run[key]
-        ]
+        strategy_may_differ = self.layout_independent and strategy.has_layout_independent_state
+        mismatches = []
+        for key, value in run.items():
+            if key == "strategy" and strategy_may_differ:
+                continue
+            if self.run.get(key) != value:
+                mismatches.append(f"{key} {self.run.get(key)!r}, here {value!r}")
         if mismatches:
             raise ConfigurationError(
                 f"the checkpoint {str(self.path)!r} is from another run: {'; '.join(mismatches)}.\n"
@@ -108,8 +112,10 @@ class CheckpointMetadata:
         If `position` is given, only the files of rank `ranks[position]` are checked.
         """
         check_no_symlinks(self.path)
-        prefix = "" if position is None else f"{self.state_folder(position).name}/"
-        for name, checksum in self.state.items():
+        prefix = ""
+        if position is not None:
+            prefix = f"{self.state_folder(position).name}/"
+        for name, checksum in self.state_checksums.items():
             if name.startswith(prefix) and file_checksum(self.path / name) != checksum:
                 raise ConfigurationError(
                     f"the checkpoint {str(self.path)!r} is damaged: the checksum of {name} does not match\n"
@@ -135,11 +141,14 @@ def read_checkpoint_metadata(checkpoint: Path) -> CheckpointMetadata:
 
 def list_checkpoints(folder: Path) -> list[Path]:
     """Return the complete checkpoints in `folder`, oldest first."""
-    # One that lost its metadata file counts too, so that it is reported as damaged and can be replaced.
-    candidates = [
-        path for path in folder.glob("step-*") if (path / METADATA_FILE).is_file() or any(path.glob("rank-*"))
-    ]
-    return sorted(path for path in candidates if path.name.removeprefix("step-").isdecimal())
+    checkpoints = []
+    for path in folder.glob("step-*"):
+        if not path.name.removeprefix("step-").isdecimal():
+            continue
+        # One that lost its metadata file counts too, so that it is reported as damaged and can be replaced.
+        if (path / METADATA_FILE).is_file() or any(path.glob("rank-*")):
+            checkpoints.append(path)
+    return sorted(checkpoints)
 
 
 def find_last_valid_checkpoint(folder: Path) -> tuple[Path | None, tuple[str, ...]]:
@@ -152,8 +161,10 @@ def find_last_valid_checkpoint(folder: Path) -> tuple[Path | None, tuple[str, ..
             metadata.verify_checksums()
         except ConfigurationError as error:
             problems.append(str(error).splitlines()[0])
+            logger.info("Skipped a checkpoint: %s", problems[-1])
             continue
-        if path != (expected := checkpoint_path(folder, metadata.step)):
+        expected = checkpoint_path(folder, metadata.step)
+        if path != expected:
             # Resuming deletes later checkpoints by their names, which could include this one and better ones.
             raise ConfigurationError(
                 f"the checkpoint {str(path)!r} was saved after step {metadata.step}, which does not match its name\n"
@@ -166,10 +177,9 @@ def find_last_valid_checkpoint(folder: Path) -> tuple[Path | None, tuple[str, ..
 def latest_checkpoint(folder: Path) -> Path | None:
     """Return the newest valid checkpoint in `folder`, or None. Warns about each newer, corrupt one."""
     checkpoint, problems = find_last_valid_checkpoint(folder)
+    consequence = "the one before it is used" if checkpoint else "there is none before it"
     for problem in problems:
-        warnings.warn(
-            f"{problem}; {'the one before it is used' if checkpoint else 'there is none before it'}", stacklevel=2
-        )
+        warnings.warn(f"{problem}; {consequence}", stacklevel=2)
     return checkpoint
 
 
@@ -187,7 +197,13 @@ def file_checksum(path: Path) -> str:
 def folder_checksums(folder: Path, relative_to: Path, known: Mapping[str, str] | None = None) -> dict[str, str]:
     """Return the checksum of every file under `folder` by its path relative to `relative_to`, reusing `known` ones."""
     names = sorted(path.relative_to(relative_to).as_posix() for path in folder.rglob("*") if path.is_file())
-    return {name: (known or {}).get(name) or file_checksum(relative_to / name) for name in names}
+    checksums = {}
+    for name in names:
+        if known and known.get(name):
+            checksums[name] = known[name]
+        else:
+            checksums[name] = file_checksum(relative_to / name)
+    return checksums
 
 
 # --- logs of resumed runs ---
@@ -204,21 +220,24 @@ def merge_earlier_logs(record: RunRecord, metadata: CheckpointMetadata | None) -
     """
     if metadata is None or metadata.num_workers + metadata.num_services != len(record.logs):
         return record, ()
-    ranks_per_step = Counter(
-        int(step) for step, _, _ in (name.partition("-") for name in metadata.log) if step.isdecimal()
-    )
+    ranks_per_step: Counter[int] = Counter()
+    for name in metadata.log_checksums:
+        step = name.partition("-")[0]
+        if step.isdecimal():
+            ranks_per_step[int(step)] += 1
     if any(count != len(record.logs) for count in ranks_per_step.values()):  # some ranks were lost
         return record, ()
     segments, problem = _read_valid_log_segments(metadata, sorted(ranks_per_step, reverse=True), len(record.logs))
+    problems = () if problem is None else (problem,)
     try:
-        return merge_log_segments(segments, metadata.moment, record), () if problem is None else (problem,)
+        return merge_log_segments(segments, metadata.time, record), problems
     except (AttributeError, TypeError, ValueError, LookupError) as error:
         return record, (f"the log in {str(metadata.path.parent / LOG_DIR)!r} is damaged and was skipped: {error}",)
 
 
 def read_saved_logs(metadata: CheckpointMetadata) -> Iterator[list[RankLog] | None]:
     """Yield the ranks' logs for each interval between two checkpoints, or None if one of them is corrupt."""
-    for _, names in groupby(sorted(metadata.log), key=lambda name: name.partition("-")[0]):
+    for _, names in groupby(sorted(metadata.log_checksums), key=lambda name: name.partition("-")[0]):
         try:
             yield [_read_log_segment(metadata, metadata.path.parent / LOG_DIR / name).log for name in names]
         except (OSError, ValueError):
@@ -226,7 +245,7 @@ def read_saved_logs(metadata: CheckpointMetadata) -> Iterator[list[RankLog] | No
 
 
 def _read_log_segment(metadata: CheckpointMetadata, path: Path) -> LogSegment:
-    if file_checksum(path) != metadata.log.get(path.name):
+    if file_checksum(path) != metadata.log_checksums.get(path.name):
         raise ValueError("its checksum does not match")
     return load_log_segment(path.read_bytes())
 
@@ -247,9 +266,10 @@ def _read_valid_log_segments(
             try:
                 rank_segments.append(_read_log_segment(metadata, path))
             except (OSError, ValueError):
-                return segments[::-1], (
+                problem = (
                     f"the log {str(path)!r} is damaged or missing: times and byte counts omit the first {step} steps"
                 )
+                return segments[::-1], problem
         segments.append(rank_segments)
     return segments[::-1], None
 
@@ -285,6 +305,7 @@ def remove_checkpoint(checkpoint: Path) -> None:
     trash_path = checkpoint.with_name(f"{_TRASH_PREFIX}{checkpoint.name}")
     checkpoint.rename(trash_path)
     _empty_trash(trash_path)
+    logger.info("Deleted the checkpoint %s", checkpoint)
 
 
 def _empty_trash(trash_path: Path) -> None:
@@ -299,6 +320,7 @@ def remove_checkpoints_after(folder: Path, steps: int) -> None:
     """Delete checkpoints and logs later than `steps`, and all incomplete checkpoints."""
     for path in folder.glob(f".step-{_STEP_GLOB}"):
         shutil.rmtree(path)
+        logger.info("Deleted the incomplete checkpoint %s", path)
     for path in folder.glob(f"{_TRASH_PREFIX}step-{_STEP_GLOB}"):
         _empty_trash(path)
     for path in list_checkpoints(folder):

@@ -53,9 +53,10 @@ def write_final_weights(ctx: Context, worker: Worker, folder: Path) -> None:
                 )
         writer = DistributedCheckpointWriter(folder, ctx.rank, ctx.num_workers, {"model": state})
         writer.publish_shard_metadata()
-        workers = list(barrier.arrive_and_wait("model announced", 0))
+        workers = list(barrier.arrive_and_wait("model shards listed", 0))
         writer.write(workers)
-        if list(barrier.arrive_and_wait("model saved", 0)) != workers:
+        finished_workers = list(barrier.arrive_and_wait("model saved", 0))
+        if finished_workers != workers:
             raise RunError("a worker was lost while the final model was saved; resume the run", rank=ctx.rank)
         if ctx.rank == workers[0]:
             writer.merge(workers)
@@ -90,8 +91,9 @@ def save_model(task: Task, model: nn.Module, folder: Path) -> None:
     """Save `model` with its `save_pretrained` method if it has one, and otherwise as `model.safetensors`."""
     make_folder(folder)
     with wrap_write_errors(folder):
+        save_pretrained = getattr(model, "save_pretrained", None)
         try:
-            if callable(save_pretrained := getattr(model, "save_pretrained", None)):
+            if callable(save_pretrained):
                 save_pretrained(str(folder))
             elif any(not isinstance(value, Tensor) or value.is_sparse for value in model.state_dict().values()):
                 with (folder / "model.pt").open("wb") as file:  # safetensors stores only dense tensors
@@ -109,7 +111,9 @@ def _untied_state_dict(model: nn.Module) -> dict[str, Tensor]:
     storages = set()
     for name, value in model.state_dict().items():
         storage = value.untyped_storage().data_ptr()
-        tensors[name] = (value.clone() if storage in storages else value).contiguous()
+        if storage in storages:  # safetensors rejects tensors that share memory
+            value = value.clone()
+        tensors[name] = value.contiguous()
         storages.add(storage)
     return tensors
 

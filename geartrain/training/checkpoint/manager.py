@@ -11,6 +11,7 @@ run's clock continues from the time of the checkpoint. See `geartrain.training.c
 
 from __future__ import annotations
 
+import logging
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -59,6 +60,8 @@ from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.rng import get_global_rng_state, set_global_rng_state
 
+logger = logging.getLogger(__name__)
+
 NUM_CHECKPOINTS_KEPT = 2
 """Number of complete checkpoints to keep, in case the newest is corrupt."""
 
@@ -87,7 +90,8 @@ class CheckpointConfig:
             raise ConfigurationError(f"the checkpoint interval must be at least 1 step, got {self.every}")
         # Rank processes may have a different working directory.
         object.__setattr__(self, "folder", self.folder.absolute())
-        object.__setattr__(self, "resume", self.resume.absolute() if self.resume else None)
+        if self.resume is not None:
+            object.__setattr__(self, "resume", self.resume.absolute())
 
 
 class CheckpointManager:
@@ -110,14 +114,13 @@ class CheckpointManager:
         self._run_identity = run
         self._ctx = ctx
         self._strategy = strategy
-        self._resumed_from = read_checkpoint_metadata(config.resume) if config.resume else None
-        if self._resumed_from:
-            self._resumed_from.check_resumable(run, strategy, ctx.num_workers, ctx.world_size - ctx.num_workers)
-            self._resumed_from.verify_checksums(ctx.rank if ctx.rank and self.has_same_layout else None)
+        self._resumed_from: CheckpointMetadata | None = None
+        self._log_checksums: dict[str, str] = {}
+        self._resume_count = 0
+        self.checkpoint_time = 0.0
+        if config.resume is not None:
+            self._open_checkpoint(config.resume)
         self._barrier = CheckpointBarrier(ctx)
-        self._log_checksums = dict(self._resumed_from.log) if self._resumed_from and self.has_same_layout else {}
-        self._resume_count = self._resumed_from.process + 1 if self._resumed_from else 0
-        self.checkpoint_time = self._resumed_from.moment if self._resumed_from else 0.0
         self._start_time = self.checkpoint_time if config.resume_time is None else config.resume_time
         self._log_segmenter = LogSegmenter(self._resume_count, self._start_time)
         self._saving_enabled = config.every > 0 or ctx.control_plane.elastic
@@ -128,7 +131,22 @@ class CheckpointManager:
             self._folder_lock.enter_context(lock_folder(config.folder))
             with wrap_write_errors(config.folder):
                 start_record(config.folder)
-                remove_checkpoints_after(config.folder, self._resumed_from.step if self._resumed_from else 0)
+                remove_checkpoints_after(config.folder, self.first_step)
+
+    def _open_checkpoint(self, path: Path) -> None:
+        """Check that this run can resume from `path`, and continue its clock and its logs."""
+        ctx = self._ctx
+        saved = read_checkpoint_metadata(path)
+        self._resumed_from = saved
+        saved.check_resumable(self._run_identity, self._strategy, ctx.num_workers, ctx.world_size - ctx.num_workers)
+        if self.has_same_layout and ctx.rank != 0:
+            saved.verify_checksums(ctx.rank)  # rank 0 verifies the shared files
+        else:
+            saved.verify_checksums()
+        if self.has_same_layout:
+            self._log_checksums = dict(saved.log_checksums)
+        self._resume_count = saved.resume_count + 1
+        self.checkpoint_time = saved.time
 
     def close(self) -> None:
         """Release the lock on the checkpoint folder."""
@@ -143,14 +161,17 @@ class CheckpointManager:
     def has_same_layout(self) -> bool:
         """Whether the run has the strategy and number of workers of the checkpoint it resumes from."""
         saved = self._resumed_from
-        return saved is None or (
-            saved.num_workers == self._ctx.num_workers and saved.run.get("strategy") == self._run_identity["strategy"]
-        )
+        if saved is None:
+            return True
+        same_strategy = saved.run.get("strategy") == self._run_identity["strategy"]
+        return same_strategy and saved.num_workers == self._ctx.num_workers
 
     def is_due(self, steps: int, *, ends_early: bool = False) -> bool:
         """Return whether to save a checkpoint after `steps` steps. `ends_early` makes this step the last one."""
+        if self._config.every == 0:
+            return False
         is_last = ends_early or steps == self._config.last_step
-        return self._config.every > 0 and (steps % self._config.every == 0 or is_last)
+        return is_last or steps % self._config.every == 0
 
     def restore(self, worker: Worker, load_state: Callable[[dict[str, Any]], None]) -> None:
         """Pass the state that was given to `save` to `load_state`, and restore the RNG state and the clock.
@@ -167,6 +188,12 @@ class CheckpointManager:
                 load_state(state)
                 if state["random"] is not None:
                     _set_rng_state(self._ctx, state["random"])
+            if self._ctx.rank == 0:
+                logger.info(
+                    "Loaded the checkpoint %s, saved by %d worker(s)",
+                    self._resumed_from.path,
+                    self._resumed_from.num_workers,
+                )
         self._resume_clock()
 
     def _read_worker_state(self, saved: CheckpointMetadata, template: Mapping[str, Any]) -> dict[str, Any]:
@@ -182,13 +209,17 @@ class CheckpointManager:
         if self._strategy.has_layout_independent_state:
             # The saved RNG states are not used, because different ranks have to agree on theirs in the new layout.
             selected = select_checkpoint_entries(saved.path, state["worker"], template)
-            return {**state, "worker": load_placeholder_tensors(saved.path, selected, template)}
-        if rank < saved.num_workers:
+            state["worker"] = load_placeholder_tensors(saved.path, selected, template)
+            return state
+        if rank < saved.num_workers:  # a new worker keeps its fresh generators
             state["random"] = read_state(saved.state_folder(rank))["random"]
-        workers = LazyWorkerStates(
-            saved.num_workers, lambda position: read_rank_state(saved, position, template)["worker"]
-        )
-        return {**state, "worker": self._strategy.reshard_state(workers, rank, self._ctx.num_workers)}
+
+        def read_worker(position: int) -> dict[str, Any]:
+            return dict(read_rank_state(saved, position, template)["worker"])
+
+        workers = LazyWorkerStates(saved.num_workers, read_worker)
+        state["worker"] = self._strategy.reshard_state(workers, rank, self._ctx.num_workers)
+        return state
 
     def _resume_clock(self) -> None:
         if self._start_time > 0:
@@ -208,24 +239,28 @@ class CheckpointManager:
             writer = DistributedCheckpointWriter(
                 checkpoint, self._ctx.rank, self._ctx.num_workers, rank_state["worker"]
             )
+            # Each worker must see what the others hold, so that a replicated shard is written only once.
             writer.publish_shard_metadata()
-            workers = list(self._barrier.arrive_and_wait("announced", steps))
+            workers = list(self._barrier.arrive_and_wait("shards listed", steps))
             rank_state["worker"] = writer.write(workers)
             checksums = self._write_rank_files(steps, rank_state, writer.data_files())
             if self._ctx.rank != min(self._barrier.live_ranks):
                 return
-            if checksums.keys() >= set(workers):
+            if all(rank in checksums for rank in workers):
                 writer.merge(workers)
                 self._finalize_checkpoint(steps, checksums)
-            else:  # a worker was lost before it wrote its shards, so the previous checkpoint remains the latest
+            else:  # the previous checkpoint remains the latest
+                logger.info("Skipped the checkpoint of step %d: a worker was lost before it wrote its shards", steps)
                 shutil.rmtree(checkpoint, ignore_errors=True)
 
     def checkpoint_server_rank(self, service: Service) -> None:
         """Restore a server rank's state, and start a background task that saves it whenever the workers save."""
         if self._resumed_from is not None:
-            rank = self._resumed_from.num_workers + self._ctx.rank - self._ctx.num_workers
+            # Services are numbered after the workers, whose number may have changed.
+            service_index = self._ctx.rank - self._ctx.num_workers
+            position = self._resumed_from.num_workers + service_index
             with uncharged(), report_invalid_state(self._resumed_from.path):
-                state = read_state(self._resumed_from.state_folder(rank))
+                state = read_state(self._resumed_from.state_folder(position))
                 service.load_state_dict(state["service"])
                 _set_rng_state(self._ctx, state["random"])
         self._resume_clock()
@@ -237,9 +272,8 @@ class CheckpointManager:
         with uncharged():
             while True:
                 steps = self._barrier.wait_for_workers("ready", after=steps)
-                with _remove_partial_checkpoint_on_failure(
-                    temp_checkpoint_path(self._config.folder, steps), self._ctx.rank
-                ):
+                checkpoint = temp_checkpoint_path(self._config.folder, steps)
+                with _remove_partial_checkpoint_on_failure(checkpoint, self._ctx.rank):
                     self._write_rank_files(steps, {"service": service.state_dict()})
 
     def _write_rank_files(
@@ -259,30 +293,36 @@ class CheckpointManager:
         checksums.update({file.name: file_checksum(file) for file in data_files})
         log_checksum = {segment_path.name: file_checksum(segment_path)}
         posted = self._barrier.arrive_and_wait("saved", steps, [checksums, log_checksum], services=True)
-        for _, log in posted.values():
-            self._log_checksums.update(log)
-        return {rank: files for rank, (files, _) in posted.items()}
+        checksums_by_rank = {}
+        for rank, (state_checksums, log_checksums) in posted.items():
+            checksums_by_rank[rank] = state_checksums
+            self._log_checksums.update(log_checksums)  # on every rank, since any may have to finalize a later one
+        return checksums_by_rank
 
     def _finalize_checkpoint(self, steps: int, checksums: Mapping[int, Mapping[str, str]]) -> None:
         """Write the metadata and rename the checkpoint. Runs on the lowest live rank after all have saved."""
         folder = self._config.folder
         checkpoint = temp_checkpoint_path(self._config.folder, steps)
-        known = {name: checksum for files in checksums.values() for name, checksum in files.items()}
+        known: dict[str, str] = {}  # each rank has hashed its own files
+        for rank_checksums in checksums.values():
+            known.update(rank_checksums)
+        live_workers = [rank for rank in self._barrier.live_ranks if rank < self._ctx.num_workers]
         info = {
             "format": FORMAT_VERSION,
             "step": steps,
             "run": self._run_identity,
-            "portable": self._strategy.has_layout_independent_state,
-            "num_workers": sum(rank < self._ctx.num_workers for rank in self._barrier.live_ranks),
+            "layout_independent": self._strategy.has_layout_independent_state,
+            "num_workers": len(live_workers),
             "num_services": self._ctx.world_size - self._ctx.num_workers,
             "ranks": sorted(self._barrier.live_ranks),
-            "moment": self._ctx.clock.now(),
-            "process": self._resume_count,
-            "state": folder_checksums(checkpoint, checkpoint, known),
-            "log": self._log_checksums,
+            "time": self._ctx.clock.now(),
+            "resume_count": self._resume_count,
+            "state_checksums": folder_checksums(checkpoint, checkpoint, known),
+            "log_checksums": self._log_checksums,
         }
         write_files_atomically({checkpoint / METADATA_FILE: checksummed_json(info)})
         publish_folder(checkpoint, checkpoint_path(folder, steps))
+        logger.info("Saved the checkpoint %s", checkpoint_path(folder, steps))
         with wrap_write_errors(checkpoint_path(folder, steps)):
             for old in list_checkpoints(folder)[:-NUM_CHECKPOINTS_KEPT]:
                 remove_checkpoint(old)
@@ -311,9 +351,9 @@ def _remove_partial_checkpoint_on_failure(checkpoint: Path, rank: int) -> Iterat
 
 
 def _get_rng_state(ctx: Context) -> dict[str, Any]:
-    return {"upkeep": ctx.control_plane.random_state(), **get_global_rng_state()}
+    return {"control_plane": ctx.control_plane.random_state(), **get_global_rng_state()}
 
 
 def _set_rng_state(ctx: Context, state: Mapping[str, Any]) -> None:
-    ctx.control_plane.load_random_state(state["upkeep"])
+    ctx.control_plane.load_random_state(state["control_plane"])
     set_global_rng_state(state)

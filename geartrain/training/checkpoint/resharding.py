@@ -30,11 +30,14 @@ def reshard_exchange_state(states: Sequence[dict[str, Any]], rank: int, num_work
         states: Saved states of all workers in rank order; see `BucketExchange.state_dict`.
     """
     state = dict(states[0])
-    if exchange := state["hooks"]:
-        exchange_states = [saved["hooks"] for saved in states]
-        rng_state = exchange_states[rank].get("local") if rank < len(exchange_states) else None
-        residuals = reshard_residuals([saved["residuals"] for saved in exchange_states], rank, num_workers)
-        state["hooks"] = {**exchange, "residuals": residuals, "local": rng_state}
+    if not state["hooks"]:  # a single worker exchanges nothing
+        return state
+    exchange_states = [saved["hooks"] for saved in states]
+    local_state = None  # a new worker has none
+    if rank < len(exchange_states):
+        local_state = exchange_states[rank].get("local")
+    residuals = reshard_residuals([saved["residuals"] for saved in exchange_states], rank, num_workers)
+    state["hooks"] = {**state["hooks"], "residuals": residuals, "local": local_state}
     return state
 
 
@@ -48,13 +51,20 @@ def reshard_residuals(states: Sequence[Any], rank: int, num_workers: int) -> Any
         states: Each old worker's residuals: nested dicts and lists of tensors and numbers, all of the same structure.
     """
     inherited = [states[old_rank] for old_rank in range(rank, len(states), num_workers)]
-    return _sum_nested(inherited) if inherited else _sum_nested([states[0]], factor=0)
+    if not inherited:
+        return _sum_nested([states[0]], factor=0)  # zeros of the same structure
+    return _sum_nested(inherited)
 
 
 def _sum_nested(states: Sequence[Any], factor: int = 1) -> Any:
     first = states[0]
     if isinstance(first, dict):
-        return {key: _sum_nested([state[key] for state in states], factor) for key in first}
+        sums = {}
+        for key in first:
+            sums[key] = _sum_nested([state[key] for state in states], factor)
+        return sums
     if isinstance(first, list | tuple):
         return [_sum_nested(parts, factor) for parts in zip(*states, strict=True)]
-    return torch.stack(list(states)).sum(0) * factor if isinstance(first, Tensor) else sum(states) * factor
+    if isinstance(first, Tensor):
+        return torch.stack(list(states)).sum(0) * factor
+    return sum(states) * factor

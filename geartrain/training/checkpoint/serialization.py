@@ -112,7 +112,9 @@ def report_invalid_state(folder: Path) -> Iterator[None]:
     except (GeartrainError, torch.OutOfMemoryError):
         raise
     except Exception as error:  # a state of the wrong form can raise anything in `load_state_dict`
-        reason = f"the entry {error} is missing" if isinstance(error, KeyError) else str(error)
+        reason = str(error)
+        if isinstance(error, KeyError):  # its message is only the key
+            reason = f"the entry {error} is missing"
         raise ConfigurationError(
             f"the state in {str(folder)!r} cannot be loaded: {reason}\n"
             "  it is damaged or belongs to another model; resume from another checkpoint"

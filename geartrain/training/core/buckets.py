@@ -176,7 +176,7 @@ class GradientBuckets:
         first = layout.parameters[0]
         flat = torch.zeros(layout.numel, dtype=first.dtype, device=first.device)
         slices = layout.slices()
-        buckets = []
+        buckets: list[Bucket] = []
         for part in slices:
             buckets.append(Bucket(index=len(self.buckets) + len(buckets), flat=flat[part], num_params=0))
         offset = 0

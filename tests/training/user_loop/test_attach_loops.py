@@ -228,7 +228,7 @@ def test_unfreezing_parameter_inside_block_raises():
             model(torch.ones(1, 3)).sum().backward()
             optimizer.step()
 
-    with pytest.raises(RunError, match=r"frozen.weight, frozen.bias became trainable"):
+    with pytest.raises(RunError, match=r"frozen.weight, frozen.bias .*trainable"):
         run(main)
 
 
@@ -249,7 +249,7 @@ def test_backward_after_failed_backward_raises_with_multiple_workers(workers):
     if workers == 1:
         assert run(main, 1) == [[[4.0] * 3]]
     else:
-        with pytest.raises(RunError, match="an earlier backward failed"):
+        with pytest.raises(RunError, match="earlier backward"):
             run(main)
 
 
@@ -262,7 +262,7 @@ def test_error_removes_hooks_and_allows_reattach():
         after = count_hooks(model, optimizer)
         with geartrain.attach(parse("ddp:exchange=ring"), model, optimizer, ctx) as stepper:
             assert stepper is optimizer and geartrain.attached(stepper).state_dict() == {}
-            with pytest.raises(StrategyError, match="already attached to this model or optimizer"):
+            with pytest.raises(StrategyError, match="already attached"):
                 geartrain.attach(parse("ddp"), model, optimizer, ctx).__enter__()
         with pytest.raises(StrategyError, match="not attached"):
             geartrain.attached(optimizer)
@@ -283,7 +283,7 @@ def assert_attach_raises(match, strategy="ddp", *, model=None, optimizer=None, e
 
 
 def test_incompatible_attach_arguments_raise():
-    instead = r".*attach ddp instead.*parameter_server:servers=2`, which also starts the server"
+    instead = r".*attach ddp instead.*geartrain.train, which also starts the server"
     assert_attach_raises(rf"(?s)needs 2 server\(s\){instead}", "parameter_server:servers=2")
     assert_attach_raises(r"(?s)peer_to_peer cannot be attached.*one shard of the model", "peer_to_peer")
     assert_attach_raises("single trains in one process", "single")

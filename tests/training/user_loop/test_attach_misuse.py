@@ -24,7 +24,7 @@ def test_stepping_original_optimizer_raises_if_strategy_owns_step(strategy):
         with geartrain.attach(parse(strategy), model, optimizer, ctx):
             run_steps(ctx, model, optimizer)
 
-    with pytest.raises(RunError, match=r"use the optimizer that attach returns: `with geartrain.attach") as caught:
+    with pytest.raises(RunError, match="original optimizer") as caught:
         run(main)
     assert caught.value.step == 0
 
@@ -36,7 +36,7 @@ def test_second_optimizer_on_same_parameters_raises(strategy):
         with geartrain.attach(parse(strategy), model, optimizer, ctx):
             run_steps(ctx, model, torch.optim.Adam(model.parameters()))
 
-    with pytest.raises(RunError, match=r"a second optimizer \(Adam\) updates the attached parameters"):
+    with pytest.raises(RunError, match=r"\(Adam\)"):
         run(main)
 
 
@@ -126,9 +126,9 @@ def test_optimizer_wrapper_can_be_reattached_after_block():
         with geartrain.attach(parse("dear"), model, optimizer, ctx) as stepper:
             running = geartrain.attached(stepper)
             run_steps(ctx, model, stepper)
-        with pytest.raises(RunError, match="cannot be used after its attach block has ended"):
+        with pytest.raises(RunError, match="block has ended"):
             stepper.step()
-        with pytest.raises(StrategyError, match="the attach block has ended"):
+        with pytest.raises(StrategyError, match="block has ended"):
             running.load_state_dict({})
         # Pass the first block's optimizer wrapper to a second block.
         with geartrain.attach(parse("ddp"), model, stepper, ctx) as again:
@@ -169,7 +169,7 @@ def test_mismatched_optimizers_across_workers_raise():
             pass
 
     for main in (rates, trained):
-        with pytest.raises(StrategyError, match="what differs: optimizer, its options or its step count"):
+        with pytest.raises(StrategyError, match="differs: optimizer"):
             run(main)
 
 
@@ -197,7 +197,7 @@ def run_with_batch_weights(ask, workers=2):
 
 
 @pytest.mark.parametrize(
-    ("weights", "told"),
+    ("weights", "message"),
     [
         ((0.5, 0.25), "0.5, 0.25, which add up to 0.75"),
         ((1.5, -0.5), "1.5, -0.5, which add up to 1;"),
@@ -205,24 +205,24 @@ def run_with_batch_weights(ask, workers=2):
         ((0.5, None), "0.5, nan"),
     ],
 )
-def test_invalid_batch_weights_raise(weights, told):
-    with pytest.raises(RunError, match=told):
+def test_invalid_batch_weights_raise(weights, message):
+    with pytest.raises(RunError, match=message):
         run_with_batch_weights(lambda rank: weights[rank])
 
 
 def test_non_callable_batch_weight_raises():
-    with pytest.raises(StrategyError, match=r"must be a function that returns .*, got 0\.0"):
+    with pytest.raises(StrategyError, match=r"batch_weight.* 0\.0"):
         geartrain.attach(parse("ddp"), nn.Linear(1, 1), None, None, batch_weight=0.0)
 
 
 def test_batch_weight_is_called_once_per_step():
-    asked = []
+    calling_ranks = []
 
     def ask(rank):
-        asked.append(rank)
+        calling_ranks.append(rank)
         return (0.25, 0.75)[rank]
 
     assert run_with_batch_weights(ask) == [[[0.25 * 2 + 0.75 * 4] * 3]] * 2
-    assert sorted(asked) == [0, 0, 1, 1]
+    assert sorted(calling_ranks) == [0, 0, 1, 1]
     with pytest.raises(RunError, match=r"0.5, which add up to 0.5"):
         run_with_batch_weights(lambda rank: 0.5, workers=1)

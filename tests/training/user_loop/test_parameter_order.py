@@ -48,24 +48,24 @@ def test_parameters_per_module_dedupes_and_splits_by_dtype():
 
 
 def test_groups_are_requested_before_use():
-    model, asked = MixedParameterModel(), []
-    first_use = ForwardParameterUseTracker(model, asked.append)
+    model, needed_groups = MixedParameterModel(), []
+    first_use = ForwardParameterUseTracker(model, needed_groups.append)
     owned = parameters_per_module(model)
     first_use.assign_groups({parameter: group for group, parameters in enumerate(owned) for parameter in parameters})
     model(torch.ones(1, 2))
     first_use.end_step([parameter for parameters in owned for parameter in parameters])
-    asked.clear()
+    needed_groups.clear()
     model(torch.ones(1, 2))
     # The root requests its own groups (0, 1) and, because `inner` is never called, the list inside it (3).
-    assert asked == [3, 2, 4]
+    assert needed_groups == [3, 2, 4]
     assert first_use.parameter_group_was_used(model.inner[0][0]) and first_use.parameter_group_was_used(
         model.layer.weight
     )
-    asked.clear()
+    needed_groups.clear()
     model.eval()
     with torch.no_grad():
         model(torch.ones(1, 2))
-    assert asked == []
+    assert needed_groups == []
     first_use.close()
     assert not any(module._forward_pre_hooks for module in model.modules())
 

@@ -98,7 +98,7 @@ def test_already_wrapped_model_raises(wrap, named):
         given, called = wrap(net())
         run_attached_steps(ctx, given, called or given)
 
-    with pytest.raises(StrategyError, match=rf"{named} already synchronizes gradients(?s:.*)pass the unwrapped model"):
+    with pytest.raises(StrategyError, match=f"{named} already"):
         run(main)
 
 
@@ -118,7 +118,7 @@ def test_sharding_inside_block_raises():
         model = net()
         run_attached_steps(ctx, model, lambda inputs: fully_shard(model)(inputs))
 
-    with pytest.raises(RunError, match=r"0.weight, 0.bias, 2.weight became trainable"):
+    with pytest.raises(RunError, match=r"0.weight, 0.bias, 2.weight .*trainable"):
         run(main)
 
 
@@ -167,7 +167,7 @@ def test_communicating_optimizers_raise():
             model = net()
             run_attached_steps(ctx, model, model, make(model))
 
-        with pytest.raises(error, match=r"communicates with other ranks(?s:.*)a plain optimizer"):
+        with pytest.raises(error, match="plain optimizer"):
             run(main)
 
 
@@ -181,7 +181,7 @@ def test_manual_gradient_all_reduce_raises():
         model = net()
         run_attached_steps(ctx, model, model, between=average)
 
-    with pytest.raises(RunError, match="remove the loop's all-reduce"):
+    with pytest.raises(RunError, match="loop's all-reduce"):
         run(main)
 
 

@@ -308,14 +308,13 @@ class _SwitchHooks(GradientSyncHooks):
     """
 
     def after_backward(self) -> None:
-        used = [parameter.grad is not None for parameter in self._parameters]
         super().after_backward()
         with uncharged():
             nonzero = [p.grad.any() for p in self._parameters if p.grad is not None and p.numel() and not p.is_meta]
             # All workers hold the same sums, so they agree on whether the extra all-reduce is needed.
             may_be_unused = bool(nonzero) and not torch.stack(nonzero).all()
         if may_be_unused:
-            self._clear_unused_grads(used)
+            self._clear_unused_grads()
 
 
 class SwitchExchange(BlockingCollectiveGradReducer):
