@@ -15,8 +15,8 @@ from typer.core import TyperGroup
 from geartrain.cli.help_layout import COMMAND_GROUPS, format_command_help
 from geartrain.cli.output import print_error, print_notes
 from geartrain.cli.resume_option import fill_default_resume_folder
-from geartrain.common.cli_flags_in_errors import keep_flag_names_in_errors
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError
+from geartrain.common.options import options_as_flags
 from geartrain.common.usercode.exit_guard import intercept_os_exit
 
 _SCRIPT_ARGS_PARAM = "args"
@@ -62,7 +62,7 @@ class CommandGroup(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         """Run a command. Ctrl-C becomes exit code 130, an exit in a user's file a ConfigurationError."""
         try:
-            with intercept_os_exit(), keep_flag_names_in_errors(), _exit_on_interrupt(), _reword_usage_errors():
+            with intercept_os_exit(), options_as_flags(), _exit_on_interrupt(), _reword_usage_errors():
                 return super().invoke(ctx)
         except SystemExit as exit_error:
             if isinstance(exit_error.__context__, BrokenPipeError):  # the reader closed the pipe
@@ -92,7 +92,8 @@ def _reword_usage_errors() -> Iterator[None]:
         yield
     except _USAGE_ERROR as error:
         flag = getattr(error, "option_name", "")
-        if advice := _ADVICE_BY_FOREIGN_FLAG.get(flag.replace("_", "-")):
+        advice = _ADVICE_BY_FOREIGN_FLAG.get(flag.replace("_", "-"))
+        if advice:
             problem = f"No such option: {flag}\n  {advice}"
         else:
             problem = error.format_message()

@@ -103,8 +103,12 @@ SimulateFlag = Annotated[
 
 def given_parameters(context: typer.Context) -> frozenset[str]:
     """Return the names of the parameters given explicitly on the command line."""
-    sources = {name: context.get_parameter_source(name) for name in context.params}
-    return frozenset(name for name, source in sources.items() if source and source.name == "COMMANDLINE")
+    given = set()
+    for name in context.params:
+        source = context.get_parameter_source(name)
+        if source is not None and source.name == "COMMANDLINE":
+            given.add(name)
+    return frozenset(given)
 
 
 def reject_flags(context: typer.Context, names: Collection[str], reason: str) -> None:

@@ -62,21 +62,25 @@ def format_command_help(command: Any, ctx: Any, subcommands: Mapping[str, Mappin
                 options[_GROUP_BY_FLAG.get(max(param.opts, key=len), _UNGROUPED)][record[0]] = text
             else:
                 options["Arguments"][param.metavar] = text
-    arguments = [param.metavar for param in command.params if param.param_type_name != "option"]
-    blocks = [
-        " ".join(["Usage:", ctx.command_path, *(["COMMAND"] if subcommands else []), "[OPTIONS]", *arguments]),
-        *(wrap_text(" ".join(text.split())) for text in inspect.cleandoc(command.help).split("\n\n")),
-        *_format_help_sections(subcommands),
-        *_format_help_sections(options),
-        wrap_text(command.epilog or ""),
-    ]
+    usage = ["Usage:", ctx.command_path]
+    if subcommands:
+        usage.append("COMMAND")
+    usage.append("[OPTIONS]")
+    usage += [param.metavar for param in command.params if param.param_type_name != "option"]
+
+    blocks = [" ".join(usage)]
+    for paragraph in inspect.cleandoc(command.help).split("\n\n"):
+        blocks.append(wrap_text(" ".join(paragraph.split())))
+    blocks += _format_help_sections(subcommands)
+    blocks += _format_help_sections(options)
+    blocks.append(wrap_text(command.epilog or ""))
     return "\n\n".join(blocks)
 
 
 def _format_help_sections(sections: Mapping[str, Mapping[str, str]]) -> Iterable[str]:
-    width = min(_MAX_NAME_WIDTH, max((len(name) for rows in sections.values() for name in rows), default=0))
+    longest_name = max((len(name) for rows in sections.values() for name in rows), default=0)
+    width = min(_MAX_NAME_WIDTH, longest_name) + 2
     for heading, rows in sections.items():
         if rows:
-            yield "\n".join(
-                [f"{heading}:", *(format_two_column_entry(f"  {n}", text, width + 2) for n, text in rows.items())]
-            )
+            entries = [format_two_column_entry(f"  {name}", text, width) for name, text in rows.items()]
+            yield "\n".join([f"{heading}:", *entries])

@@ -9,26 +9,35 @@ from __future__ import annotations
 from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
 
 
 def fill_default_resume_folder(args: list[str]) -> list[str]:
     """Give `--resume` the value of `--out` if it has none. Typer does not support options with optional values."""
-    pairs = list(zip(args, [*args[1:], "--"], strict=False))
-    bare = {index for index, (arg, following) in enumerate(pairs) if arg == "--resume" and following.startswith("--")}
-    folders = [
-        following if arg == "--out" else arg.removeprefix("--out=")
-        for arg, following in pairs
-        if arg.startswith("--out=") or (arg == "--out" and not following.startswith("--"))
-    ]
-    if bare and not folders:
+    folder = None
+    bare_positions = []
+    for index, arg in enumerate(args):
+        has_value = index + 1 < len(args) and not args[index + 1].startswith("--")
+        if arg.startswith("--out="):
+            folder = arg.removeprefix("--out=")
+        elif arg == "--out" and has_value:
+            folder = args[index + 1]
+        elif arg == "--resume" and not has_value:
+            bare_positions.append(index)
+    if bare_positions and folder is None:
         raise ConfigurationError("--resume needs a folder; give --resume DIR, or --out DIR --resume")
-    return [f"--resume={folders[-1]}" if index in bare else arg for index, arg in enumerate(args)]
+    filled = list(args)
+    for index in bare_positions:
+        filled[index] = f"--resume={folder}"
+    return filled
 
 
 def resolve_run_folder(out: Path | None, resume: Path | None) -> Path | None:
     """Return the folder that `--out` or `--resume` names. Raises `ConfigurationError` if they differ."""
     if out and resume and out.resolve() != resume.resolve():
         raise ConfigurationError(
-            f"--out {out} and --resume {resume} are two folders; give --resume {resume} alone to continue there"
+            "{0} and {1} are two folders; give {1} alone to continue there",
+            Option("out", out),
+            Option("resume", resume),
         )
     return resume or out

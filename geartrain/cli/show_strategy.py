@@ -78,10 +78,8 @@ def show_strategy(text: str, as_json: bool, details: bool) -> None:
 def describe_strategy(strategy: Strategy) -> dict[str, Any]:
     """Return a strategy's documentation as a dict, with the text taken from its class docstring."""
     body, sections = _split_docstring(type(strategy))
-    cost_start = next((index for index, text in enumerate(body) if text.startswith("Costs")), len(body))
-    usage_start = next(
-        (index for index, text in enumerate(body) if index > cost_start and text.startswith("Use")), len(body)
-    )
+    cost_start = _find_paragraph(body, "Costs", 0)
+    usage_start = _find_paragraph(body, "Use", cost_start + 1)
     option_docs = _collect_option_docs(type(strategy))
     options = {
         name: {"value": value, "meaning": option_docs.get(name, "")} for name, value in format_options(strategy).items()
@@ -111,6 +109,14 @@ def _collect_option_docs(strategy_class: type) -> dict[str, str]:
         _, sections = _split_docstring(base)
         option_docs.update(_parse_option_docs(sections.get("Args", "")))
     return option_docs
+
+
+def _find_paragraph(paragraphs: list[str], first_word: str, start: int) -> int:
+    """Return the index of the first paragraph from `start` on that begins with `first_word`, or else their number."""
+    for index in range(start, len(paragraphs)):
+        if paragraphs[index].startswith(first_word):
+            return index
+    return len(paragraphs)
 
 
 def _split_docstring(strategy_class: type) -> tuple[list[str], dict[str, str]]:
@@ -144,11 +150,9 @@ def _describe_equivalences(strategy: Strategy) -> list[str]:
     """Return one line per configuration in which the strategy gives the same weights as another."""
     descriptions = [_describe_equivalence(equivalence) for equivalence in strategy.equivalences()]
     single_worker_case = f"{type(strategy)()} and single with 1 worker(s)"
-    return (
-        descriptions
-        if not strategy.matches_single_process or single_worker_case in descriptions or strategy.name == "single"
-        else [*descriptions, single_worker_case]
-    )
+    if strategy.matches_single_process and strategy.name != "single" and single_worker_case not in descriptions:
+        descriptions.append(single_worker_case)
+    return descriptions
 
 
 def _describe_equivalence(equivalence: Equivalence) -> str:
@@ -159,12 +163,13 @@ def _describe_equivalence(equivalence: Equivalence) -> str:
 
 def _reflow_docstring(text: str) -> str:
     """Refill the prose of a docstring for the terminal, and keep the line structure of its indented pseudo-code."""
-    return "\n\n".join(
-        "\n".join(map(_fit_pseudo_code, block.split("\n")))
-        if block.startswith(" ")
-        else wrap_text(re.sub(r"\n(?![ *-])", " ", block), "  ")
-        for block in text.split("\n\n")
-    )
+    blocks = []
+    for block in text.split("\n\n"):
+        if block.startswith(" "):
+            blocks.append("\n".join(_fit_pseudo_code(line) for line in block.split("\n")))
+        else:
+            blocks.append(wrap_text(re.sub(r"\n(?![ *-])", " ", block), "  "))
+    return "\n\n".join(blocks)
 
 
 def _fit_pseudo_code(line: str) -> str:

@@ -99,7 +99,8 @@ class UnknownNameError(ConfigurationError, ValueError):
             similar = _similar_names(given, names, _NUM_SIMILAR_NAMES, cutoff=0)
             forms = [name for name in names if ":" in name and name.rpartition(":")[2].isupper()]
             advice = f"most similar: {', '.join(name for name in similar if name not in forms)}"
-            advice += f"\n  or give {' or '.join(forms)}" if forms else ""
+            if forms:
+                advice += f"\n  or give {' or '.join(forms)}"
         else:
             advice = f"known: {', '.join(names) or 'none'}"
         noun, *scope = re.split(r"(?= of | in )", kind, maxsplit=1)
@@ -208,7 +209,8 @@ class OutputError(RunError):
 
 def closest_name(given: str, known: Iterable[str]) -> str | None:
     """Return the name in `known` that is most similar to `given`, or None if none is close."""
-    return next(iter(_similar_names(given, known, 1, cutoff=0.5)), None)
+    matches = _similar_names(given, known, 1, cutoff=0.5)
+    return matches[0] if matches else None
 
 
 def _similar_names(given: str, known: Iterable[str], count: int, cutoff: float) -> list[str]:

@@ -38,9 +38,10 @@ def folder(tmp_path_factory):
 
 
 def check(name, seed, folder):
-    args, code, told = run(CASES[name], random.Random(f"{name}/{seed}"), folder)
-    assert code in EXIT_CODES and "Traceback" not in told, (args, code, told)
-    assert code == 0 or told, f"{args} failed in silence"
+    args, code, output = run(CASES[name], random.Random(f"{name}/{seed}"), folder)
+    assert code in EXIT_CODES and "Traceback" not in output, (args, code, output)
+    assert "No such command" not in output, args
+    assert code == 0 or output, f"{args} failed in silence"
 
 
 @pytest.mark.parametrize(("name", "seed"), REGRESSION_SEEDS)

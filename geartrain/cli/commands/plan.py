@@ -143,7 +143,7 @@ def plan(
         ]
         reject_flags(context, single_plan_options, "this is a schedule of trials on one set of GPUs")
         options = {"gpu": gpu, "batch": batch, "tokens": tokens, "framework": framework, "compute": compute}
-        steps = None if completed_steps is None else parse_int_list("--completed-steps", completed_steps, "900,0")
+        steps = None if completed_steps is None else parse_int_list("completed_steps", completed_steps, "900,0")
         _print_trial_schedule(workload, workers, {**options, "completed_steps": steps}, out, overwrite, as_json)
         return
     if out is None and emit in EMIT_TARGETS:
