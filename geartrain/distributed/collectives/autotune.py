@@ -6,6 +6,7 @@ import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -24,8 +25,8 @@ class AlgorithmTimings:
     """Measured times of collective algorithms, identical on all ranks of the group.
 
     Attributes:
-        seconds: kind -> bytes -> name -> median seconds of the slowest rank; bytes as in
-            `geartrain.perf.comm.collectives`.
+        seconds: Median time of the slowest rank, as `seconds[kind][nbytes][algorithm]`. `nbytes` is the size of the
+            unsharded tensor, as in `geartrain.perf.comm.collectives`.
     """
 
     seconds: Mapping[str, Mapping[int, Mapping[str, float]]]
@@ -43,7 +44,8 @@ class AlgorithmTimings:
         if kind not in self.seconds:
             raise UnknownNameError("measured collective", kind, self.seconds)
         measured = self.seconds[kind]
-        return measured[min(measured, key=lambda size: abs(math.log(size / max(1, nbytes))))]
+        nearest_size = min(measured, key=lambda size: abs(math.log(size / max(1, nbytes))))
+        return measured[nearest_size]
 
 
 def benchmark_collectives(
@@ -74,42 +76,52 @@ def benchmark_collectives(
     """
     for kind in kinds:
         get_collective(kind, NATIVE_ALGORITHM_NAME)  # Reject unknown kinds before timing anything.
-    group = ctx.workers if group is None else group
+    if group is None:
+        group = ctx.workers
     nodes = [ctx.nodes[rank] for rank in dist.get_process_group_ranks(group)]
-    cases = [
-        (kind, nbytes, name)
-        for kind in kinds
-        for nbytes in sizes
-        for name in (NATIVE_ALGORITHM_NAME, *ALGORITHMS[kind])
-    ]
     tensors = {nbytes: _make_benchmark_tensors(nbytes, ctx, group) for nbytes in sizes}
+    cases = []
+    for kind in kinds:
+        for nbytes in sizes:
+            for name in (NATIVE_ALGORITHM_NAME, *ALGORITHMS[kind]):
+                cases.append((kind, nbytes, name))
+
     rounds = []
     for _ in range(repeats + 1):
-        calls = (
-            _bind_collective_arguments(kind, get_collective(kind, name, nodes), *tensors[nbytes], group)
-            for kind, nbytes, name in cases
-        )
-        rounds.append([_time_call(call, ctx, group) for call in calls])
-    # Ranks must not choose differently, so all take the times of the slowest.
-    slowest = torch.tensor(rounds[1:], dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
+        times = []
+        for kind, nbytes, name in cases:
+            flat, shard = tensors[nbytes]
+            call = _bind_collective_arguments(kind, get_collective(kind, name, nodes), flat, shard, group)
+            times.append(_time_call(call, ctx, group))
+        rounds.append(times)
+
+    # All ranks must choose the same algorithm, so all take the times of the slowest.
+    device = "cpu" if ctx.uses_meta_tensors else ctx.device
+    slowest = torch.tensor(rounds[1:], dtype=torch.float64, device=device)
     dist.all_reduce(slowest, op=dist.ReduceOp.MAX, group=group)
-    medians: dict[str, dict[int, dict[str, float]]] = {kind: {nbytes: {} for nbytes in sizes} for kind in kinds}
+
+    medians: dict[str, dict[int, dict[str, float]]] = {kind: {} for kind in kinds}
     for (kind, nbytes, name), samples in zip(cases, slowest.T.tolist(), strict=True):
-        medians[kind][nbytes][name] = statistics.median(samples)
+        medians[kind].setdefault(nbytes, {})[name] = statistics.median(samples)
     return AlgorithmTimings(medians)
 
 
 def _make_benchmark_tensors(nbytes: int, ctx: Context, group: dist.ProcessGroup) -> tuple[Tensor, Tensor]:
     """Return a benchmark tensor of about `nbytes` and one rank's shard, both zero so that sums cannot overflow."""
-    shard = torch.zeros(max(1, nbytes // (4 * group.size())), device=ctx.device)
-    return torch.zeros(group.size() * shard.numel(), device=ctx.device), shard
+    shard_numel = max(1, nbytes // (torch.float32.itemsize * group.size()))
+    shard = torch.zeros(shard_numel, device=ctx.device)
+    flat = torch.zeros(group.size() * shard_numel, device=ctx.device)
+    return flat, shard
 
 
 def _bind_collective_arguments(
     kind: str, function: Collective, flat: Tensor, shard: Tensor, group: dist.ProcessGroup
 ) -> Callable[[], None]:
-    tensors = {"reduce_scatter": (shard, flat), "all_gather": (flat, shard)}.get(kind, (flat,))
-    return lambda: function(*tensors, group)
+    if kind == "reduce_scatter":
+        return partial(function, shard, flat, group)
+    if kind == "all_gather":
+        return partial(function, flat, shard, group)
+    return partial(function, flat, group)
 
 
 def _time_call(call: Callable[[], None], ctx: Context, group: dist.ProcessGroup) -> float:
@@ -117,5 +129,6 @@ def _time_call(call: Callable[[], None], ctx: Context, group: dist.ProcessGroup)
     begin = ctx.clock.now()
     call()
     if ctx.device.type == "cuda":
+        # On a GPU, a collective returns as soon as it is enqueued.
         torch.cuda.synchronize(ctx.device)
     return ctx.clock.now() - begin

@@ -31,17 +31,20 @@ class BackgroundCollectives:
     def __init__(self, ctx: Context, group: dist.ProcessGroup, function: Collective, name: str = "collectives") -> None:
         self._group = group
         self._function = function
-        self._todo = ctx.queue()
-        self._done = ctx.queue()
-        self._pending = 0
-        # As a daemon it does not keep a rank alive whose peers are gone.
+        self._requests = ctx.queue()
+        self._completions = ctx.queue()
+        self._num_pending = 0
+        # A daemon task does not keep this rank alive while it waits for a peer that has died.
         self._task = ctx.spawn(self._loop, name, daemon=True)
 
     def _loop(self) -> None:
-        while (task := self._todo.get()) is not None:
-            function, tensors = task
+        while True:
+            request = self._requests.get()
+            if request is None:  # Sent by `close`.
+                return
+            function, tensors = request
             function(*tensors, self._group)
-            self._done.put(tensors)
+            self._completions.put(tensors)
 
     def start(self, *tensors: Tensor, function: Collective | None = None) -> None:
         """Enqueue a collective. Do not use its tensors until `wait` returns.
@@ -50,24 +53,25 @@ class BackgroundCollectives:
             tensors: Tensor arguments of the collective.
             function: Collective to run instead of the default.
         """
-        self._pending += 1
-        self._todo.put((function or self._function, tensors))
+        self._num_pending += 1
+        self._requests.put((function or self._function, tensors))
 
     def wait(self) -> None:
         """Block until all enqueued collectives have completed."""
-        while self._pending:
-            self._done.get()
-            self._pending -= 1
+        while self._num_pending:
+            self._completions.get()
+            self._num_pending -= 1
 
     def ready(self) -> bool:
         """Return whether all enqueued collectives have completed, without blocking."""
-        while self._pending and self._done.ready():
-            self._done.get()
-            self._pending -= 1
-        return not self._pending
+        while self._num_pending and self._completions.ready():
+            self._completions.get()
+            self._num_pending -= 1
+        return self._num_pending == 0
 
     def close(self) -> None:
         """Stop the background task."""
-        self._todo.put(None)
-        if not self._pending:  # Otherwise a peer is missing, and the task ends with the rank.
+        self._requests.put(None)
+        # A collective that is still pending waits for a missing peer, so joining would hang.
+        if self._num_pending == 0:
             self._task.join()

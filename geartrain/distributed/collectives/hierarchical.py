@@ -38,26 +38,34 @@ def hierarchical_all_reduce(flat: Tensor, group: dist.ProcessGroup, nodes: Seque
         nodes: Node of each group rank, as in `ctx.nodes`.
     """
     all_ranks = as_subgroup(group)
-    ranks = build_hierarchy(nodes)
-    folds = ranks.surplus_rank_pairs()
-    for rank, delegate in folds:
-        if rank == all_ranks.index:
-            all_ranks.send(flat, delegate)
-            all_ranks.recv(flat, delegate)
-            return
-    folded_ranks = [rank for rank, delegate in folds if delegate == all_ranks.index]
-    incoming = torch.empty_like(flat) if folded_ranks else flat
-    for rank in folded_ranks:
-        all_ranks.recv(incoming, rank)
-        flat.add_(incoming)
-    node_index = next(number for number, node in enumerate(ranks.nodes) if all_ranks.index in node)
-    local_rank = ranks.nodes[node_index].index(all_ranks.index)
-    node_ranks = Subgroup(group, ranks.nodes[node_index][: ranks.min_ranks_per_node], local_rank)
-    ring.reduce_scatter_in_place(flat, node_ranks, 0)
-    ring.all_reduce_in_place(
-        ring.split_chunks(flat, ranks.min_ranks_per_node)[local_rank],
-        Subgroup(group, [node[local_rank] for node in ranks.nodes], node_index),
-    )
-    ring.all_gather_in_place(flat, node_ranks, 0)
-    for rank in folded_ranks:
-        all_ranks.send(flat, rank)
+    rank = all_ranks.index
+    hierarchy = build_hierarchy(nodes)
+
+    # The inter-node rings need equally many ranks on every node. A surplus rank lets a delegate reduce for it.
+    delegates = dict(hierarchy.surplus_rank_pairs())
+    if rank in delegates:
+        all_ranks.send(flat, delegates[rank])
+        all_ranks.recv(flat, delegates[rank])
+        return
+    surplus_ranks = [surplus for surplus, delegate in delegates.items() if delegate == rank]
+    if surplus_ranks:
+        incoming = torch.empty_like(flat)
+        for surplus in surplus_ranks:
+            all_ranks.recv(incoming, surplus)
+            flat.add_(incoming)
+
+    node_index = 0
+    while rank not in hierarchy.nodes[node_index]:
+        node_index += 1
+    node_ranks = hierarchy.nodes[node_index][: hierarchy.min_ranks_per_node]
+    local_rank = node_ranks.index(rank)
+    intra_node = Subgroup(group, node_ranks, local_rank)
+    inter_node = Subgroup(group, [node[local_rank] for node in hierarchy.nodes], node_index)
+
+    ring.reduce_scatter_in_place(flat, intra_node, shift=0)
+    shard = ring.split_chunks(flat, intra_node.size)[local_rank]
+    ring.all_reduce_in_place(shard, inter_node)
+    ring.all_gather_in_place(flat, intra_node, shift=0)
+
+    for surplus in surplus_ranks:
+        all_ranks.send(flat, surplus)

@@ -11,12 +11,16 @@ from torch import Tensor
 
 def post_send(tensor: Tensor, dst: int, group: dist.ProcessGroup, tag: int = 0) -> list[dist.Work]:
     """Start sending `tensor` to group rank `dst` and return the work handles."""
-    return _as_work_list(dist.isend(tensor, group=group, group_dst=dst, tag=tag)) if tensor.numel() else []
+    if tensor.numel() == 0:
+        return []
+    return _as_work_list(dist.isend(tensor, group=group, group_dst=dst, tag=tag))
 
 
 def post_recv(tensor: Tensor, source: int, group: dist.ProcessGroup, tag: int = 0) -> list[dist.Work]:
     """Start receiving into contiguous `tensor` from group rank `source` and return the work handles."""
-    return _as_work_list(dist.irecv(tensor, group=group, group_src=source, tag=tag)) if tensor.numel() else []
+    if tensor.numel() == 0:
+        return []
+    return _as_work_list(dist.irecv(tensor, group=group, group_src=source, tag=tag))
 
 
 def post_batched_send_recv(
@@ -26,10 +30,17 @@ def post_batched_send_recv(
 
     NCCL runs unbatched operations in order, so two ranks that both began with a receive would deadlock.
     """
+    ops = []
     # Post receives first so that each send finds a matching receive.
-    messages = [(dist.irecv, *message) for message in received] + [(dist.isend, *message) for message in sent]
-    ops = [dist.P2POp(op, tensor, group=group, group_peer=peer) for op, tensor, peer in messages if tensor.numel()]
-    return dist.batch_isend_irecv(ops) if ops else []
+    for tensor, source in received:
+        if tensor.numel():
+            ops.append(dist.P2POp(dist.irecv, tensor, group=group, group_peer=source))
+    for tensor, dst in sent:
+        if tensor.numel():
+            ops.append(dist.P2POp(dist.isend, tensor, group=group, group_peer=dst))
+    if not ops:
+        return []
+    return dist.batch_isend_irecv(ops)
 
 
 def _as_work_list(work: dist.Work | None) -> list[dist.Work]:
@@ -71,7 +82,9 @@ class Subgroup:
 
     def exchange(self, outgoing: Tensor, dst: int, incoming: Tensor, source: int) -> None:
         """Send to member `dst` and receive from member `source` concurrently."""
-        wait_all(post_batched_send_recv([(incoming, self.ranks[source])], [(outgoing, self.ranks[dst])], self.group))
+        received = [(incoming, self.ranks[source])]
+        sent = [(outgoing, self.ranks[dst])]
+        wait_all(post_batched_send_recv(received, sent, self.group))
 
 
 def as_subgroup(group: dist.ProcessGroup) -> Subgroup:

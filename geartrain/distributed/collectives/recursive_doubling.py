@@ -1,20 +1,20 @@
-"""All-reduce by recursive exchange with partners at distances that are powers of two, for any number of ranks.
+"""All-reduce by exchanges with partners whose distances are powers of two, for any number of ranks.
 
-    recursive doubling   round k: exchange everything with the partner at distance 2^k, and add
-    halving-doubling     exchange halves of what is held, at distances P/2, ..., 2, 1, and add, until each rank holds
-                         one of P chunks; then back, distances 1, 2, ..., P/2, passing on what has been summed
+    recursive doubling   in round k, exchange the whole tensor with the partner at distance 2^k, and add
+    halving-doubling     reduce-scatter by exchanging halves at distances P/2, ..., 2, 1;
+                         then all-gather at distances 1, 2, ..., P/2
 
-P is the largest power of two in the W ranks. Of the first 2 (W - P) ranks those with an even number hand their data to
-the next rank before, and get the result after ("folding").
+P is the largest power of two that does not exceed the number of ranks W. Among the first 2 (W - P) ranks, each even
+rank sends its tensor to the next rank beforehand, and receives the result from it afterward. This is called folding.
 
-Sums are those of a balanced tree whose two branches are added by both partners: addition of two numbers does not depend
-on their order, so all ranks, and all engines, have the same bits.
+Both partners add the same two numbers, and floating-point addition is commutative. The result is therefore bitwise
+identical on all ranks and engines.
 
-Cost per rank that takes part, of M bytes: doubling log2 P messages of M; halving-doubling 2 log2 P messages and
-2 M (P - 1)/P bytes. Folding adds two rounds of M, which for large tensors is more than a ring needs.
-Exactly: `geartrain.perf.comm.p2p_collectives.p2p_traffic`.
+For M bytes, each of the P ranks sends log2 P messages of M bytes in recursive doubling, and 2 M (P - 1)/P bytes in
+2 log2 P messages in halving-doubling. Folding adds two rounds of M bytes, so a ring is faster for large tensors. See
+`geartrain.perf.comm.p2p_collectives.p2p_traffic` for exact counts.
 
-Use doubling for a few kilobytes, where only latencies count, halving-doubling for what lies between that and a ring.
+Use recursive doubling for a few kilobytes, where latency dominates, and halving-doubling for medium sizes.
 """
 
 from __future__ import annotations
@@ -45,12 +45,12 @@ def _all_reduce_on_power_of_two_ranks(
 ) -> None:
     all_ranks = as_subgroup(group)
     rank = all_ranks.index
-    (active_ranks, extras) = power_of_two_ranks(all_ranks.size)
-    if rank in extras:
+    active_ranks, folded_ranks = power_of_two_ranks(all_ranks.size)
+    if rank in folded_ranks:
         all_ranks.send(flat, rank + 1)
         all_ranks.recv(flat, rank + 1)
         return
-    has_folded_peer = rank - 1 in extras
+    has_folded_peer = rank - 1 in folded_ranks
     if has_folded_peer:
         incoming = torch.empty_like(flat)
         all_ranks.recv(incoming, rank - 1)
@@ -72,7 +72,9 @@ def _recursive_doubling(flat: Tensor, subgroup: Subgroup) -> None:
 
 def _halve_and_double(flat: Tensor, subgroup: Subgroup) -> None:
     offsets = even_split_offsets(flat.numel(), subgroup.size)
-    incoming = torch.empty_like(flat[: offsets[-(-subgroup.size // 2)]])  # the first half is the larger one
+    # The largest message is the first half of the chunks, since those get the leftover elements.
+    half = (subgroup.size + 1) // 2
+    incoming = torch.empty_like(flat[: offsets[half]])
 
     def owned_slice(index: int, distance: int) -> Tensor:
         """Return the tensor slice that rank `index` owns after the recursive-halving exchange at rank `distance`."""
@@ -80,12 +82,14 @@ def _halve_and_double(flat: Tensor, subgroup: Subgroup) -> None:
         return flat[offsets[first] : offsets[first + distance]]
 
     distances = [1 << k for k in range(subgroup.size.bit_length() - 1)]
+    # Reduce-scatter: in each round, keep one half of the current slice and send the other half to the partner.
     for distance in reversed(distances):
         partner = subgroup.index ^ distance
         local = owned_slice(subgroup.index, distance)
         received = incoming[: local.numel()]
         subgroup.exchange(owned_slice(partner, distance), partner, received, partner)
         local.add_(received)
+    # All-gather: the same rounds in reverse order.
     for distance in distances:
         partner = subgroup.index ^ distance
         subgroup.exchange(owned_slice(subgroup.index, distance), partner, owned_slice(partner, distance), partner)

@@ -65,7 +65,9 @@ def get_collective(kind: str, name: str, nodes: Sequence[int] = ()) -> Collectiv
     if name not in ALGORITHMS[kind]:
         raise UnknownNameError(f"point-to-point {kind} algorithm", name, [NATIVE_ALGORITHM_NAME, *ALGORITHMS[kind]])
     function = ALGORITHMS[kind][name]
-    return partial(function, nodes=tuple(nodes)) if name == "hierarchical" else function
+    if name == "hierarchical":
+        return partial(function, nodes=tuple(nodes))
+    return function
 
 
 def _native_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:

@@ -1,21 +1,21 @@
-"""Ring collectives on sends and receives, for any number of elements.
+"""Ring collectives built from sends and receives, for any number of elements.
 
-A flat tensor is cut into W chunks, W the ranks of the group; the first (numel mod W) chunks have one element more.
+A flat tensor is split into W chunks for W ranks. The first `numel % W` chunks have one extra element. With all indices
+taken modulo W, rank r does the following in round s = 0, ..., W - 2:
 
-    reduce-scatter   round s = 0..W-2:  send chunk (r + k - 1 - s) to r + 1; add chunk (r + k - 2 - s) from r - 1
-    all-gather       round s = 0..W-2:  send chunk (r + k - s) to r + 1; receive chunk (r + k - 1 - s) from r - 1
+    reduce-scatter   send chunk (r + k - 1 - s) to r + 1;  receive chunk (r + k - 2 - s) from r - 1 and add it
+    all-gather       send chunk (r + k - s) to r + 1;      receive chunk (r + k - 1 - s) from r - 1
 
-all numbers mod W. Rank r ends the first, and begins the second, with chunk r + k: k = 0 where the halves are used by
-themselves, k = 1 in an all-reduce, where every rank can then begin with its own chunk r. Chunk c is summed in the order
-c - k + 1, c - k + 2, ..., c - k + W (mod W), which no engine changes: results are the same to the bit.
+Rank r ends the reduce-scatter, and begins the all-gather, with chunk r + k. The shift k is 0 if they run on their own.
+It is 1 in an all-reduce, so that each rank first sends chunk r. Chunk c is summed over the ranks c - k + 1, ...,
+c - k + W in this order, so results are bitwise identical on every engine.
 
-Cost per rank: W - 1 messages of one chunk for either half; M (W - 1)/W bytes when W divides the elements, of M bytes. A
-chunk without elements is no message. Exactly: `geartrain.perf.comm.p2p_collectives.p2p_traffic`.
+For M bytes, each rank sends M (W - 1)/W bytes in W - 1 messages in either phase. Empty chunks are not sent. See
+`geartrain.perf.comm.p2p_collectives.p2p_traffic` for exact counts.
 
-Use it for large tensors: no algorithm sends fewer bytes. For small ones the 2 (W - 1) latencies decide.
+Use it for large tensors, since no algorithm sends fewer bytes. For small ones, its 2 (W - 1) latencies dominate.
 
-Source: derived in the comparison of Alqahtani and Demirbas, 2019, arXiv 1909.02061 (ring all-reduce); the algorithm is
-textbook.
+Source: a textbook algorithm. Alqahtani and Demirbas, 2019, arXiv 1909.02061, analyze its cost.
 """
 
 from __future__ import annotations
@@ -44,20 +44,27 @@ def ring_reduce_scatter(output: Tensor, flat: Tensor, group: dist.ProcessGroup) 
         group: Process group.
     """
     subgroup = as_subgroup(group)
-    parts = split_chunks(flat, group.size())
     size = subgroup.size
     rank = subgroup.index
-    _check_chunk_shape(output, parts[rank], "output", rank, flat.numel())
-    outgoing = parts[rank - 1]
-    scratch = [torch.empty_like(parts[0]) for _ in range(min(2, size - 2))]
-    for s in range(size - 1):
-        local_chunk = parts[(rank - 2 - s) % size]
-        incoming = output if s == size - 2 else scratch[s % 2][: local_chunk.numel()]
+    chunks = split_chunks(flat, size)
+    _check_chunk_shape(output, chunks[rank], "output", rank, flat.numel())
+    if size == 1:
+        output.copy_(flat)
+        return
+
+    # Partial sums must not overwrite `flat`. Two buffers alternate: one is sent while the other receives.
+    scratch = [torch.empty_like(chunks[0]) for _ in range(min(2, size - 2))]
+    outgoing = chunks[rank - 1]
+    for step in range(size - 1):
+        local_chunk = chunks[(rank - 2 - step) % size]
+        is_last_round = step == size - 2
+        if is_last_round:
+            incoming = output
+        else:
+            incoming = scratch[step % 2][: local_chunk.numel()]
         _send_next_recv_previous(outgoing, incoming, subgroup)
         incoming.add_(local_chunk)
         outgoing = incoming
-    if size == 1:
-        output.copy_(flat)
 
 
 def ring_all_gather(output: Tensor, shard: Tensor, group: dist.ProcessGroup) -> None:
@@ -71,47 +78,54 @@ def ring_all_gather(output: Tensor, shard: Tensor, group: dist.ProcessGroup) -> 
     subgroup = as_subgroup(group)
     local_chunk = split_chunks(output, subgroup.size)[subgroup.index]
     _check_chunk_shape(shard, local_chunk, "shard", subgroup.index, output.numel())
+    # All meta tensors have the same null pointer, so it cannot show that `shard` is already in place.
     if shard.data_ptr() != local_chunk.data_ptr() or shard.is_meta:
         local_chunk.copy_(shard)
-    all_gather_in_place(output, subgroup, 0)
+    all_gather_in_place(output, subgroup, shift=0)
 
 
-def reduce_scatter_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
-    """Reduce-scatter `flat` so that rank r has the sum in chunk r + k and partial sums elsewhere."""
-    parts = split_chunks(flat, subgroup.size)
-    rank = subgroup.index
+def reduce_scatter_in_place(flat: Tensor, subgroup: Subgroup, shift: int) -> None:
+    """Reduce-scatter `flat` so that rank r has the sum in chunk `r + shift`, and partial sums elsewhere."""
     size = subgroup.size
-    incoming = torch.empty_like(parts[0])
-    for s in range(size - 1):
-        target = parts[(rank + k - 2 - s) % size]
-        received = incoming[: target.numel()]
-        _send_next_recv_previous(parts[(rank + k - 1 - s) % size], received, subgroup)
-        target.add_(received)
+    chunks = split_chunks(flat, size)
+    owned = subgroup.index + shift
+    buffer = torch.empty_like(chunks[0])  # No chunk is larger than the first.
+    for step in range(size - 1):
+        outgoing = chunks[(owned - 1 - step) % size]
+        target = chunks[(owned - 2 - step) % size]
+        incoming = buffer[: target.numel()]
+        _send_next_recv_previous(outgoing, incoming, subgroup)
+        target.add_(incoming)
 
 
-def all_gather_in_place(flat: Tensor, subgroup: Subgroup, k: int) -> None:
-    """All-gather `flat` in place, with rank r contributing chunk r + k."""
-    parts = split_chunks(flat, subgroup.size)
-    rank = subgroup.index
+def all_gather_in_place(flat: Tensor, subgroup: Subgroup, shift: int) -> None:
+    """All-gather `flat` in place, with rank r contributing chunk `r + shift`."""
     size = subgroup.size
-    for s in range(size - 1):
-        _send_next_recv_previous(parts[(rank + k - s) % size], parts[(rank + k - 1 - s) % size], subgroup)
+    chunks = split_chunks(flat, size)
+    owned = subgroup.index + shift
+    for step in range(size - 1):
+        outgoing = chunks[(owned - step) % size]
+        incoming = chunks[(owned - 1 - step) % size]
+        _send_next_recv_previous(outgoing, incoming, subgroup)
 
 
 def all_reduce_in_place(flat: Tensor, subgroup: Subgroup) -> None:
     """Run a ring all-reduce on `flat` within `subgroup`."""
-    reduce_scatter_in_place(flat, subgroup, 1)
-    all_gather_in_place(flat, subgroup, 1)
+    reduce_scatter_in_place(flat, subgroup, shift=1)
+    all_gather_in_place(flat, subgroup, shift=1)
 
 
 def split_chunks(flat: Tensor, count: int) -> list[Tensor]:
     """Split a 1-D tensor into `count` views of nearly equal length."""
-    return [flat[begin:end] for begin, end in itertools.pairwise(even_split_offsets(flat.numel(), count))]
+    offsets = even_split_offsets(flat.numel(), count)
+    return [flat[begin:end] for begin, end in itertools.pairwise(offsets)]
 
 
 def _send_next_recv_previous(outgoing: Tensor, incoming: Tensor, subgroup: Subgroup) -> None:
     """Send `outgoing` to the next rank in the ring while receiving `incoming` from the previous one."""
-    subgroup.exchange(outgoing, (subgroup.index + 1) % subgroup.size, incoming, (subgroup.index - 1) % subgroup.size)
+    next_rank = (subgroup.index + 1) % subgroup.size
+    previous_rank = (subgroup.index - 1) % subgroup.size
+    subgroup.exchange(outgoing, next_rank, incoming, previous_rank)
 
 
 def _check_chunk_shape(tensor: Tensor, chunk: Tensor, name: str, rank: int, numel: int) -> None:

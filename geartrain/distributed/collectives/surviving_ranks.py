@@ -40,6 +40,7 @@ def _find_survivors(group: dist.ProcessGroup, device: torch.device) -> tuple[int
         except CONNECTION_ERRORS:
             continue
         return _ranks_from_mask(alive, group.size())
+    # All lower ranks are dead, so this one is the root.
     return _collect_live_ranks_at_root(group, token, alive)
 
 
@@ -64,7 +65,9 @@ def _collect_live_ranks_at_root(group: dist.ProcessGroup, token: Tensor, alive: 
 
 def _ranks_from_mask(alive: Tensor, size: int) -> tuple[int, ...]:
     # Ranks never die in a run on meta tensors.
-    return tuple(range(size)) if alive.is_meta else tuple(torch.nonzero(alive).flatten().tolist())
+    if alive.is_meta:
+        return tuple(range(size))
+    return tuple(torch.nonzero(alive).flatten().tolist())
 
 
 @torch.no_grad()

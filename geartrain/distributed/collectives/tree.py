@@ -1,17 +1,16 @@
 """Broadcast, reduce and all-reduce through a binomial tree, for any number of ranks.
 
-    reduce      distances d = 1, 2, 4, ...: positions that are odd multiples of d send all they have to position - d,
-                which adds it to its own
-    broadcast   the same rounds backwards
+    reduce      for d = 1, 2, 4, ...: each position that is an odd multiple of d sends its sum to position - d
+    broadcast   the same rounds in reverse order
     all-reduce  reduce to rank 0, then broadcast
 
-Positions count from the root. Position p adds p + 1, p + 2, p + 4, ... in this order, on every engine.
+Positions count from the root. Position p adds the sums of p + 1, p + 2, p + 4, ... in this order, on every engine.
 
-Cost, of M bytes on W ranks: ceil(log2 W) rounds of M; each rank but the root sends M once in a reduce, and each rank
-but the root receives it once in a broadcast. Exactly: `geartrain.perf.comm.p2p_collectives.p2p_traffic`.
+For M bytes on W ranks, a reduce or a broadcast takes ceil(log2 W) rounds, and W - 1 messages of M bytes in total. See
+`geartrain.perf.comm.p2p_collectives.p2p_traffic` for each rank's counts.
 
-Use it for small tensors and where there is a root; its all-reduce takes twice the latencies of recursive doubling, but
-W - 1 messages each way in all, where that takes W log2 W.
+Use it for small tensors and for collectives with a root. Its all-reduce has twice the latency of recursive doubling,
+but sends 2 (W - 1) messages in total instead of W log2 W.
 """
 
 from __future__ import annotations
@@ -32,7 +31,8 @@ def tree_reduce(flat: Tensor, group: dist.ProcessGroup, root: int = 0) -> None:
             subgroup.send(flat, subgroup.index - distance)
             return
         if subgroup.index + distance < subgroup.size:
-            incoming = torch.empty_like(flat) if incoming is None else incoming
+            if incoming is None:  # Leaves never receive, so they allocate nothing.
+                incoming = torch.empty_like(flat)
             subgroup.recv(incoming, subgroup.index + distance)
             flat.add_(incoming)
 
@@ -54,9 +54,12 @@ def tree_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
 
 
 def _rooted_subgroup(group: dist.ProcessGroup, root: int) -> Subgroup:
+    """Return all ranks of `group`, rotated so that `root` is at position 0."""
     size = group.size()
-    return Subgroup(group, [(root + position) % size for position in range(size)], (group.rank() - root) % size)
+    ranks = [(root + position) % size for position in range(size)]
+    return Subgroup(group, ranks, index=(group.rank() - root) % size)
 
 
 def _rank_distances_per_round(size: int) -> list[int]:
+    """Return the powers of two below `size`."""
     return [1 << k for k in range((size - 1).bit_length())]

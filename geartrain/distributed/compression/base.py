@@ -55,7 +55,8 @@ class BucketSpec:
 
     def expand_scales_per_element(self, scales: Tensor) -> Tensor:
         """Repeat each tensor's quantization scale for all its elements, giving shape `(numel,)`."""
-        return torch.cat([scale.expand(size) for scale, size in zip(scales, self.sizes, strict=True)])
+        expanded = [scale.expand(size) for scale, size in zip(scales, self.sizes, strict=True)]
+        return torch.cat(expanded)
 
 
 @dataclass(frozen=True, eq=False)
@@ -169,19 +170,21 @@ def pack_bytes(tensors: Sequence[Tensor]) -> Tensor:
 
 def unpack_bytes(buffer: Tensor, like: Sequence[Tensor]) -> tuple[Tensor, ...]:
     """Split a `pack_bytes` buffer into tensors matching `like`. They are views unless misaligned."""
-    views = dict[int, Tensor]()
+    views: dict[int, Tensor] = {}
     begin = 0
-    for k in _order_by_element_size(like):
-        part = buffer[begin : begin + like[k].nbytes]
-        if part.storage_offset() % like[k].element_size():
+    for index in _order_by_element_size(like):
+        template = like[index]
+        part = buffer[begin : begin + template.nbytes]
+        if part.storage_offset() % template.element_size():
             part = part.clone()  # Viewing as a wider dtype requires an aligned offset.
-        views[k] = part.view(like[k].dtype)
-        begin += like[k].nbytes
-    return tuple(views[k] for k in range(len(like)))
+        views[index] = part.view(template.dtype)
+        begin += template.nbytes
+    return tuple(views[index] for index in range(len(like)))
 
 
 def _order_by_element_size(tensors: Sequence[Tensor]) -> list[int]:
-    return sorted(range(len(tensors)), key=lambda k: -tensors[k].element_size())
+    # With the widest dtype first, every tensor starts at a multiple of its element size.
+    return sorted(range(len(tensors)), key=lambda index: -tensors[index].element_size())
 
 
 def at_least_fp32(dtype: torch.dtype) -> torch.dtype:
@@ -191,5 +194,6 @@ def at_least_fp32(dtype: torch.dtype) -> torch.dtype:
 
 def nan_if_nonfinite(x: Tensor) -> Tensor:
     """Return a tensor of shape `(1,)` that is NaN if `x` has a non-finite element, and 0 otherwise."""
+    # Both inf - inf and NaN - NaN are NaN. Unlike a Python `if`, this does not wait for the device.
     total = x.sum().view(1)
     return total - total

@@ -8,7 +8,7 @@ from torch import Tensor
 
 def packed_size(count: int, bits: int) -> int:
     """Return the bytes needed for `count` integers of `bits` bits each."""
-    return -(-count * bits // 8)
+    return (count * bits + 7) // 8
 
 
 def pack(codes: Tensor, bits: int) -> Tensor:
@@ -21,12 +21,13 @@ def pack(codes: Tensor, bits: int) -> Tensor:
     if bits == 8:
         return codes
     if 8 % bits:
+        # These codes would cross byte boundaries, so pack them as single bits.
         codes = _to_binary_digits(codes, bits)
         bits = 1
     per_byte = 8 // bits
-    missing = -codes.numel() % per_byte
-    if missing:
-        codes = torch.cat([codes, codes.new_zeros(missing)])
+    padding = -codes.numel() % per_byte
+    if padding:
+        codes = torch.cat([codes, codes.new_zeros(padding)])
     weights = 2 ** torch.arange(0, 8, bits, dtype=torch.uint8, device=codes.device)
     return (codes.view(-1, per_byte) * weights).sum(1, dtype=torch.uint8)
 

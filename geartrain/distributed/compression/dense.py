@@ -76,7 +76,8 @@ class Cast(Codec):
         generators: CodecRandomGenerators,
         shared_scales: Tensor | None = None,
     ) -> tuple[Payload, CodecState]:
-        return Payload((x.to(self.dtype, copy=True),)), state  # Copy so that the all-reduce never modifies x.
+        # The all-reduce works in place, so copy even if `x` already has this dtype.
+        return Payload((x.to(self.dtype, copy=True),)), state
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.copy_(payload.sent[0])

@@ -57,9 +57,10 @@ class ErrorFeedback(Codec):
         shared_scales: Tensor | None = None,
     ) -> tuple[Payload, CodecState]:
         residual = state["residual"].add_(x)
-        payload, inner = self.inner.encode(residual, spec, state["inner"], generators, shared_scales)
-        self.inner.add(payload, spec, residual, -1.0)
-        return payload, {"residual": residual, "inner": inner}
+        payload, inner_state = self.inner.encode(residual, spec, state["inner"], generators, shared_scales)
+        # Subtract what the receivers will decode. The remainder is the compression error.
+        self.inner.add(payload, spec, residual, alpha=-1.0)
+        return payload, {"residual": residual, "inner": inner_state}
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         self.inner.decode(payload, spec, out)

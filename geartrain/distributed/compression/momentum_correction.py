@@ -2,7 +2,7 @@
 
     v <- m v + x,   u <- u + v,   send u_S,   u_S <- 0,   v_S <- 0
 
-Source: Lin, Han, Mao, Wang, Dally, 2018 (Deep Gradient Compression), as recalled.
+Source: Lin, Han, Mao, Wang, Dally, 2018 (Deep Gradient Compression). Not checked against the paper's text.
 """
 
 from __future__ import annotations
@@ -66,6 +66,7 @@ class MomentumCorrection(Codec):
         payload, inner = self.inner.encode(residual, spec, state["inner"], generators, shared_scales)
         indices = payload.sent[1]
         residual.index_fill_(0, indices.long(), 0)
+        # Momentum factor masking: without it, stale momentum would keep pushing the elements that were just sent.
         velocity.index_fill_(0, indices.long(), 0)
         return payload, {"velocity": velocity, "residual": residual, "inner": inner}
 

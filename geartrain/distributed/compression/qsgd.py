@@ -1,12 +1,15 @@
 """QSGD gradient quantization: each element is stochastically rounded to one of a few fractions of its block's norm.
 
-    Q(x_i) = ||x|| sgn(x_i) xi_i / s,   xi_i = l + 1 with probability r_i - l, else l,   r_i = s |x_i| / ||x||,  l = floor(r_i)
+    r_i    = s |x_i| / ||x||                  s: number of levels
+    l_i    = floor(r_i + u_i)                 u_i uniform in [0, 1)
+    Q(x_i) = ||x|| sgn(x_i) l_i / s
 
-The mean over draws is x; the variance is at most min(d/s^2, sqrt(d)/s) ||x||^2 in a block of d.
-"""  # noqa: E501
+Q is unbiased. In a block of d elements, its variance is at most min(d/s^2, sqrt(d)/s) ||x||^2.
+"""
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -57,12 +60,17 @@ class QSGDCodec(Codec):
     ) -> tuple[Payload, CodecState]:
         norms = torch.linalg.vector_norm(self._split_into_blocks(x), dim=1)
         compute_dtype = at_least_fp32(x.dtype)
-        # Avoid dividing by zero.
-        steps = (norms.to(compute_dtype) / self.levels).clamp_(min=torch.finfo(compute_dtype).tiny)
-        ratio = x.abs().to(compute_dtype).div_(self._expand_blocks(steps, spec))
+        level_spacing = norms.to(compute_dtype) / self.levels
+        level_spacing.clamp_(min=torch.finfo(compute_dtype).tiny)  # A block of zeros would divide by zero.
+        ratio = x.abs().to(compute_dtype).div_(self._expand_blocks(level_spacing, spec))
+
+        # Adding uniform noise before the floor rounds up with a probability equal to the fractional part.
         ratio.add_(torch.rand(spec.numel, dtype=compute_dtype, generator=generators.local, device=x.device))
-        levels = ratio.floor_().clamp_(max=self.levels).to(torch.uint8)  # rounding can lift a ratio above s
-        codes = levels + (x < 0).to(torch.uint8) * 2 ** (self.bits_per_element - 1)
+        # Floating-point error can lift a ratio above the highest level, and that would overflow into the sign bit.
+        levels = ratio.floor_().clamp_(max=self.levels).to(torch.uint8)
+
+        sign_bit = 2 ** (self.bits_per_element - 1)
+        codes = levels + (x < 0).to(torch.uint8) * sign_bit
         return Payload((norms, bit_packing.pack(codes, self.bits_per_element))), state
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
@@ -72,20 +80,24 @@ class QSGDCodec(Codec):
         out.add_(self._dequantize(payload, spec), alpha=alpha)
 
     def payload_bytes(self, spec: BucketSpec) -> int:
-        norms = -(-spec.numel // self.block_size)
-        return norms * spec.element_size + bit_packing.packed_size(spec.numel, self.bits_per_element)
+        num_blocks = math.ceil(spec.numel / self.block_size)
+        return num_blocks * spec.element_size + bit_packing.packed_size(spec.numel, self.bits_per_element)
 
-    def _dequantize(self, payload: Payload, flat: BucketSpec) -> Tensor:
+    def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         norms, data = payload.sent
-        codes = bit_packing.unpack(data, flat.numel, self.bits_per_element)
-        values: Tensor = (codes & (2 ** (self.bits_per_element - 1) - 1)).to(flat.dtype)
-        values.mul_(self._expand_blocks(norms / self.levels, flat))
-        return values.mul_(1 - 2 * (codes >> (self.bits_per_element - 1)).to(flat.dtype))
+        codes = bit_packing.unpack(data, spec.numel, self.bits_per_element)
+        level_bits = self.bits_per_element - 1
+        values: Tensor = (codes & (2**level_bits - 1)).to(spec.dtype)
+        values.mul_(self._expand_blocks(norms / self.levels, spec))
+        signs = 1 - 2 * (codes >> level_bits).to(spec.dtype)
+        return values.mul_(signs)
 
     def _split_into_blocks(self, x: Tensor) -> Tensor:
         padding = -x.numel() % self.block_size
-        return (torch.cat([x, x.new_zeros(padding)]) if padding else x).view(-1, self.block_size)
+        if padding:
+            x = torch.cat([x, x.new_zeros(padding)])
+        return x.view(-1, self.block_size)
 
-    def _expand_blocks(self, numbers: Tensor, flat: BucketSpec) -> Tensor:
+    def _expand_blocks(self, block_values: Tensor, spec: BucketSpec) -> Tensor:
         """Repeat each quantization block's value, such as its norm, for every gradient element in the block."""
-        return numbers.unsqueeze(1).expand(-1, self.block_size).reshape(-1)[: flat.numel]
+        return block_values.unsqueeze(1).expand(-1, self.block_size).reshape(-1)[: spec.numel]

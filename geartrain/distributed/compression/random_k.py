@@ -55,12 +55,15 @@ class RandomK(Codec):
         values, indices = self.sample(x, generators.shared)
         if self.unbiased and len(indices) < spec.numel:
             values.mul_(spec.numel / len(indices))
-        return Payload((values,), (indices,)), state
+        return Payload(sent=(values,), shared=(indices,)), state
 
     def sample(self, x: Tensor, shared: torch.Generator) -> tuple[Tensor, Tensor]:
         """Return `(values, indices)` of a random subset of the 1-D tensor `x`."""
-        indices = torch.randperm(x.numel(), generator=shared, device=x.device)[: max(1, int(self.density * x.numel()))]
-        return x[indices].add_(nan_if_nonfinite(x[:1])), indices
+        k = max(1, int(self.density * x.numel()))
+        indices = torch.randperm(x.numel(), generator=shared, device=x.device)[:k]
+        # `x[0]` signals a non-finite loss but may not be selected, so pass the signal on in the values.
+        values = x[indices].add_(nan_if_nonfinite(x[:1]))
+        return values, indices
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.zero_()
@@ -69,6 +72,7 @@ class RandomK(Codec):
     def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         values = payload.sent[0]
         out.index_add_(0, payload.shared[0], values, alpha=alpha)
+        # Move the signal of a non-finite loss back to the first element.
         out[:1].add_(nan_if_nonfinite(values))
 
     def payload_bytes(self, spec: BucketSpec) -> int:

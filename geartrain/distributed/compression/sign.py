@@ -41,6 +41,7 @@ class Sign(Codec):
         generators: CodecRandomGenerators,
         shared_scales: Tensor | None = None,
     ) -> tuple[Payload, CodecState]:
+        # A sign cannot be NaN, so one extra bit carries the signal of a non-finite loss.
         votes = torch.cat([x >= 0, ~x[:1].isfinite()]).to(torch.uint8)
         return Payload((bit_packing.pack(votes, 1),)), state
 
@@ -51,9 +52,10 @@ class Sign(Codec):
         out.add_(self._dequantize(payload, spec), alpha=alpha)
 
     def finalize(self, total: Tensor) -> None:
-        nan_flag = total[:1] - total[:1]
+        # `sign_` maps NaN to 0, which would erase the signal of a non-finite loss.
+        nan_if_first_nonfinite = total[:1] - total[:1]
         total.sign_()
-        total[:1].add_(nan_flag)  # the sign of NaN is 0
+        total[:1].add_(nan_if_first_nonfinite)
 
     def payload_bytes(self, spec: BucketSpec) -> int:
         return bit_packing.packed_size(spec.numel + 1, 1)
@@ -61,7 +63,8 @@ class Sign(Codec):
     def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         votes = bit_packing.unpack(payload.sent[0], spec.numel + 1, 1).to(spec.dtype)
         signs = votes[:-1].mul_(2).sub_(1)
-        signs[:1].div_(1 - votes[-1:])  # infinite where the last bit says so
+        # If the extra bit is set, this divides by zero and makes the first element infinite.
+        signs[:1].div_(1 - votes[-1:])
         return signs
 
 
@@ -69,7 +72,7 @@ class Sign(Codec):
 class ScaledSign(Codec):
     """Sends signs and each tensor's mean magnitude. Intended for use with error feedback.
 
-    Costs one bit per number and one number per tensor.
+    Costs one bit per element and one float per tensor.
     """
 
     name: ClassVar[str] = "scaled_sign"

@@ -2,7 +2,7 @@
 
     s = max |x|  per tensor,    t_i = sgn(x_i) Bernoulli(|x_i| / s),    x_i ~ s t_i
 
-The mean over draws is x. With one s for all workers the t add up to whole numbers in [-W, W].
+The estimate is unbiased. If all W workers share s, their t_i sum to an integer in [-W, W].
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from geartrain.distributed.compression.base import (
 class TernGradCodec(Codec):
     """Ternary quantizer in which each worker uses its own scales.
 
-    Costs 2 bits per number and one number per tensor.
+    Costs 2 bits per element and one float per tensor.
     """
 
     name: ClassVar[str] = "terngrad"
@@ -44,6 +44,7 @@ class TernGradCodec(Codec):
         shared_scales: Tensor | None = None,
     ) -> tuple[Payload, CodecState]:
         scales = max_abs_per_tensor(x, spec)
+        # Bit packing needs unsigned codes, so shift -1, 0, 1 to 0, 1, 2.
         codes = _ternarize(x, spec.expand_scales_per_element(scales), generators).add_(1).to(torch.uint8)
         return Payload((scales, bit_packing.pack(codes, 2))), state
 
@@ -71,7 +72,7 @@ class SharedTernGradCodec(Codec):
 
     name: ClassVar[str] = "terngrad_shared"
     aggregation: ClassVar[PayloadAggregation] = "sum"
-    max_workers: ClassVar[int | None] = 127
+    max_workers: ClassVar[int | None] = 127  # The sum must fit in an int8.
 
     def local_quantization_scales(self, x: Tensor, spec: BucketSpec, state: CodecState) -> Tensor | None:
         # Not every backend's MAX propagates NaN, but all propagate infinity.
@@ -87,7 +88,7 @@ class SharedTernGradCodec(Codec):
     ) -> tuple[Payload, CodecState]:
         assert shared_scales is not None, "this codec requires shared scales"
         signs = _ternarize(x, spec.expand_scales_per_element(shared_scales), generators).to(torch.int8)
-        return Payload((signs,), (shared_scales,)), state
+        return Payload(sent=(signs,), shared=(shared_scales,)), state
 
     def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
         out.copy_(payload.sent[0]).mul_(spec.expand_scales_per_element(payload.shared[0]))
@@ -107,4 +108,5 @@ def max_abs_per_tensor(x: Tensor, spec: BucketSpec) -> Tensor:
 def _ternarize(x: Tensor, scales: Tensor, generators: CodecRandomGenerators) -> Tensor:
     """Stochastically round `x / scales` to -1, 0 or 1, in the dtype of `x`."""
     uniform = torch.rand(x.numel(), dtype=at_least_fp32(x.dtype), generator=generators.local, device=x.device)
+    # Keep an element with probability |x| / scale. Multiplying instead of dividing also works for a scale of 0.
     return x.sign().mul_(uniform.mul_(scales) < x.abs())

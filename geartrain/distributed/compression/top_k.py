@@ -29,11 +29,11 @@ INDEX_DTYPE = torch.int32
 class TopKCodec(Codec):
     """Sends the k largest-magnitude elements of a bucket with their indices.
 
-    Costs k (element + 4) bytes: for fp32 twice what the values alone take. Choosing reads the bucket several times, and
-    on accelerators takes about as long as sorting it.
+    Each value is sent with a 4-byte index, which doubles the size in fp32. Selection reads the bucket several times,
+    and on accelerators it takes about as long as sorting.
 
     Args:
-        density: share of the elements that is sent, in (0, 1]. 0.001 is typical in the survey's code, 0.01 is chosen.
+        density: Fraction of elements to send, in (0, 1]. The survey's code typically uses 0.001.
     """
 
     name: ClassVar[str] = "top_k"
@@ -54,6 +54,7 @@ class TopKCodec(Codec):
         shared_scales: Tensor | None = None,
     ) -> tuple[Payload, CodecState]:
         indices = x.abs().topk(self.num_selected(spec), sorted=False).indices
+        # `x[0]` signals a non-finite loss but may not be selected, so pass the signal on in the values.
         values = x[indices].add_(nan_if_nonfinite(x[:1]))
         return Payload((values, indices.to(INDEX_DTYPE))), state
 
@@ -64,6 +65,7 @@ class TopKCodec(Codec):
     def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         values, indices = payload.sent
         out.index_add_(0, indices, values, alpha=alpha)
+        # Move the signal of a non-finite loss back to the first element.
         out[:1].add_(nan_if_nonfinite(values))
 
     def payload_bytes(self, spec: BucketSpec) -> int:
