@@ -25,6 +25,7 @@ from geartrain.perf.compute.models import OpCost as OpCost
 from geartrain.perf.compute.models import StepTimes, optimizer_step_op_cost, step_times
 from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads
+from geartrain.perf.memory import GradientStorage
 from geartrain.perf.memory import server_memory as server_memory
 from geartrain.perf.memory import worker_memory as worker_memory
 from geartrain.perf.step_cost import Cost as Cost
@@ -47,18 +48,23 @@ def set_node_speeds(
 
     If `workload` is None, speeds are taken from the devices' peak FLOP/s.
     """
-    if placement.cluster.batch_split == "speed":
-        node_speeds = [math.inf] * placement.num_nodes
-        if workload is None:
-            peaks = (placement.device(rank).flops for rank in range(placement.num_workers))
-            rank_speeds = [
-                peak.get("fp32", max(peak.values())) * placement.speed(rank) for rank, peak in enumerate(peaks)
-            ]
-        else:
-            rank_speeds = worker_throughputs(workload, placement, max(batch, placement.num_workers), compute_model)
-        for rank, speed in enumerate(rank_speeds):
-            node_speeds[placement.nodes[rank]] = min(node_speeds[placement.nodes[rank]], speed)
-        placement.speeds = tuple(node_speeds)
+    if placement.cluster.batch_split != "speed":
+        return placement
+
+    if workload is None:
+        rank_speeds = []
+        for rank in range(placement.num_workers):
+            flops = placement.device(rank).flops
+            rank_speeds.append(flops.get("fp32", max(flops.values())) * placement.speed(rank))
+    else:
+        rank_speeds = worker_throughputs(workload, placement, max(batch, placement.num_workers), compute_model)
+
+    # A node is as fast as its slowest rank.
+    node_speeds = [math.inf] * placement.num_nodes
+    for rank, speed in enumerate(rank_speeds):
+        node = placement.nodes[rank]
+        node_speeds[node] = min(node_speeds[node], speed)
+    placement.speeds = tuple(node_speeds)
     return placement
 
 
@@ -97,6 +103,7 @@ class StepComputeTimes:
     @property
     def forward_backward(self) -> float:
         """Forward plus backward time in seconds, summed in the same order as in `grad_ready_times`."""
+        # Not `sum`, which compensates for rounding since Python 3.12 and so could differ in the last bit.
         return reduce(add, reversed(self.backward), self.forward)
 
 
@@ -133,6 +140,7 @@ def slowest_worker_compute(
     """
     if batch_sizes is None:
         batch_sizes = local_batch_sizes(placement, batch)
+    # Most workers are alike, so each distinct one is estimated only once.
     times_by_config: dict[tuple[Device, float, int], tuple[StepTimes, float]] = {}
     for rank, samples in enumerate(batch_sizes):
         device = placement.device(rank)
@@ -141,12 +149,10 @@ def slowest_worker_compute(
             times = step_times(workload, device, samples, compute_model, buckets=buckets)
             times_by_config[device, speed, samples] = (times, speed)
     times, speed = max(times_by_config.values(), key=lambda entry: entry[0].total / entry[1])
-    backward = tuple(seconds / speed for seconds in times.backward)
-    forwards = tuple(seconds / speed for seconds in times.forward)
     return StepComputeTimes(
         forward=sum(times.forward) / speed,
-        forward_by_layer=forwards,
-        backward=backward,
+        forward_by_layer=tuple(seconds / speed for seconds in times.forward),
+        backward=tuple(seconds / speed for seconds in times.backward),
         update=times.update / speed,
         max_local_batch_size=max(batch_sizes),
         queued_update=times.queued_update / speed,
@@ -184,17 +190,18 @@ def accumulation_time(
     This covers forward and backward of all micro-batches but the last, and summing the gradients of all.
     """
     num_tensors = len(workload.parameters)
+    last_repeats, last_batch_sizes = microbatches[-1]
+    all_but_last = [*microbatches[:-1], (last_repeats - 1, last_batch_sizes)]
     seconds = 0.0
-    for repeats, batch_sizes in [*microbatches[:-1], (microbatches[-1][0] - 1, microbatches[-1][1])]:
-        if repeats:
-            compute = slowest_worker_compute(
-                workload, placement, 0, compute_model, buckets=False, batch_sizes=batch_sizes
-            )
-            add_time = memory_bound_op_time(placement, 3, num_tensors, workload, compute_model)
-            launch_delay = max(
-                0.0, compute.update_after(add_time, num_tensors * compute.host_per_kernel) - compute.update
-            )
-            seconds += repeats * (compute.forward_backward + add_time + launch_delay)
+    for repeats, batch_sizes in all_but_last:
+        if repeats == 0:
+            continue
+        compute = slowest_worker_compute(workload, placement, 0, compute_model, buckets=False, batch_sizes=batch_sizes)
+        # `grad += new_grad` reads two tensors and writes one, with one kernel per parameter.
+        add_time = memory_bound_op_time(placement, 3, num_tensors, workload, compute_model)
+        add_host_time = num_tensors * compute.host_per_kernel
+        launch_delay = max(0.0, compute.update_after(add_time, add_host_time) - compute.update)
+        seconds += repeats * (compute.forward_backward + add_time + launch_delay)
     return seconds
 
 
@@ -205,9 +212,8 @@ def worker_throughputs(
     throughputs = []
     for rank in range(placement.num_workers):
         samples = batch_split.even_split_size(batch, placement.num_workers, rank)
-        throughputs.append(
-            samples * placement.speed(rank) / step_times(workload, placement.device(rank), samples, compute_model).total
-        )
+        seconds = step_times(workload, placement.device(rank), samples, compute_model).total
+        throughputs.append(samples * placement.speed(rank) / seconds)
     return throughputs
 
 
@@ -229,29 +235,30 @@ def p2p_collective_cost(
     """Return the seconds and per-worker traffic of a collective built from sends and receives.
 
     Args:
-        kind, algorithm, numel: see `geartrain.perf.comm.p2p_collectives`.
+        kind, algorithm, numel: See `geartrain.perf.comm.p2p_collectives`.
     """
     call = (kind, algorithm, numel, workload.element_size, placement.nodes[: placement.num_workers])
-    cache_key = ("own collective", *call, workload.dtype, IdentityKey(compute_model))
+    cache_key = ("p2p collective", *call, workload.dtype, IdentityKey(compute_model))
     if cache_key not in placement.cache:
-        seconds = sum(
-            _collective_phase_time(stage, placement, workload, compute_model)
-            for stage in p2p_collectives.p2p_phases(*call)
-        )
+        phases = p2p_collectives.p2p_phases(*call)
+        seconds = sum(_collective_phase_time(phase, placement, workload, compute_model) for phase in phases)
         placement.cache[cache_key] = (seconds, p2p_collectives.p2p_traffic(*call))
     cost: tuple[float, tuple[Traffic, ...]] = placement.cache[cache_key]
     return cost
 
 
 def _collective_phase_time(
-    stage: p2p_collectives.CollectivePhase, placement: Placement, workload: Workload, compute_model: ComputeModel
+    phase: p2p_collectives.CollectivePhase, placement: Placement, workload: Workload, compute_model: ComputeModel
 ) -> float:
     """Return the seconds of one phase of a collective: rounds of concurrent transfers and a local reduction."""
-    seconds = transfer_time(placement, stage.messages)
-    if stage.reduces:
-        received = [(target, nbytes // workload.element_size) for _, target, nbytes in stage.messages]
-        seconds += max((reduce_time(placement, *message, workload, compute_model) for message in received), default=0.0)
-    return stage.count * seconds
+    seconds = transfer_time(placement, phase.messages)
+    if phase.reduces:
+        slowest = 0.0
+        for _, target, nbytes in phase.messages:
+            numel = nbytes // workload.element_size
+            slowest = max(slowest, reduce_time(placement, target, numel, workload, compute_model))
+        seconds += slowest
+    return phase.count * seconds
 
 
 def periodic_averaging_cost(
@@ -267,7 +274,7 @@ def periodic_averaging_cost(
 ) -> Cost:
     """Return the mean step cost of a strategy that all-reduces its models every `period` steps.
 
-        round = period * t_c + merge + max(0, A - hidden_steps * t_c),    t_c a step, A the all-reduce
+        round = period * t_c + merge + max(0, A - hidden_steps * t_c)      t_c: step time, A: all-reduce time
 
     Args:
         compute: Compute times of the slowest worker.
@@ -277,13 +284,11 @@ def periodic_averaging_cost(
     step = compute.forward_backward + compute.update
     seconds, sent = backend_all_reduce_cost(placement, workload.num_parameters, workload)
     exposed = max(0.0, seconds - hidden_steps * step)
-    merging = (
-        memory_bound_op_time(placement, merge.memory_passes, merge.num_kernels, workload, compute_model)
-        if placement.num_workers > 1
-        else 0.0
-    )
+    merge_time = 0.0
+    if placement.num_workers > 1:
+        merge_time = memory_bound_op_time(placement, merge.memory_passes, merge.num_kernels, workload, compute_model)
     return Cost(
-        compute=step + merging / period,
+        compute=step + merge_time / period,
         exposed_communication=exposed / period,
         hidden_communication=(seconds - exposed) / period,
         sent=tuple(traffic.amortized(period) for traffic in sent),
@@ -299,17 +304,20 @@ def periodic_averaging_cost(
 
 def reduce_time(placement: Placement, rank: int, numel: int, workload: Workload, compute_model: ComputeModel) -> float:
     """Return the seconds `rank` takes to add two tensors of `numel` elements (two reads, one write)."""
-    nbytes = 3 * numel * workload.element_size
-    op_cost = OpCost("reduce", flop=numel, nbytes=nbytes, dtype=workload.dtype)
-    return op_time(op_cost, placement, rank, compute_model) if numel else 0.0
+    if numel == 0:
+        return 0.0
+    op_cost = OpCost("reduce", flop=numel, nbytes=3 * numel * workload.element_size, dtype=workload.dtype)
+    return op_time(op_cost, placement, rank, compute_model)
 
 
 def update_time(
     placement: Placement, rank: int, numel: int, num_tensors: int, workload: Workload, compute_model: ComputeModel
 ) -> float:
     """Return the seconds of an optimizer step on a shard of `numel` elements in `num_tensors` tensors."""
+    if numel == 0:
+        return 0.0
     op_cost = optimizer_step_op_cost(workload, numel, num_tensors)
-    return op_time(op_cost, placement, rank, compute_model) if numel else 0.0
+    return op_time(op_cost, placement, rank, compute_model)
 
 
 def memory_bound_op_time(
@@ -340,14 +348,28 @@ def grad_ready_times(compute: StepComputeTimes, workload: Workload, groups: Sequ
     Args:
         groups: Lists of indices into `workload.parameters`.
     """
-    layer_of = {p.index: k for k, layer in enumerate(workload.layers) for p in layer.parameters}
-    layer_ready_times = [0.0] * len(workload.layers)
-    ready_time = compute.forward
-    for k in reversed(range(len(workload.layers))):
-        ready_time += compute.backward[k]
-        layer_ready_times[k] = ready_time
+    ready_by_layer = [0.0] * len(workload.layers)
+    now = compute.forward
+    for layer_index in reversed(range(len(workload.layers))):
+        now += compute.backward[layer_index]
+        ready_by_layer[layer_index] = now
+
+    ready_by_parameter = {}
+    for layer, ready_time in zip(workload.layers, ready_by_layer, strict=True):
+        for parameter in layer.parameters:
+            ready_by_parameter[parameter.index] = ready_time
+
     parameters = workload.parameters
-    return [max((layer_ready_times[layer_of[parameters[i].index]] for i in group), default=0.0) for group in groups]
+    ready_by_group = []
+    for group in groups:
+        ready_times = [ready_by_parameter[parameters[position].index] for position in group]
+        ready_by_group.append(max(ready_times, default=0.0))
+    return ready_by_group
+
+
+def gradient_storage(overlap: bool) -> GradientStorage:
+    """Return how bucketed gradients are stored, for `worker_memory`, given whether buckets start during backward."""
+    return "kept" if overlap else "moved"
 
 
 def plan_buckets(workload: Workload, size: int | None) -> tuple[list[list[int]], list[int]]:
@@ -356,10 +378,14 @@ def plan_buckets(workload: Workload, size: int | None) -> tuple[list[list[int]],
     Returns:
         Each bucket's indices into `workload.parameters`, and each bucket's element count.
     """
-    parameters = workload.parameters
-    element = workload.element_size
-    groups = assign_buckets([p.numel * element for p in parameters], [0] * len(parameters), size)
-    return groups, [sum(parameters[index].numel for index in group) for group in groups]
+    numels = [parameter.numel for parameter in workload.parameters]
+    nbytes = [numel * workload.element_size for numel in numels]
+    kinds = [0] * len(numels)  # All parameters of a workload have the same dtype.
+    groups = assign_buckets(nbytes, kinds, size)
+    bucket_numels = []
+    for group in groups:
+        bucket_numels.append(sum(numels[index] for index in group))
+    return groups, bucket_numels
 
 
 def exposed_comm_time(
@@ -376,7 +402,10 @@ def exposed_comm_time(
         seconds: Duration of each group's exchange.
         overlap: Whether an exchange may start as soon as its gradients are ready.
     """
-    ready = grad_ready_times(compute, workload, groups) if overlap else [compute.forward_backward] * len(groups)
+    if overlap:
+        ready = grad_ready_times(compute, workload, groups)
+    else:
+        ready = [compute.forward_backward] * len(groups)
     return max(0.0, queued_transfers_finish_time(ready, seconds) - compute.forward_backward)
 
 
@@ -389,9 +418,7 @@ def queued_transfers_finish_time(ready: Sequence[float], seconds: Sequence[float
 
 
 def check_services(placement: Placement, services: Sequence[ServicePlacement], strategy: object) -> None:
-    """Raise `StrategyError` unless `placement` has the extra ranks, such as parameter servers, that `strategy`
-    needs.
-    """
+    """Raise `StrategyError` unless `placement` has the service ranks, such as servers, that `strategy` needs."""
     if placement.services != tuple(services):
         raise StrategyError(
             f"{strategy} needs {len(services)} service(s) in the placement, which has {len(placement.services)}.\n"

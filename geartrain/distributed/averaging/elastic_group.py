@@ -30,14 +30,15 @@ class ElasticGroup:
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
         self.ranks = tuple(range(ctx.num_workers))
-        self._coordination_log = (
-            ctx.control_plane.open_coordination_log(MEMBERSHIP_LOG_NAME) if ctx.control_plane.elastic else None
-        )
-        dedicated_group = ctx.group(self.ranks) if self._coordination_log else None
-        self.group: dist.ProcessGroup = dedicated_group or ctx.workers
+        self.group: dist.ProcessGroup = ctx.workers
+        self._coordination_log = None
+        if ctx.control_plane.elastic:
+            self._coordination_log = ctx.control_plane.open_coordination_log(MEMBERSHIP_LOG_NAME)
+            # A rebuild aborts the group, so it must not be one that other code uses.
+            self.group = ctx.group(self.ranks) or ctx.workers
         self._entries: deque[CoordinationMessage] = deque()
         self._alive = set(self.ranks)
-        self._aborted = set[int]()
+        self._aborted: set[int] = set()
 
     @property
     def has_all_workers(self) -> bool:
@@ -61,8 +62,9 @@ class ElasticGroup:
         assert coordination_log is not None, "only elastic runs lose workers"
         with uncharged():
             ctx.control_plane.abort_group(self.group)
-            coordination_log.post(["out", ctx.rank])
-            while not self._alive <= self._aborted:
+            coordination_log.post(["aborted", ctx.rank])
+            # All workers read the log in the same order, so they stop at the same entry and agree on the survivors.
+            while not self._alive.issubset(self._aborted):
                 if not self._entries:
                     self._entries.extend(coordination_log.wait())
                 kind, rank = self._entries.popleft()

@@ -1,26 +1,28 @@
-"""Gossip graphs of decentralized strategies, their mixing matrices and consensus rates.
+"""Gossip graphs of decentralized strategies, their mixing matrices and their consensus rates.
 
-    X <- X T        X = [x_1 .. x_n], T doubly stochastic, T_ji > 0 only where j = i or i receives from j
-    T_ji = 1 / (number of workers that i receives from + 1)
+In one gossip step, each of the n workers averages its model with those that it receives:
+
+    X <- X T       X = [x_1 ... x_n], and T is doubly stochastic
+    T_ji = 1 / (1 + number of workers that i receives from)   if j = i or i receives from j, and 0 otherwise
 
     ring          i receives from i - 1 and i + 1
-    random_ring   the same on a ring in an order drawn anew for every step, alike on all workers
-    exponential   i receives from i - 1, i - 2, i - 4, ..., i - 2^k, 2^k < n (directed; T is a circulant, not symmetric)
-    uniform       everybody receives from everybody
+    random_ring   a ring whose order is shuffled in every step, in the same way on all workers
+    exponential   i receives from i - 1, i - 2, i - 4, ..., i - 2^k with 2^k < n; T is circulant but not symmetric
+    uniform       every worker receives from all others
 
-The consensus distance is the mean over i of ||x_i - mean x||. Without gradients its square falls, per step, by a
-*contraction* of at most
+The consensus distance is the mean of ||x_i - mean x|| over the workers. Without gradients, each step multiplies its
+square by at most this *contraction*:
 
-    fixed graphs     s^2, s the second largest singular value of T; |lambda_2|^2 where T is symmetric or a circulant
-    relabelled ones  (||T||_F^2 - 1) / (n - 1), the mean over all orders: E[T T'] is a scalar off the all-ones direction
+    fixed graphs      s^2, for the second largest singular value s of T; |lambda_2|^2 if T is symmetric or circulant
+    shuffled graphs   (||T||_F^2 - 1) / (n - 1) in expectation, as E[T T'] has one eigenvalue besides that of the mean
 
-    spectral gap     1 - |lambda_2| of T, or of E[T] where T is drawn
+The spectral gap is 1 - |lambda_2| of T, or of E[T] if T is random.
 
-Only numpy is used here. Draws depend on (seed, step) and nothing else: there is no state to save.
+Random draws depend only on the seed and the step, so there is no state to save.
 
-Source: the facts are derived; ring with weights 1/3 and random rings as in Lian et al. 2017 (arXiv 1705.09056) and
-Zhang et al. 2020 (arXiv 2002.01119); the exponential graph as it is known in the field, for pairs with the odd hops of
-facebookresearch/stochastic_gradient_push.
+Source: the formulas are derived here. The ring with weights 1/3 and the random ring follow Lian et al. 2017 (arXiv
+1705.09056) and Zhang et al. 2020 (arXiv 2002.01119). The exponential graph is standard; its pairwise variant uses the
+odd hops of facebookresearch/stochastic_gradient_push.
 """
 
 from __future__ import annotations
@@ -58,8 +60,12 @@ def ring_neighbors(order: Sequence[int]) -> NeighborLists:
     size = len(order)
     neighbors: list[tuple[int, ...]] = [()] * size
     for position, worker in enumerate(order):
-        sides = (order[position - 1], order[(position + 1) % size])
-        neighbors[worker] = tuple(dict.fromkeys(side for side in sides if side != worker))
+        left = order[position - 1]
+        right = order[(position + 1) % size]
+        if size == 2:
+            neighbors[worker] = (left,)
+        elif size > 2:
+            neighbors[worker] = (left, right)
     return tuple(neighbors)
 
 
@@ -70,6 +76,7 @@ def seeded_permutation(size: int, seed: int, step: int) -> tuple[int, ...]:
 
 def in_neighbors(graph: GossipGraphName, size: int, seed: int = 0, step: int = 0) -> NeighborLists:
     """Return the ranks each worker receives from. Only `random_ring` uses `seed` and `step`."""
+    neighbors = []
     match graph:
         case "ring":
             return ring_neighbors(range(size))
@@ -77,15 +84,23 @@ def in_neighbors(graph: GossipGraphName, size: int, seed: int = 0, step: int = 0
             return ring_neighbors(seeded_permutation(size, seed, step))
         case "exponential":
             hops = [1 << k for k in range((size - 1).bit_length())]
-            return tuple(tuple((worker - hop) % size for hop in hops) for worker in range(size))
+            for worker in range(size):
+                neighbors.append(tuple((worker - hop) % size for hop in hops))
+            return tuple(neighbors)
         case "uniform":
-            return tuple(tuple(other for other in range(size) if other != worker) for worker in range(size))
+            for worker in range(size):
+                neighbors.append(tuple(other for other in range(size) if other != worker))
+            return tuple(neighbors)
     raise UnknownNameError("mixing graph", graph, ("ring", "random_ring", "exponential", "uniform"))
 
 
 def out_neighbors(neighbors: NeighborLists) -> NeighborLists:
     """Return the ranks each worker sends to, in rank order, given the ranks each receives from."""
-    return tuple(tuple(i for i, peers in enumerate(neighbors) if worker in peers) for worker in range(len(neighbors)))
+    receivers: list[list[int]] = [[] for _ in neighbors]
+    for receiver, senders in enumerate(neighbors):
+        for sender in senders:
+            receivers[sender].append(receiver)
+    return tuple(tuple(ranks) for ranks in receivers)
 
 
 def mixing_matrix(neighbors: NeighborLists) -> MixingMatrix:
@@ -110,21 +125,29 @@ def bipartite_gossip_peers(graph: PairwiseGossipGraphName, size: int) -> Neighbo
         >>> bipartite_gossip_peers("exponential", 12)[0]
         (11, 1, 9, 3, 7, 5)
     """
-    if graph == "random":
-        return tuple(() if worker % 2 else tuple(range(1, size, 2)) for worker in range(size))
     hops = [1]
     if graph == "exponential":
         hops += [1 + (1 << k) for k in range(1, (size - 2).bit_length())]
-    neighbors = []
-    for worker in range(size):
-        sides = dict.fromkeys(side % size for hop in hops for side in (worker - hop, worker + hop))
-        neighbors.append(() if worker % 2 else tuple(side for side in sides if side % 2))
+
+    neighbors: list[tuple[int, ...]] = [()] * size
+    for worker in range(0, size, 2):
+        if graph == "random":
+            neighbors[worker] = tuple(range(1, size, 2))
+            continue
+        peers = []
+        for hop in hops:
+            for peer in ((worker - hop) % size, (worker + hop) % size):
+                is_passive = peer % 2 == 1
+                if is_passive and peer not in peers:
+                    peers.append(peer)
+        neighbors[worker] = tuple(peers)
     return tuple(neighbors)
 
 
 def sample_gossip_peer(candidates: Sequence[int], seed: int, worker: int, count: int) -> int:
     """Pick the peer for `worker`'s `count`-th gossip exchange, uniformly from `candidates` and reproducibly."""
-    return candidates[int(np.random.default_rng([_PARTNER_RNG_STREAM, seed, worker, count]).integers(len(candidates)))]
+    rng = np.random.default_rng([_PARTNER_RNG_STREAM, seed, worker, count])
+    return candidates[int(rng.integers(len(candidates)))]
 
 
 def random_matching(size: int, seed: int, step: int) -> tuple[tuple[int, int], ...]:
@@ -149,6 +172,7 @@ def expected_pairwise_mixing_matrix(graph: PairwiseGossipGraphName, size: int) -
     expected = np.eye(size)
     for worker in active:
         others = list(candidates[worker])
+        # Each pair is drawn with probability 1 / (active workers * candidates), and moves half of either model.
         weight = 0.5 / (len(active) * len(candidates[worker]))
         expected[worker, others] += weight
         expected[others, worker] += weight
@@ -164,7 +188,9 @@ def expected_pairwise_mixing_matrix(graph: PairwiseGossipGraphName, size: int) -
 def spectral_gap(matrix: MixingMatrix) -> float:
     """Return a symmetric matrix's spectral gap: 1 minus its second largest eigenvalue magnitude; 1 for one worker."""
     magnitudes = np.sort(np.abs(np.linalg.eigvalsh(matrix)))
-    return float(1 - magnitudes[-2]) if len(magnitudes) > 1 else 1.0
+    if len(magnitudes) <= 1:
+        return 1.0
+    return float(1 - magnitudes[-2])
 
 
 def second_eigenvalue_magnitude(graph: GossipGraphName, ranks: int) -> float:
@@ -175,13 +201,16 @@ def second_eigenvalue_magnitude(graph: GossipGraphName, ranks: int) -> float:
     column = np.zeros(ranks)
     peers = in_neighbors(graph, ranks)[0]
     column[[0, *peers]] = 1 / (len(peers) + 1)
-    return float(np.max(np.abs(np.fft.fft(column))[1:], initial=0.0))
+    magnitudes = np.abs(np.fft.fft(column))
+    return float(np.max(magnitudes[1:], initial=0.0))  # Entry 0 is the largest eigenvalue, which is 1.
 
 
 def shuffled_graph_consensus_rate(matrix: MixingMatrix) -> float:
     """Return the expected shrink factor of the squared distance between models under randomly permuted gossip."""
     size = len(matrix)
-    return max(0.0, float((np.sum(matrix**2) - 1) / (size - 1))) if size > 1 else 0.0
+    if size <= 1:
+        return 0.0
+    return max(0.0, float((np.sum(matrix**2) - 1) / (size - 1)))
 
 
 def graph_spectral_gap(*, graph: GossipGraphName, ranks: int) -> float:
@@ -191,11 +220,15 @@ def graph_spectral_gap(*, graph: GossipGraphName, ranks: int) -> float:
         >>> tuple(round(graph_spectral_gap(graph=graph, ranks=16), 4) for graph in ("ring", "exponential"))
         (0.0507, 0.4)
     """
-    if graph == "random_ring":
-        matrix = mixing_matrix(in_neighbors(graph, _check_graph_size(ranks)))
-        weight = (np.trace(matrix) - 1) / (ranks - 1) if ranks > 1 else 0.0  # its eigenvalue off the all-ones direction
-        return 1 - abs(float(weight))
-    return 1 - second_eigenvalue_magnitude(graph, _check_graph_size(ranks))
+    size = _check_graph_size(ranks)
+    if graph != "random_ring":
+        return 1 - second_eigenvalue_magnitude(graph, size)
+    if size == 1:
+        return 1.0
+    # Shuffling keeps the trace. E[T] has the eigenvalue 1 once, and its other n - 1 eigenvalues are equal.
+    matrix = mixing_matrix(in_neighbors(graph, size))
+    eigenvalue = (np.trace(matrix) - 1) / (size - 1)
+    return 1 - abs(float(eigenvalue))
 
 
 def squared_consensus_rate(*, graph: GossipGraphName | Literal["matching", "pair"], ranks: int) -> float:
@@ -218,7 +251,8 @@ def squared_consensus_rate(*, graph: GossipGraphName | Literal["matching", "pair
         case "matching":
             return shuffled_graph_consensus_rate(pairwise_mixing_matrix(random_matching(size, 0, 0), size))
         case "pair":
-            return shuffled_graph_consensus_rate(pairwise_mixing_matrix([(0, 1)] if size > 1 else [], size))
+            pairs = [(0, 1)] if size > 1 else []
+            return shuffled_graph_consensus_rate(pairwise_mixing_matrix(pairs, size))
         case _:
             return second_eigenvalue_magnitude(graph, size) ** 2
 
@@ -227,7 +261,10 @@ def describe_consensus_speed(graph: GossipGraphName, size: int) -> str:
     """Describe for the user how quickly gossip on `graph` makes the models of `size` workers agree."""
     contraction = squared_consensus_rate(graph=graph, ranks=size)
     qualifier = "on average" if graph == "random_ring" else "at most"
-    rounds = "1 step" if contraction < 1e-12 else f"{math.log(0.01) / math.log(contraction):.1f} steps"
+    if contraction < 1e-12:
+        rounds = "1 step"
+    else:
+        rounds = f"{math.log(0.01) / math.log(contraction):.1f} steps"
     return (
         f"spectral gap {graph_spectral_gap(graph=graph, ranks=size):.4g} for {size} replica group(s) on {graph}: "
         f"a step leaves {qualifier} {contraction:.4g} of the squared consensus distance; 1% remains after {rounds}"

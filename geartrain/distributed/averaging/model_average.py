@@ -7,9 +7,9 @@
 The snapshot has its own buffers, so training can continue during the all-reduce. Local-update strategies differ in when
 they start and wait for an average, and how they apply it, with w = `local_weight`:
 
-    replace       x_i <- x_avg
-    blend         x_i <- w * x_i + (1 - w) * x_avg
-    apply_delta   x_i <- x_i + (1 - w) * (x_avg - s_i)      keeps the steps taken since the snapshot
+    copy_to_model      x_i <- x_avg
+    blend_into_model   x_i <- w * x_i + (1 - w) * x_avg
+    apply_delta        x_i <- x_i + (1 - w) * (x_avg - s_i)      keeps the steps taken since the snapshot
 
 Only trainable parameters are averaged. Batch-norm statistics and other buffers stay local to each worker, and so does
 the optimizer's state.
@@ -35,19 +35,37 @@ _FULL_PRECISION_DTYPES = (torch.float32, torch.float64)
 """Dtypes precise enough to sum the averaging weights, which must be renormalized after a worker fails."""
 
 
+def _gradient_or_zeros(parameter: nn.Parameter) -> Tensor:
+    if parameter.grad is None:
+        return torch.zeros_like(parameter)
+    return parameter.grad
+
+
 class FlatModel:
     """Copies trainable parameters to and from one flat tensor per dtype, device and optimizer group."""
 
     def __init__(self, model: nn.Module, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
-        group_of = {id(p): index for index, group in enumerate(optimizer.param_groups) for p in group["params"]}
+        param_group_of: dict[nn.Parameter, int] = {}
+        for index, param_group in enumerate(optimizer.param_groups):
+            for parameter in param_group["params"]:
+                param_group_of[parameter] = index
+
+        # Splitting by optimizer group gives each flat tensor a single learning rate.
         parameters = trainable_parameters(model)
-        keys = [(p.dtype, p.device, group_of.get(id(p))) for p in parameters]
-        index_groups = assign_buckets([p.nbytes for p in parameters], keys, None)
-        self._groups = [([parameters[index] for index in indices], keys[indices[0]][2]) for indices in index_groups]
+        keys = [(p.dtype, p.device, param_group_of.get(p)) for p in parameters]
+        self._groups: list[list[nn.Parameter]] = []
+        self._param_group_indices: list[int | None] = []
+        for indices in assign_buckets([p.nbytes for p in parameters], keys, None):
+            group = [parameters[index] for index in indices]
+            self._groups.append(group)
+            self._param_group_indices.append(param_group_of.get(group[0]))
 
     def _flatten(self, get_tensor: Callable[[nn.Parameter], Tensor]) -> list[Tensor]:
-        return [torch.cat([get_tensor(parameter).reshape(-1) for parameter in params]) for params, _ in self._groups]
+        flats = []
+        for group in self._groups:
+            flats.append(torch.cat([get_tensor(parameter).reshape(-1) for parameter in group]))
+        return flats
 
     @torch.no_grad()
     def values(self) -> list[Tensor]:
@@ -57,19 +75,25 @@ class FlatModel:
     @torch.no_grad()
     def gradients(self) -> list[Tensor]:
         """Return flat copies of the current gradients, with zeros for missing ones."""
-        return self._flatten(lambda p: torch.zeros_like(p) if p.grad is None else p.grad)
+        return self._flatten(_gradient_or_zeros)
 
     @torch.no_grad()
     def set_parameters(self, flats: list[Tensor]) -> None:
         """Copy `flats` into the model's parameters."""
-        for (params, _), flat in zip(self._groups, flats, strict=True):
-            for parameter, values in zip(params, flat.split([p.numel() for p in params]), strict=True):
+        for group, flat in zip(self._groups, flats, strict=True):
+            parts = flat.split([parameter.numel() for parameter in group])
+            for parameter, values in zip(group, parts, strict=True):
                 parameter.copy_(values.view(parameter.shape))
 
     def learning_rates(self) -> list[float]:
-        """The learning rate of each flat tensor; 0 where the optimizer does not train it."""
-        groups = self._optimizer.param_groups
-        return [0.0 if index is None else float(groups[index]["lr"]) for _, index in self._groups]
+        """Return the learning rate of each flat tensor, or 0 if the optimizer does not train it."""
+        rates = []
+        for index in self._param_group_indices:
+            if index is None:
+                rates.append(0.0)
+            else:
+                rates.append(float(self._optimizer.param_groups[index]["lr"]))
+        return rates
 
 
 @dataclass(frozen=True, eq=False)
@@ -98,7 +122,9 @@ class FlatTensors:
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self._groups: list[_FlatParameterGroup] = []
-        for indices in assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], None):
+        sizes = [parameter.nbytes for parameter in parameters]
+        kinds = [(parameter.dtype, parameter.device) for parameter in parameters]
+        for indices in assign_buckets(sizes, kinds, None):
             group = tuple(parameters[index] for index in indices)
             flat = torch.zeros(sum(p.numel() for p in group), dtype=group[0].dtype, device=group[0].device)
             self._groups.append(_FlatParameterGroup(group, flat))
@@ -146,7 +172,9 @@ class FlatTensors:
 
     def param_views(self, flats: Sequence[Tensor] | None = None) -> Iterator[tuple[nn.Parameter, Tensor]]:
         """Yield each parameter with its view of `flats`, which defaults to this object's buffers."""
-        for flat_group, flat in zip(self._groups, self.flats if flats is None else flats, strict=True):
+        if flats is None:
+            flats = self.flats
+        for flat_group, flat in zip(self._groups, flats, strict=True):
             yield from flat_group.param_views(flat)
 
 
@@ -166,8 +194,12 @@ class FlatAllReduce(FlatTensors):
         self._ctx = ctx
         self.members = ElasticGroup(ctx)
         self._works: list[dist.Work] = []
-        self._weight, self._repack = 0.0, self.pack_parameters
-        self._weight_buffer: tuple[_FlatParameterGroup | None, Tensor] | None = None
+        self._weight = 0.0
+        self._repack: Callable[[], None] = self.pack_parameters
+        # After a worker is lost, the last element of `_weight_buffer` sums the weights. The elements before it
+        # belong to `_weight_carrier`, if there is one.
+        self._weight_buffer: Tensor | None = None
+        self._weight_carrier: _FlatParameterGroup | None = None
 
     @torch.no_grad()
     def start(self, weight: float, repack: Callable[[], None]) -> None:
@@ -188,17 +220,19 @@ class FlatAllReduce(FlatTensors):
         After a worker has failed, the averaging weights no longer add up to 1, so they are summed too in order to
         rescale the result.
         """
-        weight_handled = self.members.has_all_workers
+        must_send_weight = not self.members.has_all_workers
         for flat_group in self._groups:
             flat = flat_group.flat.mul_(self._weight)
-            if not weight_handled and flat.dtype in _FULL_PRECISION_DTYPES:
-                self._weight_buffer = (flat_group, torch.cat([flat, flat.new_full((1,), self._weight)]))
-                weight_handled = True
-                flat = self._weight_buffer[1]
+            # Appending the weight to a buffer saves an all-reduce.
+            if must_send_weight and flat.dtype in _FULL_PRECISION_DTYPES:
+                flat = torch.cat([flat, flat.new_full((1,), self._weight)])
+                self._weight_buffer = flat
+                self._weight_carrier = flat_group
+                must_send_weight = False
             self._start_all_reduce(flat)
-        if not weight_handled:
-            self._weight_buffer = None, torch.full((1,), self._weight, device=self._groups[0].flat.device)
-            self._start_all_reduce(self._weight_buffer[1])
+        if must_send_weight:
+            self._weight_buffer = torch.full((1,), self._weight, device=self._groups[0].flat.device)
+            self._start_all_reduce(self._weight_buffer)
 
     def _start_all_reduce(self, tensor: Tensor) -> None:
         work = dist.all_reduce(tensor, group=self.members.group, async_op=True)
@@ -213,17 +247,17 @@ class FlatAllReduce(FlatTensors):
         self.members.run_with_retry(self._wait_for_all_reduces)
         if self._weight_buffer is None:
             return
-        carrier, flat = self._weight_buffer
-        if carrier is not None:
-            carrier.flat.copy_(flat[:-1])
+        if self._weight_carrier is not None:
+            self._weight_carrier.flat.copy_(self._weight_buffer[:-1])
         for flat_group in self._groups:
-            flat_group.flat.div_(flat[-1])
+            flat_group.flat.div_(self._weight_buffer[-1])
 
     def _wait_for_all_reduces(self) -> None:
         """Wait for the all-reduces, restarting them first if the last attempt failed."""
         if not self._works:
             self._repack()
             self._launch_all_reduces()
+        # Clear the list before waiting, so that a failure leaves it empty and the retry starts over.
         works = self._works.copy()
         self._works.clear()
         for work in works:
@@ -251,7 +285,9 @@ class ModelAverage:
 
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter], *, keep_sent: bool = False) -> None:
         self._all_reduce = FlatAllReduce(ctx, parameters)
-        self._sent = [torch.zeros_like(flat) for flat in self._all_reduce.flats] if keep_sent else []
+        self._snapshot: list[Tensor] = []
+        if keep_sent:
+            self._snapshot = [torch.zeros_like(flat) for flat in self._all_reduce.flats]
         self._weight_sum = 0.0
         self._num_steps = 0
         self._weight = 0.0
@@ -291,8 +327,9 @@ class ModelAverage:
 
     def _pack_parameters(self) -> None:
         self._all_reduce.pack_parameters()
-        for sent, flat in zip(self._sent, self._all_reduce.flats, strict=bool(self._sent)):
-            sent.copy_(flat)
+        if self._snapshot:
+            for snapshot, flat in zip(self._snapshot, self._all_reduce.flats, strict=True):
+                snapshot.copy_(flat)
 
     def wait(self) -> None:
         """Block until the all-reduce completes. `in_flight` stays true until it is applied or dropped."""
@@ -322,8 +359,8 @@ class ModelAverage:
         Adds `(1 - local_weight) * (average - snapshot)` to the parameters, where `snapshot` is the model that this
         worker sent. With a single worker, the model stays bitwise unchanged.
         """
-        for flat, sent in zip(self._all_reduce.flats, self._sent, strict=True):
-            flat.sub_(sent)
+        for flat, snapshot in zip(self._all_reduce.flats, self._snapshot, strict=True):
+            flat.sub_(snapshot)
         for parameter, view in self._all_reduce.param_views():
             parameter.add_(view, alpha=1.0 - local_weight)
         self.in_flight = False
@@ -331,24 +368,32 @@ class ModelAverage:
     def state_dict(self) -> dict[str, Any]:
         """Return checkpoint state: this worker's averaging weight and, after waiting for it, any unapplied average."""
         self._all_reduce.wait()
-        return {
-            "workers": self._num_workers,
-            "shares": self._weight_sum,
-            "counted": self._num_steps,
-            "share": self._weight,
-            "average": self._all_reduce.flats if self.in_flight else None,
-            "sent": self._sent if self.in_flight else None,
+        state: dict[str, Any] = {
+            "num_workers": self._num_workers,
+            "weight_sum": self._weight_sum,
+            "num_steps": self._num_steps,
+            "weight": self._weight,
+            "average": None,
+            "snapshot": None,
         }
+        if self.in_flight:
+            state["average"] = self._all_reduce.flats
+            state["snapshot"] = self._snapshot
+        return state
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._weight_sum = state["shares"]
-        self._num_steps = state["counted"]
-        self._weight = state["share"]
-        if state["workers"] != self._num_workers:  # The saved weights would no longer sum to 1.
-            self._weight_sum, self._num_steps, self._weight = 0.0, 0, 1 / self._num_workers
+        if state["num_workers"] == self._num_workers:
+            self._weight_sum = state["weight_sum"]
+            self._num_steps = state["num_steps"]
+            self._weight = state["weight"]
+        else:  # The saved weights would no longer sum to 1.
+            self._weight_sum = 0.0
+            self._num_steps = 0
+            self._weight = 1 / self._num_workers
+
         self.in_flight = state["average"] is not None
         if self.in_flight:
-            for name, flats in (("average", self._all_reduce.flats), ("sent", self._sent)):
-                for flat, saved in zip(flats, state[name], strict=True):
-                    flat.copy_(saved)
+            self._all_reduce.copy_from(state["average"])
+            for snapshot, saved in zip(self._snapshot, state["snapshot"], strict=True):
+                snapshot.copy_(saved)

@@ -27,7 +27,23 @@ def group_ranks_by_node(nodes: Sequence[int]) -> list[list[int]]:
         >>> group_ranks_by_node([0, 0, 0, 1])
         [[0, 1, 2], [3]]
     """
-    return [[rank for rank, node in enumerate(nodes) if node == node_id] for node_id in sorted({*nodes})]
+    ranks_by_node: dict[int, list[int]] = {}
+    for rank, node in enumerate(nodes):
+        ranks_by_node.setdefault(node, []).append(rank)
+    return [ranks_by_node[node] for node in sorted(ranks_by_node)]
+
+
+def create_node_groups(ctx: Context) -> dist.ProcessGroup | None:
+    """Create a process group of each node's workers, and return this rank's, or None on a service rank.
+
+    All ranks must call this at the same point, because each takes part in creating every group.
+    """
+    local_group = None
+    for workers in group_ranks_by_node(ctx.nodes[: ctx.num_workers]):
+        group = ctx.group(workers)
+        if group is not None:
+            local_group = group
+    return local_group
 
 
 def rotate_node_leaders(ranks_by_node: Sequence[Sequence[int]]) -> list[list[int]]:
@@ -37,7 +53,11 @@ def rotate_node_leaders(ranks_by_node: Sequence[Sequence[int]]) -> list[list[int
         >>> rotate_node_leaders([[0, 1, 2], [3]])
         [[0, 3], [1, 3], [2, 3]]
     """
-    return [[workers[turn % len(workers)] for workers in ranks_by_node] for turn in range(max(map(len, ranks_by_node)))]
+    num_rounds = max(len(workers) for workers in ranks_by_node)
+    rounds = []
+    for round_index in range(num_rounds):
+        rounds.append([workers[round_index % len(workers)] for workers in ranks_by_node])
+    return rounds
 
 
 def intra_node_collective_cost(
@@ -77,14 +97,15 @@ def node_average_cost(placement: Placement, workload: Workload) -> NodeAverageCo
     ranks_by_node = group_ranks_by_node(placement.nodes[: placement.num_workers])
     size = workload.element_size
     if len(ranks_by_node) == 1:
-        return NodeAverageCost(1, 0.0, 0.0, [Traffic()] * placement.num_workers)
+        no_traffic = [Traffic()] * placement.num_workers
+        return NodeAverageCost(num_nodes=1, inter_node_time=0.0, broadcast_time=0.0, sent=no_traffic)
     broadcast_time, broadcast_traffic = intra_node_collective_cost(
         placement, "broadcast", workload.num_parameters, workload
     )
     sent = [Traffic()] * placement.num_workers
     inter_node_time = 0.0
     rounds = rotate_node_leaders(ranks_by_node)
-    for turn, leaders in enumerate(rounds):
+    for round_index, leaders in enumerate(rounds):
         seconds, rank_traffic = native_collective_cost(
             placement, "all_reduce", workload.gradient_bytes, size, ranks=leaders
         )
@@ -92,11 +113,15 @@ def node_average_cost(placement: Placement, workload: Workload) -> NodeAverageCo
         for rank, traffic in zip(leaders, rank_traffic, strict=True):
             sent[rank] += traffic
         for workers in ranks_by_node:
-            for k, rank in enumerate(workers):
-                # Rotate so that the leader is the root.
-                sent[rank] += broadcast_traffic[workers[(k - turn) % len(workers)]]
+            for local_rank, rank in enumerate(workers):
+                # `broadcast_traffic` has the node's first rank as its root, but here the root is this round's leader.
+                position = (local_rank - round_index) % len(workers)
+                sent[rank] += broadcast_traffic[workers[position]]
     return NodeAverageCost(
-        len(ranks_by_node), inter_node_time, broadcast_time, [traffic.amortized(len(rounds)) for traffic in sent]
+        num_nodes=len(ranks_by_node),
+        inter_node_time=inter_node_time,
+        broadcast_time=broadcast_time,
+        sent=[traffic.amortized(len(rounds)) for traffic in sent],
     )
 
 
@@ -123,22 +148,23 @@ class NodeAverage:
     def __init__(self, ctx: Context, parameters: Sequence[nn.Parameter]) -> None:
         self._nodes = list(ctx.nodes[: ctx.num_workers])
         ranks_by_node = group_ranks_by_node(self._nodes)
-        local_ranks = next(workers for workers in ranks_by_node if ctx.rank in workers)
         self.num_nodes = len(ranks_by_node)
-        self.node_weight = len(local_ranks) / ctx.num_workers
-        self._local_size = len(local_ranks)
-        self.local_group = next(
-            group for group in [ctx.group(workers) for workers in ranks_by_node] if group is not None
-        )
+        local_group = create_node_groups(ctx)
+        assert local_group is not None, "every worker is on a node"
+        self.local_group = local_group
+        self._local_size = local_group.size()
+        self.node_weight = self._local_size / ctx.num_workers
+        # An entry is None unless this worker leads its node in that round.
         self._leader_groups = [ctx.group(leaders) for leaders in rotate_node_leaders(ranks_by_node)]
         self._flat = FlatTensors(parameters)
-        self._works = list[dist.Work]()
-        self._turn = 0
+        self._works: list[dist.Work] = []
+        self._round = 0
         self.in_flight = False
 
     def start(self) -> None:
         """Start averaging a snapshot of the current models."""
-        self.in_flight, group = True, self._leader_groups[self._turn]
+        self.in_flight = True
+        group = self._leader_groups[self._round]
         if group is not None:
             self._flat.pack_parameters()
             flats = [flat.mul_(self.node_weight) for flat in self._flat.flats]
@@ -153,9 +179,9 @@ class NodeAverage:
     def merge(self, local_weight: float) -> None:
         """Wait for the average and blend it into the model. `local_weight=0` replaces the model."""
         self.wait()
-        is_leader = self._leader_groups[self._turn] is not None
-        turn = self._turn
-        self._turn = (turn + 1) % len(self._leader_groups)
+        is_leader = self._leader_groups[self._round] is not None
+        leader = self._round % self._local_size
+        self._round = (self._round + 1) % len(self._leader_groups)
         self.in_flight = False
         if is_leader:
             for parameter, average in self._flat.param_views():
@@ -165,7 +191,7 @@ class NodeAverage:
         if is_leader:
             self._flat.pack_parameters()
         for flat in self._flat.flats:
-            dist.broadcast(flat, group=self.local_group, group_src=turn % self._local_size)
+            dist.broadcast(flat, group=self.local_group, group_src=leader)
         if not is_leader:
             self._flat.unpack_parameters()
 
@@ -178,14 +204,15 @@ class NodeAverage:
     def state_dict(self) -> dict[str, Any]:
         """Return checkpoint state: which worker leads each node next and, after waiting, any unmerged model average."""
         self.wait()
-        return {"nodes": self._nodes, "turn": self._turn, "average": self._flat.flats if self.in_flight else None}
+        average = self._flat.flats if self.in_flight else None
+        return {"nodes": self._nodes, "round": self._round, "average": average}
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
         """Restore the state. Return False, restoring nothing, if the rank-to-node mapping has changed."""
         if state["nodes"] != self._nodes:
             return False
-        self._turn = state["turn"]
+        self._round = state["round"]
         self.in_flight = state["average"] is not None
-        for flat, saved in zip(self._flat.flats, state["average"] or (), strict=self.in_flight):
-            flat.copy_(saved)
+        if self.in_flight:
+            self._flat.copy_from(state["average"])
         return True

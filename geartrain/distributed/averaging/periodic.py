@@ -56,12 +56,13 @@ class ModelAveraging(Strategy):
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         batch_sizes = self.local_batch_sizes(workload, placement, batch, compute_model)
+        compute = cost_terms.slowest_worker_compute(
+            workload, placement, batch, compute_model, buckets=False, batch_sizes=batch_sizes
+        )
         return cost_terms.periodic_averaging_cost(
             workload,
             placement,
-            cost_terms.slowest_worker_compute(
-                workload, placement, batch, compute_model, buckets=False, batch_sizes=batch_sizes
-            ),
+            compute,
             compute_model,
             period=self.period,
             hidden_steps=self.steps_overlapping_average,

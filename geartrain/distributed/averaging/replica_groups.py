@@ -12,12 +12,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from itertools import groupby
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.distributed.averaging.node_groups import group_ranks_by_node
 from geartrain.distributed.collectives.surviving_ranks import average_over_survivors
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.placement import Placement
@@ -35,11 +35,9 @@ def assign_replica_groups(nodes: Sequence[int], *, hierarchical: bool) -> tuple[
         >>> assign_replica_groups([0, 0, 1], hierarchical=True)
         ((0, 1), (2,))
     """
-    ranks = range(len(nodes))
-    if not hierarchical:
-        return tuple((rank,) for rank in ranks)
-    ordered = sorted(ranks, key=lambda rank: (nodes[rank], rank))
-    return tuple(tuple(members) for _, members in groupby(ordered, key=lambda rank: nodes[rank]))
+    if hierarchical:
+        return tuple(tuple(ranks) for ranks in group_ranks_by_node(nodes))
+    return tuple((rank,) for rank in range(len(nodes)))
 
 
 class ReplicaGroup:
@@ -60,14 +58,19 @@ class ReplicaGroup:
     def __init__(self, ctx: Context, *, hierarchical: bool) -> None:
         groups = assign_replica_groups(ctx.nodes[: ctx.num_workers], hierarchical=hierarchical)
         self.count = len(groups)
-        self.index = next(number for number, members in enumerate(groups) if ctx.rank in members)
+        for index, members in enumerate(groups):
+            if ctx.rank in members:
+                self.index = index
         self.leader_ranks = [members[0] for members in groups]
         self.is_leader = self.leader_ranks[self.index] == ctx.rank
         self.leaders = ctx.group(self.leader_ranks)
         self.members: dist.ProcessGroup | None = None
+        # Every worker takes part in creating every group, but gets back only its own.
         for members in groups:
-            group = ctx.group(members) if len(members) > 1 else None
-            self.members = group or self.members
+            if len(members) > 1:
+                group = ctx.group(members)
+                if group is not None:
+                    self.members = group
 
     def reweight_batch(self, batch: Batch) -> Batch:
         """Scale the loss weight of `batch` so that averaging over replica groups gives the global-batch gradient."""

@@ -30,7 +30,7 @@ from geartrain.training.core.context import Context
 class GatherSum(Exchange):
     """All-gathers each bucket's packed payload, then decodes and sums the payloads in rank order.
 
-    Costs (W - 1) times the payload in W - 1 messages by a ring, and decoding W payloads.
+    With a ring, each of the W workers sends W - 1 messages of the payload's size. Each then decodes W payloads.
     """
 
     name: ClassVar[str] = "gather_sum"
@@ -54,13 +54,18 @@ class GatherSum(Exchange):
         def add_next() -> None:
             codec.add(Payload(unpack_bytes(row, payload.sent), payload.shared), spec, out)
 
+        pack_time = estimate_time(record_op_costs(lambda: pack_bytes(payload.sent), "pack", payload))
+        first_time = estimate_time(record_op_costs(decode_first, "unpack and decode", payload))
+        add_time = estimate_time(record_op_costs(add_next, "unpack and add", payload))
+        buffer_bytes = workers * buffer.nbytes
+        if len(payload.sent) > 1:  # A single tensor is packed without a copy.
+            buffer_bytes += buffer.nbytes
         return ExchangeCost(
-            pack_time=estimate_time(record_op_costs(lambda: pack_bytes(payload.sent), "pack", payload)),
+            pack_time=pack_time,
             comm_time=seconds,
-            decode_time=estimate_time(record_op_costs(decode_first, "unpack and decode", payload))
-            + (workers - 1) * estimate_time(record_op_costs(add_next, "unpack and add", payload)),
+            decode_time=first_time + (workers - 1) * add_time,
             sent=sent,
-            buffer_bytes=(workers + (len(payload.sent) > 1)) * buffer.nbytes,
+            buffer_bytes=buffer_bytes,
         )
 
 
@@ -94,6 +99,7 @@ class _PendingAllGather(PendingExchange):
         like = self._payload.sent
         shared = self._payload.shared
         with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "decode"):
+            # Every worker sums in rank order, so that all get a bitwise identical result.
             for rank, row in enumerate(self._gathered.chunk(self._ctx.num_workers)):
                 received = Payload(unpack_bytes(row, like), shared)
                 if rank == 0:

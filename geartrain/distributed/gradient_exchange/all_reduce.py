@@ -40,12 +40,16 @@ class AllReduce(Exchange):
     def cost(
         self, payload: Payload, codec: Codec, spec: BucketSpec, placement: Placement, estimate_time: ComputeTimeFn
     ) -> ExchangeCost:
-        parts = [native_collective_cost(placement, "all_reduce", t.nbytes, t.element_size()) for t in payload.sent]
+        times = []
+        traffic = []
+        for tensor in payload.sent:
+            seconds, sent = native_collective_cost(placement, "all_reduce", tensor.nbytes, tensor.element_size())
+            times.append(seconds)
+            traffic.append(sent)
         out = torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
+        decode_ops = record_op_costs(lambda: codec.decode(payload, spec, out), "decode", payload)
         return ExchangeCost(
-            comm_time=sum(seconds for seconds, _ in parts),
-            decode_time=estimate_time(record_op_costs(lambda: codec.decode(payload, spec, out), "decode", payload)),
-            sent=sum_traffic_by_rank([sent for _, sent in parts]),
+            comm_time=sum(times), decode_time=estimate_time(decode_ops), sent=sum_traffic_by_rank(traffic)
         )
 
 

@@ -47,6 +47,7 @@ def bucket_specs(layouts: Sequence[BucketLayout]) -> list[BucketSpec]:
 def same_seed_generator(ctx: Context) -> torch.Generator:
     """Return a generator seeded identically on all workers."""
     device = "cpu" if ctx.device.type == "meta" else ctx.device
+    # The rank -1 belongs to no worker, so this stream differs from every worker's own.
     return torch.Generator(device).manual_seed(derive_seed(ctx.seed, -1, _CODEC_RNG_NAME))
 
 
@@ -88,7 +89,7 @@ class CompressedGradReducer(BucketExchange):
         self._on_close = on_close
         self._channel = exchange.open(ctx, overlap=overlap)
         self._generators = CodecRandomGenerators(ctx.rng(_CODEC_RNG_NAME), same_seed_generator(ctx))
-        self._states: list[CodecState] = [codec.init_state(flat) for flat in specs]
+        self._states: list[CodecState] = [codec.init_state(spec) for spec in specs]
         self._buckets: list[_InFlightBucket] = []
 
     @torch.no_grad()
@@ -100,7 +101,7 @@ class CompressedGradReducer(BucketExchange):
         self._buckets.append(bucket)
         if not flat.numel():
             return
-        with self._ctx.trace.span("compress"), cache_op_costs(self, "agree", index):
+        with self._ctx.trace.span("compress"), cache_op_costs(self, "scales", index):
             bucket.scales = codec.local_quantization_scales(flat, self._specs[index], self._states[index])
         if bucket.scales is None:
             self._encode_and_send(bucket)
@@ -109,7 +110,7 @@ class CompressedGradReducer(BucketExchange):
 
     def _encode_and_send(self, bucket: _InFlightBucket) -> None:
         index = bucket.index
-        spec = self._specs[bucket.index]
+        spec = self._specs[index]
         with self._ctx.trace.span("compress"), cache_op_costs(self, "encode", index):
             payload, self._states[index] = self._codec.encode(
                 bucket.out, spec, self._states[index], self._generators, bucket.scales
@@ -119,6 +120,7 @@ class CompressedGradReducer(BucketExchange):
     @torch.no_grad()
     def wait(self) -> None:
         """Block until every started bucket holds the global gradient."""
+        # Start all remaining exchanges before waiting for any, so that they overlap with decoding.
         for bucket in self._buckets:
             if bucket.scales_work is not None:
                 bucket.scales_work.wait()
@@ -132,8 +134,10 @@ class CompressedGradReducer(BucketExchange):
         pending.wait(bucket.out)
         codec = self._codec
         index = bucket.index
-        undelivered = pending.undelivered() if codec.keeps_residual else None
-        with self._ctx.trace.span("decompress"), cache_op_costs(self, "conclude", index):
+        undelivered = None
+        if codec.keeps_residual:
+            undelivered = pending.undelivered()
+        with self._ctx.trace.span("decompress"), cache_op_costs(self, "finalize", index):
             codec.finalize(bucket.out)
             if undelivered is not None:
                 self._states[index] = codec.add_unsent_to_residual(undelivered, self._specs[index], self._states[index])
@@ -216,12 +220,13 @@ def estimate_bucket_cost(
             placement, "all_reduce", profile.scales.nbytes, profile.scales.element_size()
         )
         sent = sum_traffic_by_rank([cost.sent, scale_traffic])
+    postprocessing_time = estimate_time(profile.postprocessing_op_costs(cost.may_drop_values))
     return BucketCost(
         scale_time=scale_time,
         scale_comm_time=scale_comm_time,
         encode_time=estimate_time(profile.encode_ops) + cost.pack_time,
         comm_time=cost.comm_time,
-        decode_time=cost.decode_time + estimate_time(profile.postprocessing_op_costs(cost.may_drop_values)),
+        decode_time=cost.decode_time + postprocessing_time,
         sent=sent,
         residual_bytes=codec.state_bytes(spec),
         buffer_bytes=profile.buffer_bytes + cost.buffer_bytes,
@@ -252,13 +257,12 @@ class _CodecCostProfile:
             self.encode_ops = record_op_costs(self._encode)
         with decoding:
             codec.decode(self.payload, spec, self._x)
+        # Only the payload is still allocated after encoding.
         self.buffer_bytes = encoding.live_bytes
         self.scratch_bytes = max(encoding.peak_bytes - encoding.live_bytes, decoding.peak_bytes)
-        self.scale_ops = (
-            record_op_costs(lambda: codec.local_quantization_scales(self._x, spec, self._state))
-            if self.scales is not None
-            else ()
-        )
+        self.scale_ops: tuple[OpCost, ...] = ()
+        if self.scales is not None:
+            self.scale_ops = record_op_costs(lambda: codec.local_quantization_scales(self._x, spec, self._state))
 
     def _encode(self) -> None:
         generators = CodecRandomGenerators(torch.Generator(), torch.Generator())
@@ -275,7 +279,7 @@ class _CodecCostProfile:
             if may_drop_values and self._codec.keeps_residual:
                 self._codec.add_unsent_to_residual(self.payload, self._spec, self._state)
 
-        return record_op_costs(finalize, "conclude", self.payload, may_drop_values)
+        return record_op_costs(finalize, "finalize", self.payload, may_drop_values)
 
 
 _profile_cache: LRUCache[_CodecCostProfile] = LRUCache(512)

@@ -53,21 +53,20 @@ CodecName = Literal[
     "none", "fp16", "bf16", "top_k", "random_k", "qsgd", "terngrad", "terngrad_shared", "sign", "scaled_sign"
 ]
 
-CODECS: dict[str, Codec] = {
-    codec.name: codec
-    for codec in (
-        Dense(),
-        Cast(dtype=torch.float16),
-        Cast(dtype=torch.bfloat16),
-        TopKCodec(),
-        RandomK(),
-        QSGDCodec(),
-        TernGradCodec(),
-        SharedTernGradCodec(),
-        Sign(),
-        ScaledSign(),
-    )
-}
+_DEFAULT_CODECS = (
+    Dense(),
+    Cast(dtype=torch.float16),
+    Cast(dtype=torch.bfloat16),
+    TopKCodec(),
+    RandomK(),
+    QSGDCodec(),
+    TernGradCodec(),
+    SharedTernGradCodec(),
+    Sign(),
+    ScaledSign(),
+)
+
+CODECS: dict[str, Codec] = {codec.name: codec for codec in _DEFAULT_CODECS}
 """All codecs by name, with default options."""
 
 EXCHANGES: dict[str, Exchange] = {exchange.name: exchange for exchange in (AllReduce(), GatherSum(), GTopKTree())}
@@ -81,12 +80,12 @@ _PAYLOAD_DESCRIPTIONS: dict[PayloadAggregation, str] = {
 _EXCHANGE_DESCRIPTIONS = {
     "all_reduce": "sums the payloads",
     "gather_sum": "all-gathers the payloads",
-    "gtopk_tree": "merges (value, place) pairs",
+    "gtopk_tree": "merges (value, index) pairs",
 }
 # Codecs whose compression error is smaller than their input, so the residual stays bounded.
 _ERROR_FEEDBACK_CODECS = ("fp16", "bf16", "top_k", "random_k", "scaled_sign")
 _ERROR_FEEDBACK_UNSUPPORTED_REASONS = {
-    "none": "leaves nothing out",
+    "none": "is lossless",
     "sign": "sends only signs, so the compression error is undefined",
 }
 
@@ -151,9 +150,7 @@ class CompressionConfig:
             )
 
     def codec_with_error_feedback(self, momentum: float) -> Codec:
-        """Return the codec with the configured error feedback or momentum correction. Only the latter uses
-        `momentum`.
-        """
+        """Return the codec, wrapped in the configured feedback. Only momentum correction uses `momentum`."""
         if self.feedback == "error_feedback":
             return ErrorFeedback(inner=self.codec)
         if self.feedback == "momentum_correction":
@@ -169,9 +166,10 @@ class CompressionConfig:
         closed.
         """
         cleanup = ExitStack()
-        codec = self.codec_with_error_feedback(
-            _extract_optimizer_momentum(optimizer, cleanup) if self.feedback == "momentum_correction" else 0.0
-        )
+        momentum = 0.0
+        if self.feedback == "momentum_correction":
+            momentum = _extract_optimizer_momentum(optimizer, cleanup)
+        codec = self.codec_with_error_feedback(momentum)
         return CompressedGradReducer(
             ctx, codec, self.exchange, bucket_specs(layouts), overlap=self.overlap, on_close=cleanup.close
         )
@@ -180,8 +178,10 @@ class CompressionConfig:
 def _extract_optimizer_momentum(optimizer: Optimizer, cleanup: ExitStack) -> float:
     """Return the SGD momentum for the codec to apply, and disable it in the optimizer until `cleanup` closes."""
     momenta = {float(group.get("momentum") or 0.0) for group in optimizer.param_groups}
-    plain = all(not group.get("nesterov") and not group.get("dampening") for group in optimizer.param_groups)
-    if not isinstance(optimizer, SGD) or len(momenta) != 1 or not plain or not 0 < min(momenta) < 1:
+    momentum = min(momenta)
+    has_one_momentum = len(momenta) == 1 and 0 < momentum < 1
+    is_momentum_variant = any(group.get("nesterov") or group.get("dampening") for group in optimizer.param_groups)
+    if not isinstance(optimizer, SGD) or not has_one_momentum or is_momentum_variant:
         raise IncompatibleComponents(
             "momentum correction applies the optimizer's momentum before compression, "
             f"which is not possible with this optimizer ({type(optimizer).__name__}).\n"
@@ -190,7 +190,7 @@ def _extract_optimizer_momentum(optimizer: Optimizer, cleanup: ExitStack) -> flo
     for group in optimizer.param_groups:
         cleanup.callback(group.update, momentum=group["momentum"])
         group["momentum"] = 0.0
-    return min(momenta)
+    return momentum
 
 
 class CompressedStrategy(Strategy):
@@ -228,25 +228,26 @@ class CompressedStrategy(Strategy):
         """Estimate the cost of one step, bucket by bucket."""
         config = self.compression
         config.check_sum_overflow(placement.num_workers)
-        codec = config.codec_with_error_feedback(0.0)
+        codec = config.codec_with_error_feedback(momentum=0.0)  # The cost does not depend on the momentum.
 
-        def bucket(shapes: tuple[torch.Size, ...], dtype: torch.dtype, estimate_time: ComputeTimeFn) -> BucketCost:
+        def bucket_cost(shapes: tuple[torch.Size, ...], dtype: torch.dtype, estimate_time: ComputeTimeFn) -> BucketCost:
             sizes = tuple(shape.numel() for shape in shapes if shape.numel())
             spec = BucketSpec(sizes, dtype, torch.device("meta"))
             return estimate_bucket_cost(codec, config.exchange, spec, placement, estimate_time)
 
+        # The tree is built from blocking sends and receives, which run inline unless they overlap with backward.
         blocking = not config.overlap and isinstance(config.exchange, GTopKTree)
-        optimizer_fraction = 0.0 if config.feedback == "momentum_correction" and placement.num_workers > 1 else 1.0
-        size = config.bucket_size
-        overlap = config.overlap
+        optimizer_fraction = 1.0
+        if config.feedback == "momentum_correction" and placement.num_workers > 1:
+            optimizer_fraction = 0.0  # The codec holds the momentum, so SGD has no state.
         return bucketed_step_cost(
             workload,
             placement,
             batch,
             compute_model,
-            size,
-            overlap,
-            bucket,
+            config.bucket_size,
+            config.overlap,
+            bucket_cost,
             blocking=blocking,
             optimizer_fraction=optimizer_fraction,
         )

@@ -51,10 +51,11 @@ def make_time_estimator(placement: Placement, compute_model: ComputeModel) -> Co
         devices.add((placement.device(rank), placement.speed(rank)))
 
     def estimate_time(op_costs: Sequence[OpCost]) -> float:
-        return max(
-            sum(compute_model.queued_seconds(op_cost, device) for op_cost in op_costs) / speed
-            for device, speed in devices
-        )
+        times = []
+        for device, speed in devices:
+            seconds = sum(compute_model.queued_seconds(op_cost, device) for op_cost in op_costs)
+            times.append(seconds / speed)
+        return max(times)
 
     return estimate_time
 
@@ -70,31 +71,47 @@ def estimate_exchange_times(
         buckets: Bucket costs, in start order.
         blocking: Whether each exchange blocks as soon as it starts.
     """
-    now = link_free_at = codec = exposed = 0.0
-    ends: list[float] = []
+    now = 0.0
+    link_free_at = 0.0
+    codec_time = 0.0
+    exposed = 0.0
+
+    # During backward, each bucket is encoded and sent. A codec with shared scales sends only those for now.
+    arrivals: list[float] = []
     for ready_time, bucket in zip(ready, buckets, strict=True):
-        now = max(now, ready_time + codec + (exposed if blocking else 0.0))
-        spent = bucket.encode_time if bucket.scale_time is None else bucket.scale_time
-        now = now + spent
-        codec = codec + spent
-        link_free_at = max(now, link_free_at) + (
-            bucket.comm_time if bucket.scale_time is None else bucket.scale_comm_time
-        )
-        ends.append(link_free_at)
+        if bucket.scale_time is None:
+            compute_time = bucket.encode_time
+            transfer_time = bucket.comm_time
+        else:
+            compute_time = bucket.scale_time
+            transfer_time = bucket.scale_comm_time
+        # The codec time and the stalls of earlier buckets have delayed backward.
+        now = max(now, ready_time + codec_time + exposed) + compute_time
+        codec_time += compute_time
+        link_free_at = max(now, link_free_at) + transfer_time
+        arrivals.append(link_free_at)
         if blocking:
-            now, exposed = link_free_at, exposed + link_free_at - now
-    now = max(now, backward_end + codec)
-    for k, bucket in enumerate(buckets):
+            exposed = exposed + link_free_at - now
+            now = link_free_at
+    now = max(now, backward_end + codec_time)
+
+    # After backward, the buckets that were waiting for their scales are encoded and sent.
+    for index, bucket in enumerate(buckets):
         if bucket.scale_time is not None:
-            now, exposed = max(now, ends[k]), exposed + max(0.0, ends[k] - now)
-            now = now + bucket.encode_time
-            codec = codec + bucket.encode_time
-            link_free_at = ends[k] = max(now, link_free_at) + bucket.comm_time
-    for end, bucket in zip(ends, buckets, strict=True):
-        now, exposed = max(now, end), exposed + max(0.0, end - now)
-        now = now + bucket.decode_time
-        codec = codec + bucket.decode_time
-    return ExchangeTimes(codec, sum(bucket.comm_time + bucket.scale_comm_time for bucket in buckets), exposed)
+            exposed += max(0.0, arrivals[index] - now)
+            now = max(now, arrivals[index]) + bucket.encode_time
+            codec_time += bucket.encode_time
+            link_free_at = max(now, link_free_at) + bucket.comm_time
+            arrivals[index] = link_free_at
+
+    # Finally, all buckets are decoded in order.
+    for arrival, bucket in zip(arrivals, buckets, strict=True):
+        exposed += max(0.0, arrival - now)
+        now = max(now, arrival) + bucket.decode_time
+        codec_time += bucket.decode_time
+
+    comm_time = sum(bucket.comm_time + bucket.scale_comm_time for bucket in buckets)
+    return ExchangeTimes(codec=codec_time, comm=comm_time, exposed=exposed)
 
 
 def bucketed_step_cost(
@@ -120,11 +137,12 @@ def bucketed_step_cost(
     compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
     if placement.num_workers == 1:
         memory = cost_terms.worker_memory(
-            workload, compute.max_local_batch_size, gradients="kept" if overlap else "moved"
+            workload, compute.max_local_batch_size, gradients=cost_terms.gradient_storage(overlap)
         )
         step = compute.forward_backward + compute.update
         return Cost(compute=step, sent=(Traffic(),) * placement.num_ranks, memory=memory)
-    groups = [group for group, numel in zip(*cost_terms.plan_buckets(workload, bucket_size), strict=True) if numel]
+    groups, numels = cost_terms.plan_buckets(workload, bucket_size)
+    groups = [group for group, numel in zip(groups, numels, strict=True) if numel]
     return step_cost_for_bucket_assignment(
         workload,
         placement,
@@ -155,14 +173,19 @@ def step_cost_for_bucket_assignment(
     `groups` holds each bucket's indices into `workload.parameters`, in the order the buckets are sent.
     """
     parameters = workload.parameters
-    shapes = [tuple(torch.Size(parameters[index].shape) for index in group) for group in groups]
+    shapes = []
+    for group in groups:
+        shapes.append(tuple(torch.Size(parameters[index].shape) for index in group))
     dtype = _DTYPES[workload.gradient_dtype or workload.dtype]
+    # Repeated layers give many buckets of the same shapes.
     cached_cost = cache(bucket_cost)
     device_time = make_time_estimator(placement, compute_model)
     buckets = [cached_cost(bucket_shapes, dtype, device_time) for bucket_shapes in shapes]
     ready = [compute.forward_backward] * len(groups)
     if overlap:
         ready = cost_terms.grad_ready_times(compute, workload, groups)
+
+    # Codecs launch many small kernels, so the host can become the bottleneck. Time the same operators on the host.
     codec_host = 0.0
     if compute.host_per_kernel:
 
@@ -172,9 +195,9 @@ def step_cost_for_bucket_assignment(
         launches = [cached_cost(bucket_shapes, dtype, host_time) for bucket_shapes in shapes]
         codec_host = sum((launch.scale_time or 0.0) + launch.encode_time + launch.decode_time for launch in launches)
         host_at_backward_end = compute.host - workload.update_kernels * compute.host_per_kernel
-        buckets[-1] = _add_launch_delay_to_last_bucket(
-            buckets, launches, compute.forward_backward - host_at_backward_end
-        )
+        host_lead = compute.forward_backward - host_at_backward_end
+        buckets[-1] = _add_launch_delay_to_last_bucket(buckets, launches, host_lead)
+
     times = estimate_exchange_times(ready, compute.forward_backward, buckets, blocking=blocking)
     return Cost(
         compute=compute.forward_backward + compute.update_after(times.exposed + times.codec, codec_host),
@@ -198,7 +221,8 @@ def _add_launch_delay_to_last_bucket(
     """
     device = sum((bucket.scale_time or 0.0) + bucket.encode_time for bucket in buckets)
     host = sum((launch.scale_time or 0.0) + launch.encode_time for launch in launches)
-    return replace(buckets[-1], encode_time=buckets[-1].encode_time + max(0.0, host - device - host_lead))
+    launch_delay = max(0.0, host - device - host_lead)
+    return replace(buckets[-1], encode_time=buckets[-1].encode_time + launch_delay)
 
 
 def _estimate_memory(
@@ -209,14 +233,17 @@ def _estimate_memory(
     Compressed buckets stay allocated until the next step, and the codec's scratch memory may add to the peak of
     backward.
     """
-    working = max((bucket.scratch_bytes for bucket in buckets), default=0)
+    scratch_bytes = max((bucket.scratch_bytes for bucket in buckets), default=0)
+    backward_scratch_bytes = 0
+    if overlap and len(buckets) > 1:  # A single bucket is not ready before backward ends.
+        backward_scratch_bytes = scratch_bytes
     return cost_terms.worker_memory(
         workload,
         samples,
         optimizer=optimizer_fraction,
-        gradients="kept" if overlap else "moved",
-        backward_temporaries=working if overlap and len(buckets) > 1 else 0,
-        post_backward_temporaries=working,
+        gradients=cost_terms.gradient_storage(overlap),
+        backward_temporaries=backward_scratch_bytes,
+        post_backward_temporaries=scratch_bytes,
         payloads=sum(bucket.buffer_bytes for bucket in buckets),
         residual=sum(bucket.residual_bytes for bucket in buckets),
     )

@@ -54,7 +54,7 @@ class DeferredUpdateReducer(ABC):
         self._optimizer = optimizer
         self.parameters = trainable_parameters(model)
         self._first_use = ForwardParameterUseTracker(model, self._update_buckets_up_to)
-        self._owned = parameters_per_module(model)
+        self._module_parameters = parameters_per_module(model)
         self._used: set[nn.Parameter] = set()
         self._hyperparameters: list[dict[str, Any]] = []
         self.weight = 1.0
@@ -79,26 +79,39 @@ class DeferredUpdateReducer(ABC):
 
     def _allocate_buckets(self, bucket_size: int | None, modules_per_bucket: int | None = None) -> list[Tensor]:
         """Group consecutive modules into gradient buckets, and return their flat buffers in forward order."""
-        sizes = [sum(p.nbytes for p in owned) for owned in self._owned]
-        kinds = [(owned[0].dtype, owned[0].device) for owned in self._owned]
-        members = group_consecutive_by_size(sizes, kinds, threshold=bucket_size, count=modules_per_bucket)
-        # Within a group in the order of backward, as in the buckets of `ddp`.
-        parameters = [tuple(p for k in group for p in self._owned[k])[::-1] for group in members]
-        layouts = [
-            BucketLayout(group, (0, sum(p.numel() for p in group) + self._bucket_padding(group)))
-            for group in parameters
-        ]
+        sizes = []
+        kinds = []
+        for parameters in self._module_parameters:
+            sizes.append(sum(parameter.nbytes for parameter in parameters))
+            kinds.append((parameters[0].dtype, parameters[0].device))
+
+        layouts = []
+        for modules in group_consecutive_by_size(sizes, kinds, threshold=bucket_size, count=modules_per_bucket):
+            members: list[nn.Parameter] = []
+            for module in modules:
+                members.extend(self._module_parameters[module])
+            members.reverse()  # The order of backward, as in the buckets of `ddp`.
+            numel = sum(parameter.numel() for parameter in members) + self._bucket_padding(members)
+            layouts.append(BucketLayout(tuple(members), (0, numel)))
+        # `GradientBuckets` numbers its buckets in backward order, and this class in forward order.
         self.buckets = GradientBuckets(layouts[::-1], self._on_bucket_ready, overlap=False)
-        before = [p.grad for p in self.parameters]
+
+        # The loop clears `.grad` before the deferred update runs, so keep each parameter's view of its bucket.
+        saved_grads = [parameter.grad for parameter in self.parameters]
         for parameter in self.parameters:
             parameter.grad = None
         self.buckets.move_all_grads_to_buckets()
-        self._gradients = [[(p, p.grad) for p in group if p.grad is not None] for group in parameters]
-        for parameter, gradient in zip(self.parameters, before, strict=True):
+        self._gradients: list[list[tuple[nn.Parameter, Tensor]]] = []
+        self._bucket_of: dict[nn.Parameter, int] = {}
+        for index, layout in enumerate(layouts):
+            self._gradients.append([(p, p.grad) for p in layout.parameters if p.grad is not None])
+            for parameter in layout.parameters:
+                self._bucket_of[parameter] = index
+        for parameter, gradient in zip(self.parameters, saved_grads, strict=True):
             parameter.grad = gradient
-        self._group_of = {p: k for k, group in enumerate(parameters) for p in group}
-        self._first_use.assign_groups(self._group_of)
-        self._pending = len(parameters)
+
+        self._first_use.assign_groups(self._bucket_of)
+        self._next_bucket_to_update = len(layouts)  # No update is pending yet.
         return self.buckets.flat_buffers[::-1]
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool = True) -> None:
@@ -114,7 +127,8 @@ class DeferredUpdateReducer(ABC):
             self.buckets.mark_grad_ready(parameter)
 
     def _stale_parameter_error_message(self, parameter: nn.Parameter) -> str:
-        name = next(name for name, own in self._model.named_parameters() if own is parameter)
+        names = {tensor: name for name, tensor in self._model.named_parameters()}
+        name = names[parameter]
         return (
             f"{name} was used in forward while its update was pending: "
             "the module that owns it did not run, and in the first step it was not used at all.\n"
@@ -123,6 +137,7 @@ class DeferredUpdateReducer(ABC):
 
     def flush(self) -> None:
         """Start the remaining reductions after backward, with zeros for missing gradients."""
+        # A bucket that forward did not use still holds the previous step's sum. Apply it before it is overwritten.
         self.update_unused_buckets()
         self.buckets.flush()
         self._first_use.end_step(self._used)
@@ -130,7 +145,8 @@ class DeferredUpdateReducer(ABC):
     def _on_bucket_ready(self, bucket: Bucket) -> None:
         if self.weight != 1:
             bucket.flat.mul_(self.weight)
-        self._start_reduction(len(self._gradients) - 1 - bucket.index)
+        forward_index = len(self._gradients) - 1 - bucket.index
+        self._start_reduction(forward_index)
 
     def end_step(self, update_all: Callable[[], Any] | None = None) -> None:
         """Defer the optimizer step to the next forward pass.
@@ -148,19 +164,17 @@ class DeferredUpdateReducer(ABC):
 
     def _defer_updates_to_next_forward(self) -> None:
         # Save the hyperparameters: a scheduler may change them before this step's deferred update runs.
-        groups = self._optimizer.param_groups
-        self._hyperparameters = [
-            {key: _clone_if_tensor(value) for key, value in g.items() if key != "params"} for g in groups
-        ]
-        self._pending = 0
+        self._hyperparameters = [_copy_hyperparameters(group) for group in self._optimizer.param_groups]
+        self._next_bucket_to_update = 0
+        # No forward hook triggers the update of these buckets, so it cannot be deferred.
         self._update_buckets_up_to(self._first_use.last_untriggered_group)
 
     def _update_buckets_up_to(self, last: int) -> None:
         """Apply the deferred optimizer updates of all parameter buckets up to and including `last`."""
-        while self._pending <= last:
-            index = self._pending
+        while self._next_bucket_to_update <= last:
+            index = self._next_bucket_to_update
             self._wait_for_reduction(index)
-            self._pending += 1
+            self._next_bucket_to_update += 1
             self._step_optimizer_for_bucket(self._gradients[index])
 
     def _step_optimizer_for_bucket(self, gradients: Sequence[tuple[nn.Parameter, Tensor]]) -> None:
@@ -169,15 +183,21 @@ class DeferredUpdateReducer(ABC):
         for parameter, _ in saved_grads:
             parameter.grad = None
         for parameter, gradient in gradients:
-            skip = parameter in self.unused or (parameter in self.locally_unused and is_gradient_unused(gradient))
-            parameter.grad = None if skip else gradient
+            if parameter in self.unused:
+                continue
+            if parameter in self.locally_unused and is_gradient_unused(gradient):
+                continue
+            parameter.grad = gradient
+
+        # Step with the hyperparameters of the step that computed these gradients.
         groups = self._optimizer.param_groups
-        originals = [dict(current) for current in groups]
-        for current, hyperparameters in zip(groups, self._hyperparameters, strict=True):
-            current.update(hyperparameters)
+        current_options = [dict(group) for group in groups]
+        for group, options in zip(groups, self._hyperparameters, strict=True):
+            group.update(options)
         step_in_place(self._optimizer)
-        for current, before in zip(groups, originals, strict=True):
-            current.update(before)
+        for group, options in zip(groups, current_options, strict=True):
+            group.update(options)
+
         for parameter, _ in gradients:
             parameter.grad = None
         for parameter, gradient in saved_grads:
@@ -185,7 +205,7 @@ class DeferredUpdateReducer(ABC):
 
     def has_pending_update(self, parameter: nn.Parameter) -> bool:
         """Return whether this parameter still awaits the optimizer update deferred from the previous step."""
-        return self._group_of[parameter] >= self._pending
+        return self._bucket_of[parameter] >= self._next_bucket_to_update
 
     def update_unused_buckets(self) -> None:
         """Apply the deferred optimizer updates of the parameter buckets that the forward pass did not use."""
@@ -197,9 +217,9 @@ class DeferredUpdateReducer(ABC):
 
     def discard_pending_updates(self) -> None:
         """Drop the optimizer updates deferred from the last step, because a checkpoint is being loaded."""
-        while self._pending < len(self._gradients):
-            self._wait_for_reduction(self._pending)
-            self._pending += 1
+        while self._next_bucket_to_update < len(self._gradients):
+            self._wait_for_reduction(self._next_bucket_to_update)
+            self._next_bucket_to_update += 1
 
     def close(self) -> None:
         """Remove all hooks and release the gradients."""
@@ -217,7 +237,8 @@ class DeferredUpdateHooks(StepHooks):
         self._ctx = ctx
         self._loop = loop
         self._reducer = reducer
-        self._open = self._exchanged = False
+        self._backward_started = False
+        self._has_gradients = False
         self._needs_all_gradients = isinstance(loop, TaskLoop) and loop.needs_all_gradients()
 
     def apply_update_to(self, parameter: nn.Parameter) -> None:
@@ -240,25 +261,29 @@ class DeferredUpdateHooks(StepHooks):
         if self._loop.skip_unused:
             used_on_any_rank = torch.tensor(used, dtype=torch.uint8, device=parameters[0].device)
             dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=self._ctx.workers)
-            flags = zip(parameters, used_on_any_rank.tolist(), strict=True)
-            self._reducer.unused = frozenset(parameter for parameter, flag in flags if not flag)
+            self._reducer.unused = _unused_parameters(parameters, used_on_any_rank.tolist())
         if isinstance(self._loop, TaskLoop):
-            self._reducer.locally_unused = frozenset(p for p, flag in zip(parameters, used, strict=True) if not flag)
+            self._reducer.locally_unused = _unused_parameters(parameters, used)
         self._reducer.wait_after_backward()
         for parameter in parameters:
             parameter.grad = None
-        self._open = False
-        self._exchanged = True
+        self._backward_started = False
+        self._has_gradients = True
 
     def _begin_backward_once(self) -> None:
-        if not self._open:
-            self._open, self._reducer.weight = True, self._loop.batch_weight()
+        if not self._backward_started:
+            self._backward_started = True
+            self._reducer.weight = self._loop.batch_weight()
             self._reducer.buckets.reset_pending()
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        if self._exchanged:  # a loop may step before its first backward
-            self._reducer.end_step(optimizer_step if self._needs_all_gradients else None)
-            self._exchanged = False
+        if not self._has_gradients:  # A loop may step before its first backward pass.
+            return
+        if self._needs_all_gradients:
+            self._reducer.end_step(update_all=optimizer_step)
+        else:
+            self._reducer.end_step()
+        self._has_gradients = False
 
     def apply_pending_updates(self) -> None:
         self._reducer.apply_pending_updates()
@@ -277,5 +302,17 @@ class DeferredUpdateHooks(StepHooks):
         self._reducer.close()
 
 
-def _clone_if_tensor(value: Any) -> Any:
-    return value.clone() if isinstance(value, Tensor) else value
+def _unused_parameters(parameters: Sequence[nn.Parameter], used: Sequence[bool]) -> frozenset[nn.Parameter]:
+    return frozenset(parameter for parameter, is_used in zip(parameters, used, strict=True) if not is_used)
+
+
+def _copy_hyperparameters(param_group: dict[str, Any]) -> dict[str, Any]:
+    hyperparameters = {}
+    for key, value in param_group.items():
+        if key == "params":
+            continue
+        # Schedulers update a tensor learning rate in place.
+        if isinstance(value, Tensor):
+            value = value.clone()
+        hyperparameters[key] = value
+    return hyperparameters

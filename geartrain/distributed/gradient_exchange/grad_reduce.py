@@ -6,8 +6,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.collectives.groups import new_worker_group
 from geartrain.distributed.collectives.p2p import wait_all
-from geartrain.distributed.collectives.registry import Collective, get_collective
+from geartrain.distributed.collectives.registry import NATIVE_ALGORITHM_NAME, Collective, get_collective
 from geartrain.distributed.gradient_exchange.all_reduce import start_all_reduce
 from geartrain.training.strategy_api import BucketExchange, Context
 
@@ -32,13 +33,17 @@ class BlockingCollectiveGradReducer(BucketExchange):
 
     Args:
         group: The workers' process group. A background task requires a dedicated one.
-        task_name: Name of the background task, or "" to run inline.
+        task_name: Name of the background task, or None to run inline.
     """
 
-    def __init__(self, ctx: Context, function: Collective, group: dist.ProcessGroup, task_name: str) -> None:
+    def __init__(
+        self, ctx: Context, function: Collective, group: dist.ProcessGroup, task_name: str | None = None
+    ) -> None:
         self._function = function
         self._group = group
-        self._background = BackgroundCollectives(ctx, group, function, task_name) if task_name else None
+        self._background: BackgroundCollectives | None = None
+        if task_name:
+            self._background = BackgroundCollectives(ctx, group, function, task_name)
 
     def start(self, flat: Tensor) -> None:
         if self._background is None:
@@ -57,19 +62,10 @@ class BlockingCollectiveGradReducer(BucketExchange):
 
 def make_grad_reducer(ctx: Context, exchange: str, *, overlap: bool) -> BucketExchange:
     """Return a reducer over all workers that uses the all-reduce algorithm named `exchange`."""
-    if exchange == "native":
-        return (
-            AsyncGradReducer(ctx.workers)
-            if overlap
-            else BlockingCollectiveGradReducer(ctx, _native_all_reduce, ctx.workers, "")
-        )
     function = get_collective("all_reduce", exchange, ctx.nodes[: ctx.num_workers])
     if not overlap:
-        return BlockingCollectiveGradReducer(ctx, function, ctx.workers, "")
-    group = ctx.group(range(ctx.num_workers))
-    assert group is not None, "every worker is in it"
-    return BlockingCollectiveGradReducer(ctx, function, group, exchange)
-
-
-def _native_all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
-    dist.all_reduce(flat, group=group)
+        return BlockingCollectiveGradReducer(ctx, function, ctx.workers)
+    if exchange == NATIVE_ALGORITHM_NAME:
+        return AsyncGradReducer(ctx.workers)
+    # The other algorithms block, so they overlap with backward only in a background task with its own group.
+    return BlockingCollectiveGradReducer(ctx, function, new_worker_group(ctx), task_name=exchange)

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.collectives.groups import new_worker_group
 from geartrain.distributed.collectives.p2p import as_subgroup
 from geartrain.distributed.collectives.tree import tree_broadcast
 from geartrain.distributed.compression.base import (
@@ -42,7 +43,7 @@ from geartrain.training.core.context import Context
 class GTopKTree(Exchange):
     """Reduces the workers' sparse gradients to k `(value, index)` pairs, identical on all workers.
 
-    Costs ceil(log2 W) rounds up and as many down, with messages of k pairs; a worker sends one message up at most.
+    Costs ceil(log2 W) rounds up the tree and as many down, with messages of k pairs.
     """
 
     name: ClassVar[str] = "gtopk_tree"
@@ -56,8 +57,12 @@ class GTopKTree(Exchange):
     ) -> ExchangeCost:
         buffer = pack_bytes(payload.sent)
         nodes = placement.nodes[: placement.num_workers]
-        calls = [(kind, "tree", buffer.nbytes, 1, nodes) for kind in ("reduce", "broadcast")]
-        stages = [stage for call in calls for stage in p2p_collectives.p2p_phases(*call)]
+        phases: list[p2p_collectives.CollectivePhase] = []
+        traffic = []
+        for kind in ("reduce", "broadcast"):
+            # The packed buffer has elements of one byte.
+            phases.extend(p2p_collectives.p2p_phases(kind, "tree", buffer.nbytes, 1, nodes))
+            traffic.append(p2p_collectives.p2p_traffic(kind, "tree", buffer.nbytes, 1, nodes))
         out = torch.empty(spec.numel, dtype=spec.dtype, device=spec.device)
 
         def merge() -> None:
@@ -69,13 +74,17 @@ class GTopKTree(Exchange):
                 _values_outside_global_top_k(payload, payload.sent[1])
 
         merge_time = estimate_time(record_op_costs(merge, "merge", payload))
+        phase_times = []
+        for phase in phases:
+            seconds = transfer_time(placement, phase.messages)
+            if phase.reduces:
+                seconds += merge_time
+            phase_times.append(seconds)
         return ExchangeCost(
             pack_time=estimate_time(record_op_costs(lambda: pack_bytes(payload.sent), "pack", payload)),
-            comm_time=sum(
-                transfer_time(placement, stage.messages) + (merge_time if stage.reduces else 0.0) for stage in stages
-            ),
+            comm_time=sum(phase_times),
             decode_time=estimate_time(record_op_costs(decode, "decode a tree", payload)),
-            sent=sum_traffic_by_rank([p2p_collectives.p2p_traffic(*call) for call in calls]),
+            sent=sum_traffic_by_rank(traffic),
             may_drop_values=True,
             buffer_bytes=2 * buffer.nbytes,
         )
@@ -86,6 +95,8 @@ def _merge_top_k(values: Tensor, indices: Tensor, other_values: Tensor, other_in
     all_indices, order = torch.cat([indices, other_indices]).sort(stable=True)
     sums = torch.cat([values, other_values])[order]
     is_duplicate = all_indices[1:] == all_indices[:-1]  # After sorting, common indices are adjacent.
+    # The first entry of such a pair gets the sum. The second is masked rather than removed, so that no shape depends
+    # on the data and this also runs on meta tensors.
     sums[:-1] += sums[1:] * is_duplicate
     magnitudes = sums.abs()
     magnitudes[1:].masked_fill_(is_duplicate, -1.0)
@@ -94,10 +105,10 @@ def _merge_top_k(values: Tensor, indices: Tensor, other_values: Tensor, other_in
     indices.copy_(all_indices[best])
 
 
-def _values_outside_global_top_k(local: Payload, chosen: Tensor) -> Payload:
+def _values_outside_global_top_k(local: Payload, global_indices: Tensor) -> Payload:
     """Return this worker's sparse gradient with the entries that made the global top k set to zero."""
     values, indices = local.sent
-    return Payload((values * ~torch.isin(indices, chosen), indices))
+    return Payload((values * ~torch.isin(indices, global_indices), indices))
 
 
 class _GTopKChannel(ExchangeChannel):
@@ -106,10 +117,8 @@ class _GTopKChannel(ExchangeChannel):
         self._background: BackgroundCollectives | None = None
         self._group = ctx.workers
         if overlap:
-            group = ctx.group(range(ctx.num_workers))
-            assert group is not None, "every worker is in it"
-            self._group = group
-            self._background = BackgroundCollectives(ctx, group, self._tree_reduce_and_broadcast, "gtopk_tree")
+            self._group = new_worker_group(ctx)
+            self._background = BackgroundCollectives(ctx, self._group, self._tree_reduce_and_broadcast, "gtopk_tree")
 
     def start(self, payload: Payload, codec: Codec, spec: BucketSpec) -> PendingExchange:
         with self._ctx.trace.span("compress"), cache_op_costs(codec, spec, "pack"):
@@ -131,13 +140,14 @@ class _GTopKChannel(ExchangeChannel):
         subgroup = as_subgroup(group)
         distance = 1
         incoming = torch.empty_like(buffer)
+        # Merge the subtrees of this rank's children, then send the result to its parent.
         while distance < subgroup.size and subgroup.index % (2 * distance) == 0:
             if subgroup.index + distance < subgroup.size:
                 subgroup.recv(incoming, subgroup.index + distance)
                 with self._ctx.trace.span("merge"), cache_op_costs("merge", values.numel(), values.dtype):
                     _merge_top_k(values, indices, *unpack_bytes(incoming, (values, indices)))
             distance *= 2
-        if subgroup.index:
+        if subgroup.index != 0:
             subgroup.send(buffer, subgroup.index - distance)
         tree_broadcast(buffer, group)
 
@@ -151,14 +161,14 @@ class _PendingGTopK(PendingExchange):
         self,
         ctx: Context,
         background: BackgroundCollectives | None,
-        chosen: Payload,
+        global_top_k: Payload,
         local: Payload,
         codec: Codec,
         spec: BucketSpec,
     ) -> None:
         self._ctx = ctx
         self._background = background
-        self._chosen = chosen
+        self._global_top_k = global_top_k
         self._local = local
         self._codec = codec
         self._spec = spec
@@ -167,8 +177,8 @@ class _PendingGTopK(PendingExchange):
         if self._background is not None:
             self._background.wait()
         with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "decode"):
-            self._codec.decode(self._chosen, self._spec, out)
+            self._codec.decode(self._global_top_k, self._spec, out)
 
     def undelivered(self) -> Payload | None:
         with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "undelivered"):
-            return _values_outside_global_top_k(self._local, self._chosen.sent[1])
+            return _values_outside_global_top_k(self._local, self._global_top_k.sent[1])

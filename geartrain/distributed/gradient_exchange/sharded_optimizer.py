@@ -32,20 +32,26 @@ def assign_tensors_to_shards(num_tensors: int, num_shards: int) -> list[list[int
 def shard_sizes(numels: Sequence[int], num_shards: int, mode: PartitionMode) -> list[int]:
     """Return the element count of each shard, given the element count of each tensor."""
     if mode == "tensors":
-        return [
-            sum(numels[index] for index in indices) for indices in assign_tensors_to_shards(len(numels), num_shards)
-        ]
+        sizes = []
+        for indices in assign_tensors_to_shards(len(numels), num_shards):
+            sizes.append(sum(numels[index] for index in indices))
+        return sizes
     offsets = even_split_offsets(sum(numels), num_shards)
     return [end - begin for begin, end in itertools.pairwise(offsets)]
 
 
 def tensor_indices_per_shard(numels: Sequence[int], sizes: Sequence[int]) -> list[range]:
     """Return the indices of the tensors that overlap each consecutive shard of `sizes` elements."""
-    ends = list(itertools.accumulate(numels, initial=0))
-    return [
-        range(bisect_right(ends, begin) - 1, bisect_left(ends, end)) if begin < end else range(0)
-        for begin, end in itertools.pairwise(itertools.accumulate(sizes, initial=0))
-    ]
+    tensor_offsets = list(itertools.accumulate(numels, initial=0))
+    shard_offsets = itertools.accumulate(sizes, initial=0)
+    indices = []
+    for begin, end in itertools.pairwise(shard_offsets):
+        if begin == end:
+            indices.append(range(0))
+        else:
+            first = bisect_right(tensor_offsets, begin) - 1
+            indices.append(range(first, bisect_left(tensor_offsets, end)))
+    return indices
 
 
 def shard_layout(model: nn.Module, num_shards: int, mode: PartitionMode) -> BucketLayout:
@@ -64,11 +70,12 @@ def shard_layout(model: nn.Module, num_shards: int, mode: PartitionMode) -> Buck
         )
     sizes = shard_sizes([parameter.numel() for parameter in parameters], num_shards, mode)
     if mode == "tensors":
-        order = [index for indices in assign_tensors_to_shards(len(parameters), num_shards) for index in indices]
-        parameters = [parameters[index] for index in order]
-    offsets = [0]
-    for size in sizes:
-        offsets.append(offsets[-1] + size)
+        # Reorder the parameters so that each shard is contiguous.
+        reordered: list[nn.Parameter] = []
+        for indices in assign_tensors_to_shards(len(parameters), num_shards):
+            reordered.extend(parameters[index] for index in indices)
+        parameters = reordered
+    offsets = itertools.accumulate(sizes, initial=0)
     return BucketLayout(tuple(parameters), tuple(offsets))
 
 
@@ -78,7 +85,7 @@ def sum_in_fixed_order(parts: Sequence[Tensor], into: int) -> None:
     To avoid allocating memory, the tensors before index `into` are used to hold partial sums.
     """
     for earlier, part in itertools.pairwise(parts[: into + 1]):
-        part.add_(earlier)  # a sum of two does not depend on their order
+        part.add_(earlier)  # Addition is commutative, so this rounds like `earlier + part`.
     for part in parts[into + 1 :]:
         parts[into].add_(part)
 
@@ -100,21 +107,21 @@ class _ParameterSlice:
 
     @property
     def name(self) -> str:
-        is_whole = self.parameter.shape == self.source_shape
-        return self.source_name if is_whole else f"{self.source_name}[{self.span.start}:{self.span.stop}]"
+        if self.parameter.shape == self.source_shape:
+            return self.source_name
+        return f"{self.source_name}[{self.span.start}:{self.span.stop}]"
 
     def slice_optimizer_state(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Slice the full parameter's optimizer state to this part of it. Scalars, such as the step count, are
-        copied.
-        """
-        selected = dict(state)
+        """Return this slice's part of the parameter's optimizer state. Scalars, such as the step count, are copied."""
+        sliced = dict(state)
         for key, value in state.items():
-            if isinstance(value, Tensor):
-                is_elementwise = value.dim() and value.numel() == self.source_shape.numel()
-                selected[key] = (
-                    value.flatten()[self.span].view_as(self.parameter) if is_elementwise else value
-                ).clone()
-        return selected
+            if not isinstance(value, Tensor):
+                continue
+            is_elementwise = value.dim() > 0 and value.numel() == self.source_shape.numel()
+            if is_elementwise:
+                value = value.flatten()[self.span].view_as(self.parameter)
+            sliced[key] = value.clone()
+        return sliced
 
 
 class ShardOptimizer(OptimizerStep):
@@ -145,10 +152,10 @@ class ShardOptimizer(OptimizerStep):
     ) -> None:
         super().__init__(task, model, norm_group=norm_group)
         check_optimizer_shardable(self.optimizer, scope, "this strategy")
-        # `TaskBackward` reports an overflow as unused parameters
         self.shards = shards
+        # The loss scale stays with `TaskBackward`, which reports an overflow as unused parameters.
         self.scaler = None
-        self._slices = dict(_slice_parameters(model, layout, shards))
+        self._slices = _slice_parameters(model, layout, shards)
         replacements: dict[nn.Parameter, list[nn.Parameter]] = {}
         for part in self._all_parameter_slices():
             source = self._named_parameters[part.source_name]
@@ -157,7 +164,10 @@ class ShardOptimizer(OptimizerStep):
                 self.optimizer.state[part.parameter] = part.slice_optimizer_state(self.optimizer.state[source])
         self.replace_parameters(replacements)
         self._named_parameters = {part.name: part.parameter for part in self._all_parameter_slices()}
-        self._group_index = {p: k for k, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
+        self._group_index: dict[nn.Parameter, int] = {}
+        for index, group in enumerate(self.optimizer.param_groups):
+            for parameter in group["params"]:
+                self._group_index[parameter] = index
 
     def _all_parameter_slices(self) -> Iterator[_ParameterSlice]:
         return itertools.chain.from_iterable(self._slices.values())
@@ -169,12 +179,20 @@ class ShardOptimizer(OptimizerStep):
 
     def _load_shard_gradients(self, shard: int) -> None:
         slices = self._slices[shard]
-        (_, gradient) = self.shards[shard]
-        with uncharged():  # the first element rules out most slices, with one device synchronization for all
-            firsts = [1] * len(slices) if gradient.is_meta else gradient[[part.offset for part in slices]].tolist()
-        for part, first in zip(slices, firsts, strict=True):
-            may_be_unused = first == 0 and math.copysign(1, first.real) < 0
-            part.parameter.grad = None if may_be_unused and is_gradient_unused(part.gradient) else part.gradient
+        _, gradient = self.shards[shard]
+        # The gradient of a parameter that no worker used is all -0.0. Reading the first elements rules out most slices,
+        # with one device synchronization for all of them.
+        if gradient.is_meta:
+            first_elements = [1.0] * len(slices)
+        else:
+            with uncharged():
+                first_elements = gradient[[part.offset for part in slices]].tolist()
+        for part, first in zip(slices, first_elements, strict=True):
+            is_negative_zero = first == 0 and math.copysign(1, first.real) < 0
+            if is_negative_zero and is_gradient_unused(part.gradient):
+                part.parameter.grad = None
+            else:
+                part.parameter.grad = part.gradient
 
     def clip_and_step(self, lr_factor: float = 1.0) -> None:
         """Clip the gradients and step the optimizer on this rank's shards, at `lr_factor` times the learning rates.
@@ -190,63 +208,86 @@ class ShardOptimizer(OptimizerStep):
     def step_shard(self, shard: int) -> None:
         """Step the optimizer on one shard. Only correct if the update does not need the other shards' gradients."""
         self._load_shard_gradients(shard)
-        groups = self.optimizer.param_groups
         parameters = [part.parameter for part in self._slices[shard]]
-        self.optimizer.param_groups = [
-            {**group, "params": [p for p in parameters if self._group_index.get(p) == index]}
-            for index, group in enumerate(groups)
-        ]
+        # Show the optimizer only this shard's parameters. The others may still hold gradients.
+        all_groups = self.optimizer.param_groups
+        shard_groups = []
+        for index, group in enumerate(all_groups):
+            members = [parameter for parameter in parameters if self._group_index.get(parameter) == index]
+            shard_groups.append({**group, "params": members})
+        self.optimizer.param_groups = shard_groups
         step_in_place(self.optimizer)
-        self.optimizer.param_groups = groups
+        self.optimizer.param_groups = all_groups
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load this rank's saved optimizer state, or its part of a full state from `merge_shard_states`."""
-        saved = state["state"]
+        parameter_states = state["state"]
         if state.get("merged"):
-            parts = [part for part in self._all_parameter_slices() if part.source_name in saved]
-            saved = {part.name: part.slice_optimizer_state(saved[part.source_name]) for part in parts}
-        groups = zip(state["param_groups"], self.state_dict()["param_groups"], strict=True)
-        param_groups = [{**group, "params": own["params"]} for group, own in groups]
-        super().load_state_dict({**state, "state": saved, "param_groups": param_groups})
+            parameter_states = {}
+            for part in self._all_parameter_slices():
+                if part.source_name in state["state"]:
+                    parameter_states[part.name] = part.slice_optimizer_state(state["state"][part.source_name])
+
+        # The saved groups may list the slices of another sharding, so take only their hyperparameters.
+        param_groups = []
+        for saved_group, current_group in zip(state["param_groups"], self.state_dict()["param_groups"], strict=True):
+            param_groups.append({**saved_group, "params": current_group["params"]})
+        super().load_state_dict({**state, "state": parameter_states, "param_groups": param_groups})
+
         # A group without a slice here must keep up too, because a resize may take its hyperparameters from this rank.
         for group, options in zip(self.optimizer.param_groups, param_groups, strict=True):
-            if not group["params"]:
-                group.update(options, **({"param_names": []} if "param_names" in group else {}))
+            if group["params"]:
+                continue
+            has_names = "param_names" in group
+            group.update(options)
+            if has_names:
+                group["param_names"] = []
 
 
 def _slice_parameters(
     model: nn.Module, layout: BucketLayout, shards: Mapping[int, tuple[Tensor, Tensor]]
-) -> Iterator[tuple[int, list[_ParameterSlice]]]:
-    """Yield each shard's index and the parameter slices in it. A parameter that is not split keeps its shape."""
+) -> dict[int, list[_ParameterSlice]]:
+    """Return the parameter slices in each shard. A parameter that is not split keeps its shape."""
     names = {parameter: name for name, parameter in model.named_parameters()}
     numels = [parameter.numel() for parameter in layout.parameters]
-    bounds = layout.slices()
     starts = list(itertools.accumulate(numels, initial=0))
-    overlaps = tensor_indices_per_shard(numels, [bound.stop - bound.start for bound in bounds])
-    for shard, buffers in shards.items():
-        slices = []
-        for index in (index for index in overlaps[shard] if numels[index]):
+    bounds = layout.slices()
+    tensor_indices = tensor_indices_per_shard(numels, [bound.stop - bound.start for bound in bounds])
+
+    slices: dict[int, list[_ParameterSlice]] = {}
+    for shard, (shard_values, shard_gradient) in shards.items():
+        bound = bounds[shard]
+        slices[shard] = []
+        for index in tensor_indices[shard]:
+            if numels[index] == 0:
+                continue
             source = layout.parameters[index]
             start = starts[index]
-            bound = bounds[shard]
             span = slice(max(bound.start - start, 0), min(bound.stop - start, numels[index]))
             offset = start + span.start - bound.start
             size = span.stop - span.start
             shape = source.shape if size == numels[index] else (size,)
-            values, gradient = (buffer[offset : offset + size].view(shape) for buffer in buffers)
-            slices.append(_ParameterSlice(source.shape, names[source], span, offset, nn.Parameter(values), gradient))
-        yield shard, slices
+            # Views, so that the optimizer updates the shard's buffer in place.
+            parameter = nn.Parameter(shard_values[offset : offset + size].view(shape))
+            gradient = shard_gradient[offset : offset + size].view(shape)
+            slices[shard].append(_ParameterSlice(source.shape, names[source], span, offset, parameter, gradient))
+    return slices
 
 
 def merge_shard_states(states: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Concatenate the optimizer states of all shards, in order, so that they can be loaded with another sharding."""
-    parts: dict[str, list[dict[str, Any]]] = {}
+    slice_states: dict[str, list[dict[str, Any]]] = {}
     for state in states:
-        for name, values in state["state"].items():
-            parts.setdefault(name.partition("[")[0], []).append(values)
+        for slice_name, slice_state in state["state"].items():
+            name = slice_name.partition("[")[0]  # See `_ParameterSlice.name`.
+            slice_states.setdefault(name, []).append(slice_state)
 
-    def merge(values: list[Any]) -> Any:
-        return torch.cat(values) if isinstance(values[0], Tensor) and values[0].dim() else values[0]
-
-    merged = {name: {key: merge([part[key] for part in group]) for key in group[0]} for name, group in parts.items()}
+    merged: dict[str, dict[str, Any]] = {}
+    for name, parts in slice_states.items():
+        merged[name] = {}
+        for key, first in parts[0].items():
+            if isinstance(first, Tensor) and first.dim() > 0:
+                merged[name][key] = torch.cat([part[key] for part in parts])
+            else:  # Scalars, such as the step count, are not sharded.
+                merged[name][key] = first
     return {**states[0], "state": merged, "merged": True}

@@ -15,7 +15,7 @@ class SyncSchedule(ABC):
     """Base class for schedules that decide at which training steps workers synchronize.
 
     Attributes:
-        delay: steps from the start of an exchange to when its result is applied; 0 applies it at once.
+        delay: Number of steps between starting an exchange and applying its result. 0 applies it at once.
     """
 
     delay: int
@@ -35,9 +35,9 @@ class PeriodicSchedule(SyncSchedule):
     """Starts a synchronization between workers after step t if `t > start and (t - start) % period == 0`.
 
     Args:
-        period: steps, 1 or more.
-        start: the step from which they are counted, e.g. the one in which post-local SGD switches.
-        delay: steps, from 0 to `period`, so that one exchange is in flight at most.
+        period: Number of steps between synchronizations, at least 1.
+        start: Step from which periods are counted, such as the one at which post-local SGD switches.
+        delay: See `SyncSchedule`. It cannot exceed `period`, so that at most one exchange is in flight.
 
     Example:
         >>> [step for step in range(12) if PeriodicSchedule(period=4, start=2).should_start(step)]

@@ -33,17 +33,18 @@ def fuse_tensors(ready: Sequence[float], nbytes: Sequence[int], alpha: float, be
     """
     groups: list[list[int]] = []
     link_free_at = 0.0
-    size = 0
-    for k, ready_time in enumerate(ready):
+    group_bytes = 0
+    for index, ready_time in enumerate(ready):
         if groups:
-            last = groups[-1]
-            start = max(link_free_at, ready[last[-1]])
-            end = start + alpha + beta * size
-            if ready_time < end and (start > ready_time or ready_time - start < alpha):
-                last.append(k)
-                size += nbytes[k]
+            group = groups[-1]
+            start = max(link_free_at, ready[group[-1]])
+            end = start + alpha + beta * group_bytes
+            is_worth_waiting = start > ready_time or ready_time - start < alpha
+            if ready_time < end and is_worth_waiting:
+                group.append(index)
+                group_bytes += nbytes[index]
                 continue
             link_free_at = end
-        groups.append([k])
-        size = nbytes[k]
+        groups.append([index])
+        group_bytes = nbytes[index]
     return groups

@@ -22,10 +22,12 @@ One server step in the log spans W replies and records the staleness of used and
 
 from __future__ import annotations
 
+import math
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 from functools import partial
 from typing import Any, Literal, Protocol
 
@@ -34,6 +36,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.common.errors import StrategyError
+from geartrain.distributed.collectives.groups import new_world_group
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, shard_layout
 from geartrain.perf.cluster.placement import ServicePlacement
@@ -52,15 +55,19 @@ _CONTROL_TAG = 3
 _ACK_TAG = 4
 _SHUTDOWN_TAG = 5
 
-_WORKER_PUSHED = 0
-_WORKER_PAUSED = 1
-_WORKER_FINISHED = 2
-_WORKER_LEFT = 3
-_WORKER_LOST = 4
-"""Events seen by the parameter server: a worker sent a gradient, paused, finished, left early or was lost."""
 
 StalePolicy = Literal["drop", "block"]
 AsyncSendRecvFn = Callable[[Tensor, int, dist.ProcessGroup, int], list[dist.Work]]
+
+
+class _WorkerEvent(IntEnum):
+    """What the server learns about a worker. The values are sent in control messages."""
+
+    PUSHED = 0
+    PAUSED = 1
+    FINISHED = 2
+    LEFT = 3  # It closed without finishing.
+    LOST = 4  # Its connection broke.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,12 +93,15 @@ class AsyncServerConfig:
 
         This is `max_staleness` if set, and otherwise the staleness that results when workers take turns.
         """
-        return -(-num_workers // self.grads_per_update) - 1 if self.max_staleness is None else self.max_staleness
+        if self.max_staleness is not None:
+            return self.max_staleness
+        return self._round_robin_staleness(num_workers)
+
+    def _round_robin_staleness(self, num_workers: int) -> int:
+        return math.ceil(num_workers / self.grads_per_update) - 1
 
     def check(self, strategy: Strategy, num_workers: int) -> AsyncServerConfig:
-        """Return self, or raise `StrategyError` if `grads_per_update` or `max_staleness` is infeasible for
-        `num_workers`.
-        """
+        """Return self, or raise `StrategyError` if these settings are infeasible for `num_workers`."""
         grads_per_update = self.grads_per_update
         bound = self.max_staleness
         if grads_per_update > num_workers:
@@ -100,8 +110,8 @@ class AsyncServerConfig:
                 "worker(s) can have in flight.\n"
                 f"  use grads_per_update={num_workers} or less, or grads_per_update=none for all"
             )
-        if self.on_stale == "block" and bound is not None and grads_per_update * (bound + 1) < num_workers:
-            min_staleness = -(-num_workers // grads_per_update) - 1
+        min_staleness = self._round_robin_staleness(num_workers)
+        if self.on_stale == "block" and bound is not None and bound < min_staleness:
             raise StrategyError(
                 f"{strategy}: with {num_workers} workers and {grads_per_update} gradient(s) per update, "
                 f"the first gradients are up to {min_staleness} updates old, "
@@ -207,7 +217,8 @@ class AsyncServerStrategy(Strategy):
         if ctx.role == "worker":
             return AsyncServerWorker(ctx, task, config.grads_per_update, self.make_stale_weights_buffer(ctx))
         model, layout, flat = build_flat_model(ctx, task)
-        optimizer = ShardOptimizer(task, model, layout, {0: (flat, torch.zeros_like(flat))}, "model")
+        gradient = torch.zeros_like(flat)
+        optimizer = ShardOptimizer(task, model, layout, shards={0: (flat, gradient)}, scope="model")
         return AsyncServerService(config, ctx, flat, self.make_server_optimizer(optimizer, ctx.num_workers))
 
 
@@ -222,8 +233,9 @@ class AsyncServerClient:
         self._ctx = ctx
         self._flat = flat
         self._server = ctx.num_workers
-        self._control_group = _new_control_group(ctx)
-        self._shutdown_group = _new_control_group(ctx)
+        # Each kind of control message has its own group, so that a server task can block on it alone.
+        self._control_group = new_world_group(ctx)
+        self._shutdown_group = new_world_group(ctx)
         self._finished = False
 
     def push(self, flat: Tensor) -> None:
@@ -233,25 +245,26 @@ class AsyncServerClient:
 
     def pause(self) -> None:
         """Notify the server that this worker will send no gradients until all workers have paused."""
-        self._send_control(_WORKER_PAUSED)
+        self._send_control(_WorkerEvent.PAUSED)
         wait_all(post_recv(_control_message_tensor(self._ctx), self._server, self._control_group, _ACK_TAG))
 
     def finish(self) -> None:
         """Wait for all workers to finish and receive the final model."""
-        self._send_control(_WORKER_FINISHED)
+        self._send_control(_WorkerEvent.FINISHED)
         self._pull()
         self._finished = True
 
     def close(self) -> None:
         if not self._finished:
-            self._send_control(_WORKER_LEFT)
+            self._send_control(_WorkerEvent.LEFT)
         wait_all(post_send(_control_message_tensor(self._ctx), self._server, self._shutdown_group, _SHUTDOWN_TAG))
 
     def _pull(self) -> None:
         wait_all(post_recv(self._flat, self._server, self._ctx.everyone, _PULL_TAG))
 
-    def _send_control(self, code: int) -> None:
-        wait_all(post_send(_control_message_tensor(self._ctx, code), self._server, self._control_group, _CONTROL_TAG))
+    def _send_control(self, event: _WorkerEvent) -> None:
+        message = _control_message_tensor(self._ctx, event)
+        wait_all(post_send(message, self._server, self._control_group, _CONTROL_TAG))
 
 
 class AsyncServerWorker(Worker):
@@ -266,27 +279,32 @@ class AsyncServerWorker(Worker):
         self._ctx = ctx
         self._history = history
         self.model, layout, self._flat = build_flat_model(ctx, task)
-        self._backward = TaskBackward(task, self.model, ctx.workers if grads_per_update == ctx.num_workers else None)
+        # Workers can share a loss scale and a token count only if they step in lockstep.
+        gradient_group = None
+        if grads_per_update == ctx.num_workers:
+            gradient_group = ctx.workers
+        self._backward = TaskBackward(task, self.model, gradient_group)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
-        self._scale, self._server = ctx.num_workers / grads_per_update, AsyncServerClient(ctx, self._flat)
+        # Batch weights sum to 1 over all workers, but an update sums only `grads_per_update` gradients.
+        self._weight_scale = ctx.num_workers / grads_per_update
+        self._server = AsyncServerClient(ctx, self._flat)
         if history is not None:
             history.append(self._flat)
 
     def step(self, batches: Batches) -> StepResult:
-        ctx = self._ctx
-        batch = batches.take().to(ctx.device)
-        staleness = None if self._history is None else self._history.load_random_past_model(self._flat)
-        scaled = Batch(batch.data, batch.num_samples, batch.weight * self._scale)
+        batch = batches.take().to(self._ctx.device)
+        staleness = None
+        if self._history is not None:
+            staleness = self._history.load_random_past_model(self._flat)
+
+        scaled = Batch(batch.data, batch.num_samples, batch.weight * self._weight_scale)
         loss = self._backward.backward_into_buckets(self._buckets, scaled)
-        self._server.push(self._buckets.flat_buffers[0])
+        self._server.push(self._buckets.flat_buffers[0])  # The reply overwrites the model.
         if self._history is not None:
             self._history.append(self._flat)
-        return StepResult(
-            None if ctx.uses_meta_tensors else loss.mean.item(),
-            batch.num_samples,
-            items=loss.items,
-            staleness=staleness,
-        )
+
+        mean_loss = None if self._ctx.uses_meta_tensors else loss.mean.item()
+        return StepResult(mean_loss, batch.num_samples, items=loss.items, staleness=staleness)
 
     def pause(self) -> None:
         self._server.pause()
@@ -302,13 +320,13 @@ class AsyncServerWorker(Worker):
 
     def state_dict(self) -> dict[str, Any]:
         history = None if self._history is None else self._history.state_dict()
-        return {"model": self.model.state_dict(), "backward": self._backward.state_dict(), "past": history}
+        return {"model": self.model.state_dict(), "backward": self._backward.state_dict(), "history": history}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.model.load_state_dict(state["model"])
         self._backward.load_state_dict(state["backward"])
         if self._history is not None:
-            self._history.load_state_dict(state["past"])
+            self._history.load_state_dict(state["history"])
 
 
 class AsyncServerService(Service):
@@ -327,91 +345,110 @@ class AsyncServerService(Service):
         self._flat = flat
         self._optimizer = optimizer
         workers = range(ctx.num_workers)
-        self._pushed = [torch.empty_like(flat) for _ in workers]
-        self._replies = [flat if config.blocking else torch.empty_like(flat) for _ in workers]
-        self._version = 0
+
+        # One buffer per worker is enough, since a worker does not push again before it has its reply.
+        self._pushed_gradients = [torch.empty_like(flat) for _ in workers]
+        if config.blocking:
+            self._replies = [flat] * ctx.num_workers
+        else:  # Later updates change `flat` while a reply is being sent.
+            self._replies = [torch.empty_like(flat) for _ in workers]
+
+        self._version = 0  # The number of updates so far.
+        self._worker_versions = [0] * ctx.num_workers  # The version that each worker last received.
+        self._gradients_since_lr_step = 0
+
+        self._active = set(workers)  # Workers whose gradients an update may wait for.
+        self._waiting: list[int] = []  # Workers whose gradient has arrived but is not applied yet.
+        self._finishing: set[int] = set()  # Workers that wait for the final model.
+        self._departed: set[int] = set()  # Workers that left or were lost.
+
+        # The current step in the log.
         self._step = 0
         self._in_step = False
-        self._unscheduled = 0  # gradients since the schedule last advanced
-        self._used = list[int]()
-        self._dropped = list[int]()
-        self._versions = [0 for _ in workers]
-        self._training = set(workers)
-        self._waiting = list[int]()
-        self._finishing = set[int]()
-        self._gone = set[int]()
-        self._control_group = _new_control_group(ctx)
-        self._shutdown_group = _new_control_group(ctx)
+        self._used_staleness: list[int] = []
+        self._dropped_staleness: list[int] = []
+
+        self._control_group = new_world_group(ctx)
+        self._shutdown_group = new_world_group(ctx)
         self._events = ctx.queue()
-        self._outgoing = ctx.queue()
+        self._reply_queue = ctx.queue()
 
     def run(self) -> None:
         """Serve in background tasks until every worker has shut down or been lost."""
         ctx = self._ctx
         for worker in range(ctx.num_workers):
             ctx.spawn(partial(self._receive_pushes, worker), f"pushes-{worker}", daemon=True)
-            ctx.spawn(partial(self._receive_control, worker), f"words-{worker}", daemon=True)
+            ctx.spawn(partial(self._receive_control, worker), f"control-{worker}", daemon=True)
         ctx.spawn(self._serve, "serve", daemon=True)
         if not self._config.blocking:
             ctx.spawn(self._send_replies, "replies", daemon=True)
-        codes = [_control_message_tensor(ctx) for _ in range(ctx.num_workers)]
-        for end in [post_recv(code, worker, self._shutdown_group, _SHUTDOWN_TAG) for worker, code in enumerate(codes)]:
-            _wait_unless_worker_lost(end)
+
+        messages = [_control_message_tensor(ctx) for _ in range(ctx.num_workers)]
+        shutdowns = []
+        for worker, message in enumerate(messages):
+            shutdowns.append(post_recv(message, worker, self._shutdown_group, _SHUTDOWN_TAG))
+        for works in shutdowns:
+            _wait_unless_worker_lost(works)
 
     def _receive_pushes(self, worker: int) -> None:
-        gradient = self._pushed[worker]
+        gradient = self._pushed_gradients[worker]
         group = self._ctx.everyone
-        while _wait_unless_worker_lost(_post_unless_worker_lost(post_recv, gradient, worker, group, _PUSH_TAG)):
-            self._events.put((worker, _WORKER_PUSHED))
-        self._events.put((worker, _WORKER_LOST))
+        while _transfer_unless_worker_lost(post_recv, gradient, worker, group, _PUSH_TAG):
+            self._events.put((worker, _WorkerEvent.PUSHED))
+        self._events.put((worker, _WorkerEvent.LOST))
 
     def _receive_control(self, worker: int) -> None:
-        code = _control_message_tensor(self._ctx)
-        while _wait_unless_worker_lost(
-            _post_unless_worker_lost(post_recv, code, worker, self._control_group, _CONTROL_TAG)
-        ):
-            self._events.put((worker, int(code.item())))
+        message = _control_message_tensor(self._ctx)
+        while _transfer_unless_worker_lost(post_recv, message, worker, self._control_group, _CONTROL_TAG):
+            self._events.put((worker, _WorkerEvent(int(message.item()))))
 
     def _serve(self) -> None:
+        """Handle one event at a time. No other task changes the server's state, so it needs no lock."""
+        all_workers = set(range(self._ctx.num_workers))
         while True:
             worker, event = self._events.get()
-            if event == _WORKER_PUSHED:
-                self._training.add(worker)
+            if event == _WorkerEvent.PUSHED:
+                self._active.add(worker)
                 self._waiting.append(worker)
                 self._drop_stale_gradients()
             else:
                 self._mark_worker_inactive(worker, event)
-            while group := self._workers_for_next_update():
-                self._apply_worker_gradients(group)
-                self._drop_stale_gradients()
-            if not self._training:
+
+            # Any event can allow an update, because fewer active workers also means fewer gradients to wait for.
+            self._apply_ready_updates()
+
+            if not self._active:  # All have paused or stopped. Those that paused will resume together.
                 self._end_step()
-                all_workers = set(range(self._ctx.num_workers))
-                self._training = all_workers - self._finishing - self._gone  # Resume once all have paused.
-            if event == _WORKER_PAUSED:
-                _wait_unless_worker_lost(
-                    _post_unless_worker_lost(
-                        post_send, _control_message_tensor(self._ctx), worker, self._control_group, _ACK_TAG
-                    )
-                )
-            if len(self._finishing | self._gone) == self._ctx.num_workers:
+                self._active = all_workers - self._finishing - self._departed
+            if event == _WorkerEvent.PAUSED:
+                ack = _control_message_tensor(self._ctx)
+                _transfer_unless_worker_lost(post_send, ack, worker, self._control_group, _ACK_TAG)
+            if self._finishing | self._departed == all_workers:  # The model is final.
                 for finished in sorted(self._finishing):
                     self._reply(finished)
                 self._finishing.clear()
 
-    def _mark_worker_inactive(self, worker: int, event: int) -> None:
+    def _apply_ready_updates(self) -> None:
+        while True:
+            workers = self._workers_for_next_update()
+            if not workers:
+                return
+            self._apply_worker_gradients(workers)
+            self._drop_stale_gradients()  # The update has aged the gradients that still wait.
+
+    def _mark_worker_inactive(self, worker: int, event: _WorkerEvent) -> None:
         """Stop expecting gradients from a worker that paused, finished, left or was lost."""
-        self._training.discard(worker)
-        if event == _WORKER_FINISHED:
+        self._active.discard(worker)
+        if event == _WorkerEvent.FINISHED:
             self._finishing.add(worker)
-        elif event in (_WORKER_LEFT, _WORKER_LOST):
-            self._gone.add(worker)
+        elif event in (_WorkerEvent.LEFT, _WorkerEvent.LOST):
+            self._departed.add(worker)
             self._finishing.discard(worker)
-            if worker in self._waiting and event == _WORKER_LOST:
-                self._training.add(worker)  # Its last push is still used, but gets no reply.
+            if worker in self._waiting and event == _WorkerEvent.LOST:
+                self._active.add(worker)  # Its last push is still used, but gets no reply.
 
     def _staleness(self, worker: int) -> int:
-        return self._version - self._versions[worker]
+        return self._version - self._worker_versions[worker]
 
     def _drop_stale_gradients(self) -> None:
         """Discard queued gradients that are more than `max_staleness` updates old, and reply to their workers.
@@ -419,53 +456,68 @@ class AsyncServerService(Service):
         With `on_stale="block"`, this happens only after a worker has paused.
         """
         bound = self._config.max_staleness
-        for worker in [] if bound is None else [w for w in self._waiting if self._staleness(w) > bound]:
-            self._log_staleness_and_reply(worker, self._dropped, self._staleness(worker))
+        if bound is None:
+            return
+        too_stale = [worker for worker in self._waiting if self._staleness(worker) > bound]
+        for worker in too_stale:
+            self._log_staleness_and_reply(worker, self._dropped_staleness, self._staleness(worker))
 
     def _workers_for_next_update(self) -> list[int]:
         """Return the sorted workers whose gradients form the next update, or `[]` if it must wait."""
-        size = min(self._config.grads_per_update, len(self._training))
-        if not size or len(self._waiting) < size:
+        size = min(self._config.grads_per_update, len(self._active))
+        if size == 0 or len(self._waiting) < size:
             return []
-        oldest = sorted(self._waiting, key=lambda worker: self._versions[worker])[:size]
-        return sorted(oldest) if self._keeps_staleness_bound(oldest) else []
+        oldest = sorted(self._waiting, key=lambda worker: self._worker_versions[worker])[:size]
+        if not self._keeps_staleness_bound(oldest):
+            return []
+        return sorted(oldest)  # Rank order makes the sum independent of the order of arrival.
 
     def _keeps_staleness_bound(self, group: Sequence[int]) -> bool:
         """Return whether applying the gradients of the workers `group` lets all others stay within `max_staleness`."""
         config = self._config
-        all_waiting = len(self._waiting) == len(self._training)
-        if config.on_stale != "block" or config.max_staleness is None or all_waiting:
+        if config.on_stale != "block" or config.max_staleness is None:
             return True
-        slack = sorted(config.max_staleness - self._staleness(worker) for worker in self._training.difference(group))
-        in_time = [updates for updates in slack if updates >= 0]
-        return all(index < config.grads_per_update * updates for index, updates in enumerate(in_time))
+        if len(self._waiting) == len(self._active):  # No further gradient can arrive, so waiting would deadlock.
+            return True
+
+        # A worker's slack is the number of updates after this one that may still use its gradient.
+        slacks = []
+        for worker in self._active.difference(group):
+            slack = config.max_staleness - self._staleness(worker)
+            if slack >= 0:  # Otherwise its deadline has already passed.
+                slacks.append(slack)
+        # Earliest deadline first: each update has room for `grads_per_update` gradients.
+        slacks.sort()
+        return all(position < config.grads_per_update * slack for position, slack in enumerate(slacks))
 
     def _apply_worker_gradients(self, group: Sequence[int]) -> None:
         self._begin_step()
         stalenesses = [self._staleness(worker) for worker in group]
         gradient = self._optimizer.gradient
-        gradient.copy_(self._pushed[group[0]])
+        gradient.copy_(self._pushed_gradients[group[0]])
         for worker in group[1:]:
-            gradient.add_(self._pushed[worker])
+            gradient.add_(self._pushed_gradients[worker])
+        # The workers scaled their gradients for a full group. Keep the sum a mean if fewer are active.
         if len(group) < self._config.grads_per_update:
             gradient.mul_(self._config.grads_per_update / len(group))
         self._optimizer.apply(stalenesses)
         self._version += 1
         for worker, staleness in zip(group, stalenesses, strict=True):
-            self._log_staleness_and_reply(worker, self._used, staleness)
+            self._log_staleness_and_reply(worker, self._used_staleness, staleness)
 
     def _log_staleness_and_reply(self, worker: int, log: list[int], staleness: int) -> None:
         """Finish handling a worker's gradient: append its staleness to `log` and send back the current parameters."""
         self._begin_step()
         log.append(staleness)
-        self._unscheduled += 1
-        if self._unscheduled >= self._ctx.num_workers - len(self._gone):
-            self._unscheduled = 0
+        self._gradients_since_lr_step += 1
+        # The schedule counts global batches, not updates, so that it runs at the same pace as under `ddp`.
+        if self._gradients_since_lr_step >= self._ctx.num_workers - len(self._departed):
+            self._gradients_since_lr_step = 0
             self._optimizer.advance_lr_schedule()
         self._waiting.remove(worker)
-        self._versions[worker] = self._version  # Set before replying, so that a checkpoint sees the new version.
-        if worker in self._gone:
-            self._training.discard(worker)
+        self._worker_versions[worker] = self._version  # Set before replying, so that a checkpoint sees the new version.
+        if worker in self._departed:
+            self._active.discard(worker)
         else:
             self._reply(worker)
 
@@ -475,23 +527,19 @@ class AsyncServerService(Service):
             self._send(worker)
         else:
             self._replies[worker].copy_(self._flat)
-            self._outgoing.put(worker)
+            self._reply_queue.put(worker)
 
     def _send_replies(self) -> None:
         while True:
-            self._send(self._outgoing.get())
+            self._send(self._reply_queue.get())
 
     def _send(self, worker: int) -> None:
-        # The receiving tasks report lost workers.
-        _wait_unless_worker_lost(
-            _post_unless_worker_lost(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL_TAG)
-        )
+        # A failure can be ignored here, because the receiving tasks report lost workers.
+        _transfer_unless_worker_lost(post_send, self._replies[worker], worker, self._ctx.everyone, _PULL_TAG)
 
     def _begin_step(self) -> None:
-        """Start a new step in the server's log if needed. A logged step covers as many gradients as there are
-        workers.
-        """
-        if len(self._used) + len(self._dropped) == self._ctx.num_workers:
+        """Start a new step in the server's log if needed. A logged step covers one gradient per worker."""
+        if len(self._used_staleness) + len(self._dropped_staleness) == self._ctx.num_workers:
             self._end_step()
         if not self._in_step:
             self._ctx.mark_step(self._step, "begin")
@@ -500,43 +548,46 @@ class AsyncServerService(Service):
     def _end_step(self) -> None:
         if not self._in_step:
             return
-        dropped = {"dropped": self._dropped} if self._dropped else {}
-        self._ctx.mark_step(self._step, "end", staleness=self._used, **dropped)
-        self._used = []
-        self._dropped = []
+        fields = {"staleness": self._used_staleness}
+        if self._dropped_staleness:
+            fields["dropped"] = self._dropped_staleness
+        self._ctx.mark_step(self._step, "end", **fields)
+        self._used_staleness = []
+        self._dropped_staleness = []
         self._in_step = False
         self._step += 1
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "flat": self._flat,
-            "update": self._optimizer.state_dict(),
+            "optimizer": self._optimizer.state_dict(),
             "version": self._version,
-            "versions": list(self._versions),
+            "versions": list(self._worker_versions),
             "step": self._step,
-            "unscheduled": self._unscheduled,
+            "gradients_since_lr_step": self._gradients_since_lr_step,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._flat.copy_(state["flat"])
-        self._optimizer.load_state_dict(state["update"])
+        self._optimizer.load_state_dict(state["optimizer"])
         self._version = state["version"]
         self._step = state["step"]
-        self._unscheduled = state["unscheduled"]
-        if len(state["versions"]) == len(self._versions):
-            self._versions = list(state["versions"])
+        self._gradients_since_lr_step = state["gradients_since_lr_step"]
+        if len(state["versions"]) == len(self._worker_versions):
+            self._worker_versions = list(state["versions"])
         else:  # The worker count changed: treat all as up to date.
-            self._versions = [self._version for _ in self._versions]
+            self._worker_versions = [self._version] * self._ctx.num_workers
 
 
-def _post_unless_worker_lost(
+def _transfer_unless_worker_lost(
     post: AsyncSendRecvFn, tensor: Tensor, worker: int, group: dist.ProcessGroup, tag: int
-) -> list[dist.Work]:
-    """Post a send or receive. Return no work handles if the worker is already lost."""
+) -> bool:
+    """Run a send or receive to completion. Return False if the worker is lost."""
     try:
-        return post(tensor, worker, group, tag)
+        works = post(tensor, worker, group, tag)
     except RuntimeError:
-        return []
+        return False
+    return _wait_unless_worker_lost(works)
 
 
 def _wait_unless_worker_lost(works: Sequence[dist.Work]) -> bool:
@@ -554,10 +605,3 @@ def _wait_unless_worker_lost(works: Sequence[dist.Work]) -> bool:
 def _control_message_tensor(ctx: Context, code: int = 0) -> Tensor:
     """Return a one-element message that holds the control `code`. It has real data even in a run on meta tensors."""
     return torch.full((1,), float(code), device="cpu" if ctx.uses_meta_tensors else ctx.device)
-
-
-def _new_control_group(ctx: Context) -> dist.ProcessGroup:
-    """Create a process group of all ranks for one kind of control message, so that a thread can block on it alone."""
-    group = ctx.group(range(ctx.world_size))
-    assert group is not None, "every rank is in it"
-    return group

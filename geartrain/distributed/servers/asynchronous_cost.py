@@ -72,33 +72,43 @@ def async_server_step_cost(
     grads_per_update = config.grads_per_update
     nbytes = workload.gradient_bytes
     server = placement.num_workers
-    pushing_ranks = range(placement.num_workers) if interval.pushing_ranks is None else interval.pushing_ranks
+    pushing_ranks = interval.pushing_ranks
+    if pushing_ranks is None:
+        pushing_ranks = range(placement.num_workers)
     pushes = [(worker, server, nbytes) for worker in pushing_ranks]
     pulls = [(server, worker, nbytes) for worker in pushing_ranks]
-    push, pull = (
-        cost_terms.transfer_time(placement, _slowest_flows(placement, flows, grads_per_update))
-        for flows in (pushes, pulls)
-    )
-    apply = update_time + _copy_and_reduce_time(config, workload, placement, compute_model)
+
+    # One worker's round trip if it never queues.
+    push_time = cost_terms.transfer_time(placement, _slowest_flows(placement, pushes, grads_per_update))
+    pull_time = cost_terms.transfer_time(placement, _slowest_flows(placement, pulls, grads_per_update))
+    apply_time = update_time + _copy_and_reduce_time(config, workload, placement, compute_model)
     compute_time = interval.steps * (compute.forward_backward + interval.local_update_time) + interval.prepare_time
-    uncontended_time = compute_time + push + apply + pull
-    link_time = max(_busiest_link_time(placement, pushes), _busiest_link_time(placement, pulls))
-    server_time = len(pushing_ranks) / grads_per_update * apply + (
-        _busiest_link_time(placement, pulls) if config.blocking else 0.0
-    )
+    uncontended_time = compute_time + push_time + apply_time + pull_time
+
+    # A round of all workers cannot be shorter than the time for which it occupies a link or the server.
+    pull_link_time = _busiest_link_time(placement, pulls)
+    link_time = max(_busiest_link_time(placement, pushes), pull_link_time)
+    server_time = len(pushing_ranks) / grads_per_update * apply_time
+    if config.blocking:
+        server_time += pull_link_time
+    link_queueing = max(0.0, link_time - uncontended_time)
+    server_queueing = max(0.0, server_time - max(uncontended_time, link_time))
+
+    messages = [0] * (server + 1)
+    for worker in pushing_ranks:
+        messages[worker] = 1
+    messages[server] = len(pushing_ranks)
+    sent = [Traffic(nbytes=count * nbytes, messages=count) for count in messages]
     return Cost(
         compute=compute_time / interval.steps,
-        exposed_communication=(push + pull + max(0.0, link_time - uncontended_time)) / interval.steps,
-        wait=(apply + max(0.0, server_time - max(uncontended_time, link_time))) / interval.steps,
-        sent=tuple(
-            Traffic(nbytes=count * nbytes, messages=count).amortized(interval.steps)
-            for count in [*(int(worker in pushing_ranks) for worker in range(server)), len(pushing_ranks)]
-        ),
+        exposed_communication=(push_time + pull_time + link_queueing) / interval.steps,
+        wait=(apply_time + server_queueing) / interval.steps,
+        sent=tuple(traffic.amortized(interval.steps) for traffic in sent),
         memory=cost_terms.worker_memory(
-            workload, compute.max_local_batch_size, optimizer=0.0, gradients="moved", past=history_size * nbytes
+            workload, compute.max_local_batch_size, optimizer=0.0, gradients="moved", history=history_size * nbytes
         ),
-        services=(_server_memory(config, workload, server, state_bytes),),
-        notes=_cost_notes(config, server),
+        services=(_server_memory(config, workload, placement.num_workers, state_bytes),),
+        notes=_cost_notes(config, placement.num_workers),
     )
 
 
@@ -140,7 +150,9 @@ def _copy_and_reduce_time(
     """Return the seconds per update that the server spends summing gradients and copying replies."""
     server = placement.num_workers
     numel = workload.num_parameters
-    copies = 1 + (0 if config.blocking else config.grads_per_update)
+    copies = 1  # The first gradient is copied into the optimizer's buffer, and the others are added to it.
+    if not config.blocking:
+        copies += config.grads_per_update  # Each reply is a copy of the model.
     copy = OpCost("copy", 0.0, 2 * workload.gradient_bytes, workload.dtype)
     add_time = (config.grads_per_update - 1) * cost_terms.reduce_time(placement, server, numel, workload, compute_model)
     return copies * cost_terms.op_time(copy, placement, server, compute_model) + add_time

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -69,14 +70,20 @@ class ServerPartition:
         if chunk_size is None:
             sizes = shard_sizes(numels, num_servers, mode)
         else:
-            chunks_per_server = math.ceil(sum(numels) * element_size / (num_servers * max(chunk_size, element_size)))
+            # Every server gets the same number of chunks, so that the load is balanced.
+            total_bytes = sum(numels) * element_size
+            chunk_bytes = max(chunk_size, element_size)
+            chunks_per_server = math.ceil(total_bytes / (num_servers * chunk_bytes))
             sizes = shard_sizes(numels, num_servers * max(1, chunks_per_server), "even")
         return cls(num_servers, mode, overlap, tuple(sizes), num_racks)
 
     @property
     def chunk_push_order(self) -> range:
         """Indices of the parameter chunks, in the order in which workers send their gradients to the servers."""
-        return range(len(self.sizes))[:: -1 if self.overlap else 1]
+        chunks = range(len(self.sizes))
+        if self.overlap:
+            return chunks[::-1]  # Backward finishes the last parameters first.
+        return chunks
 
     @property
     def servers_per_rack(self) -> int:
@@ -93,6 +100,11 @@ class ServerPartition:
     def rack_of(self, server: int) -> int:
         return server // self.servers_per_rack
 
+    def rack_of_worker(self, worker: int, num_workers: int) -> int:
+        """Return the rack of the worker with rank `worker`."""
+        offsets = even_split_offsets(num_workers, self.num_racks)
+        return bisect_right(offsets, worker) - 1
+
     def workers(self, rack: int, num_workers: int) -> range:
         """Return the ranks of the workers in `rack`."""
         return rack_workers(rack, self.num_racks, num_workers)
@@ -102,14 +114,14 @@ class ServerPartition:
         return [chunk for chunk in self.chunk_push_order if self.sizes[chunk] and self.chunk_owner(chunk) == server]
 
     def chunks_relayed_between_racks(self, server: int) -> list[int]:
-        """Return the parameter chunks whose gradients `server` sums for its rack and forwards to another rack
-        to apply.
-        """
+        """Return the non-empty chunks whose gradients `server` sums for its rack and forwards to their owner."""
         rack = self.rack_of(server)
-        received = [
-            chunk for chunk in self.chunk_push_order if self.sizes[chunk] and self.rack_server(chunk, rack) == server
-        ]
-        return [chunk for chunk in received if self.chunk_owner(chunk) != server]
+        chunks = []
+        for chunk in self.chunk_push_order:
+            is_received = self.sizes[chunk] > 0 and self.rack_server(chunk, rack) == server
+            if is_received and self.chunk_owner(chunk) != server:
+                chunks.append(chunk)
+        return chunks
 
     def layout(self, model: nn.Module) -> BucketLayout:
         """Return a flat layout of the model's parameters with one bucket per chunk."""

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed import cost_terms
+from geartrain.distributed.collectives.groups import new_world_group
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, sum_in_fixed_order
@@ -57,16 +58,15 @@ class SyncServerStrategy(Strategy):
         check_optimizer_shardable(task.build_optimizer(model), scope, str(self))
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        if len(ServerPartition.from_model(task.build_model(0), self.make_partition).sizes) == 1:
+        partition = ServerPartition.from_model(task.build_model(0), self.make_partition)
+        if len(partition.sizes) == 1:  # A single chunk has nothing to overlap with.
             return ()
         return blocked_overlap_warnings(task, "updates and replies do not overlap with backward or with other pushes")
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        return (
-            SyncServerWorker(ctx, task, self.make_partition)
-            if ctx.role == "worker"
-            else SyncServerService(ctx, task, self.make_partition)
-        )
+        if ctx.role == "worker":
+            return SyncServerWorker(ctx, task, self.make_partition)
+        return SyncServerService(ctx, task, self.make_partition)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
@@ -84,26 +84,29 @@ class SyncServerWorker(Worker):
         self._ctx = ctx
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._backward = TaskBackward(task, self.model, ctx.workers)
-        self._partition = partition = ServerPartition.from_model(self.model, partition_fn)
-        self._rack = next(r for r in range(partition.num_racks) if ctx.rank in partition.workers(r, ctx.num_workers))
+        partition = ServerPartition.from_model(self.model, partition_fn)
+        self._partition = partition
+        self._rack = partition.rack_of_worker(ctx.rank, ctx.num_workers)
         layout = partition.layout(self.model)
         self._flat = flatten_parameters(layout)
-        # During backward the old values are still needed; after it the new ones are received into their place.
-        self._new_params = torch.empty_like(self._flat) if partition.overlap else self._flat
+        self._new_params = self._flat
+        if partition.overlap:  # New values arrive while backward still needs the old ones.
+            self._new_params = torch.empty_like(self._flat)
         self._recv_views = [self._new_params[chunk] for chunk in layout.slices()]
+        # With a loss scale, all gradients must be checked for overflow before any is sent.
         overlap = partition.overlap and self._backward.scaler is None
         self._buckets = GradientBuckets([layout], self._push_and_pull_chunk, overlap=overlap, in_order=False)
         self._works: list[dist.Work] = []
+        # Only the servers use the first group, but all ranks must create groups in the same order.
         _grad_norm_group(ctx, task, partition)
-        self._control = _control_group(ctx)
+        self._shutdown_group = new_world_group(ctx)
 
     def _push_and_pull_chunk(self, chunk: Bucket) -> None:
         """Start sending a gradient chunk to its parameter server and receiving the updated parameters."""
         server = self._ctx.num_workers + self._partition.rack_server(chunk.index, self._rack)
-        self._works += post_send(chunk.flat, server, self._ctx.everyone, _gradient_message_tag(chunk.index))
-        self._works += post_recv(
-            self._recv_views[chunk.index], server, self._ctx.everyone, _parameter_message_tag(chunk.index)
-        )
+        group = self._ctx.everyone
+        self._works += post_send(chunk.flat, server, group, _gradient_message_tag(chunk.index))
+        self._works += post_recv(self._recv_views[chunk.index], server, group, _parameter_message_tag(chunk.index))
 
     def step(self, batches: Batches) -> StepResult:
         batch = batches.take().to(self._ctx.device)
@@ -112,9 +115,8 @@ class SyncServerWorker(Worker):
         self._works.clear()
         if self._new_params is not self._flat:
             self._flat.copy_(self._new_params)
-        return StepResult(
-            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
-        )
+        mean_loss = None if self._ctx.uses_meta_tensors else loss.mean.item()
+        return StepResult(mean_loss, batch.num_samples, items=loss.items)
 
     def state_dict(self) -> dict[str, Any]:
         return {"model": self.model.state_dict(), "backward": self._backward.state_dict()}
@@ -126,9 +128,11 @@ class SyncServerWorker(Worker):
     def close(self) -> None:
         self._buckets.close()
         self._backward.close()
-        end = torch.zeros(1, device=self._ctx.device)
-        servers = range(self._ctx.num_workers, self._ctx.num_workers + self._partition.num_servers)
-        wait_all([work for server in servers for work in post_send(end, server, self._control, _SHUTDOWN_TAG)])
+        message = torch.zeros(1, device=self._ctx.device)
+        works = []
+        for server in range(self._partition.num_servers):
+            works += post_send(message, self._ctx.num_workers + server, self._shutdown_group, _SHUTDOWN_TAG)
+        wait_all(works)
 
 
 class SyncServerService(Service):
@@ -145,66 +149,82 @@ class SyncServerService(Service):
         self._step = 0
         server = ctx.rank - ctx.num_workers
         model = task.build_model(ctx.seed).to(ctx.device)
-        self._partition = partition = ServerPartition.from_model(model, partition_fn)
+        partition = ServerPartition.from_model(model, partition_fn)
+        self._partition = partition
         self._rack = partition.rack_of(server)
         self._workers = partition.workers(self._rack, ctx.num_workers)
         self._other_racks = [rack for rack in range(partition.num_racks) if rack != self._rack]
         self._owned = partition.owned_chunks(server)
         self._relayed = partition.chunks_relayed_between_racks(server)
+
         layout = partition.layout(model)
         flat = flatten_parameters(layout)
         slices = layout.slices()
+        # Clones, because views would keep the whole model alive on every server.
         self._values = {chunk: flat[slices[chunk]].clone() for chunk in (*self._owned, *self._relayed)}
-        self._pushed = {
-            chunk: [torch.empty_like(value) for _ in self._workers] for chunk, value in self._values.items()
-        }
+        self._worker_gradients: dict[int, list[Tensor]] = {}
+        for chunk, values in self._values.items():
+            self._worker_gradients[chunk] = [torch.empty_like(values) for _ in self._workers]
         # The rack's sum is accumulated in its first worker's buffer.
-        self._sums = {chunk: self._per_rack_gradient_buffers(chunk) for chunk in self._owned}
-        shards = {chunk: (self._values[chunk], self._pushed[chunk][0]) for chunk in self._owned}
+        self._rack_gradients = {chunk: self._per_rack_gradient_buffers(chunk) for chunk in self._owned}
+        shards = {chunk: (self._values[chunk], self._worker_gradients[chunk][0]) for chunk in self._owned}
         norm_group = _grad_norm_group(ctx, task, partition)
         self._optimizer = ShardOptimizer(task, model, layout, shards, partition.optimizer_split_granularity, norm_group)
         self._needs_all_gradients = reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None
-        self._num_summed = 0  # chunks in this step, owned or relayed
+        self._num_summed = 0  # Chunks summed in this step, whether owned or relayed.
         self._events = ctx.queue()
-        self._control = _control_group(ctx)
+        self._shutdown_group = new_world_group(ctx)
 
     def _per_rack_gradient_buffers(self, chunk: int) -> list[Tensor]:
         """Return one buffer per rack for that rack's gradient sum."""
-        local_sum = self._pushed[chunk][0]
-        racks = range(self._partition.num_racks)
-        return [local_sum if rack == self._rack else torch.empty_like(local_sum) for rack in racks]
+        local_sum = self._worker_gradients[chunk][0]
+        buffers = []
+        for rack in range(self._partition.num_racks):
+            if rack == self._rack:
+                buffers.append(local_sum)
+            else:
+                buffers.append(torch.empty_like(local_sum))
+        return buffers
 
     def run(self) -> None:
         """Serve in daemon background tasks until every worker has sent its shutdown message."""
         ctx = self._ctx
-        listeners = [
-            ("gradients", self._owned, self._receive_gradients, self._update),
-            ("pushes", self._relayed, self._receive_pushes, self._relay_rack_gradient_sum),
-            ("values", self._relayed, self._receive_parameters, self._send_to_workers),
-        ]
-        for name, chunks, receive, handler in listeners:
-            if chunks:
-                ctx.spawn(partial(self._listen, chunks, receive, handler), name, daemon=True)
+        if self._owned:
+            self._spawn_listener("gradients", self._owned, self._receive_gradients, self._update)
+        if self._relayed:
+            self._spawn_listener("pushes", self._relayed, self._receive_pushes, self._relay_rack_gradient_sum)
+            self._spawn_listener("values", self._relayed, self._receive_parameters, self._send_to_workers)
         if self._values:
-            ctx.spawn(partial(self._serve, len(self._owned) + 2 * len(self._relayed)), "serve", daemon=True)
-        ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
-        wait_all([work for w, end in enumerate(ends) for work in post_recv(end, w, self._control, _SHUTDOWN_TAG)])
+            # A relayed chunk passes through twice: as gradients, and then as new values.
+            events_per_step = len(self._owned) + 2 * len(self._relayed)
+            ctx.spawn(partial(self._serve, events_per_step), "serve", daemon=True)
 
-    def _listen(self, chunks: Sequence[int], receive: _ChunkHandler, handler: _ChunkHandler) -> None:
-        while True:
-            for chunk, works in [(chunk, receive(chunk)) for chunk in chunks]:
-                wait_all(works)
-                self._events.put((handler, chunk))
+        messages = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
+        works = []
+        for worker, message in enumerate(messages):
+            works += post_recv(message, worker, self._shutdown_group, _SHUTDOWN_TAG)
+        wait_all(works)
+
+    def _spawn_listener(self, name: str, chunks: Sequence[int], receive: _ChunkHandler, handler: _ChunkHandler) -> None:
+        """Start a task that receives `chunks` in every step, and queues `handler` for each one that has arrived."""
+
+        def listen() -> None:
+            while True:
+                # Post all receives before waiting, so that no sender is held up by an earlier chunk.
+                receives = [receive(chunk) for chunk in chunks]
+                for chunk, works in zip(chunks, receives, strict=True):
+                    wait_all(works)
+                    self._events.put((handler, chunk))
+
+        self._ctx.spawn(listen, name, daemon=True)
 
     def _serve(self, events_per_step: int) -> None:
-        """Process arriving gradient and parameter chunks forever. Every `events_per_step` of them are logged as
-        a step.
-        """
+        """Handle the chunks as they arrive, forever. Every `events_per_step` of them are logged as one step."""
         while True:
             handler, chunk = self._events.get()
             # Advance before replying, so that a checkpoint sees it.
             step = self._step
-            self._step = self._step + 1
+            self._step += 1
             self._ctx.mark_step(step, "begin")
             sent = handler(chunk)
             for _ in range(events_per_step - 1):
@@ -218,12 +238,14 @@ class SyncServerService(Service):
 
         An update that needs all gradients, as with clipping, is postponed until the step's last chunk.
         """
-        sum_in_fixed_order(self._pushed[chunk], into=0)
-        sum_in_fixed_order(self._sums[chunk], into=self._rack)
+        sum_in_fixed_order(self._worker_gradients[chunk], into=0)
+        sum_in_fixed_order(self._rack_gradients[chunk], into=self._rack)
         if self._needs_all_gradients:
             return self._finish_step_if_last_chunk()
         self._optimizer.step_shard(chunk)
-        return self._finish_step_if_last_chunk() + self._send_parameters(chunk)
+        # Advance the schedule before the last reply, so that a checkpoint sees it.
+        works = self._finish_step_if_last_chunk()
+        return works + self._send_parameters(chunk)
 
     def _finish_step_if_last_chunk(self) -> list[dist.Work]:
         """Count one summed gradient chunk. After the last, run any postponed update and advance the LR schedule.
@@ -231,44 +253,53 @@ class SyncServerService(Service):
         Chunks relayed to other servers count too, because those servers need them before they can all-reduce the
         gradient norm.
         """
-        self._num_summed = (self._num_summed + 1) % len(self._values)
-        if self._num_summed:
+        self._num_summed += 1
+        if self._num_summed < len(self._values):
             return []
-        delayed = self._owned if self._needs_all_gradients else []
-        if delayed:
+        self._num_summed = 0
+
+        has_postponed_update = self._needs_all_gradients and len(self._owned) > 0
+        if has_postponed_update:
             self._optimizer.clip_and_step()
         self._optimizer.advance_lr_schedule()
-        return [work for chunk in delayed for work in self._send_parameters(chunk)]
+        works = []
+        if has_postponed_update:
+            for chunk in self._owned:
+                works += self._send_parameters(chunk)
+        return works
 
     def _send_parameters(self, chunk: int) -> list[dist.Work]:
         remote_servers = [self._rack_server_rank(chunk, rack) for rack in self._other_racks]
-        return self._send(self._values[chunk], remote_servers, _parameter_message_tag(chunk)) + self._send_to_workers(
-            chunk
-        )
+        works = self._send(self._values[chunk], remote_servers, _parameter_message_tag(chunk))
+        return works + self._send_to_workers(chunk)
 
     def _relay_rack_gradient_sum(self, chunk: int) -> list[dist.Work]:
-        sum_in_fixed_order(self._pushed[chunk], into=0)
-        return (
-            self._send(self._pushed[chunk][0], [self._chunk_owner_rank(chunk)], _gradient_message_tag(chunk))
-            + self._finish_step_if_last_chunk()
-        )
+        gradients = self._worker_gradients[chunk]
+        sum_in_fixed_order(gradients, into=0)
+        works = self._send(gradients[0], [self._chunk_owner_rank(chunk)], _gradient_message_tag(chunk))
+        return works + self._finish_step_if_last_chunk()
 
     def _send_to_workers(self, chunk: int) -> list[dist.Work]:
         return self._send(self._values[chunk], self._workers, _parameter_message_tag(chunk))
 
     def _send(self, tensor: Tensor, ranks: Iterable[int], tag: int) -> list[dist.Work]:
-        return [work for rank in ranks for work in post_send(tensor, rank, self._ctx.everyone, tag)]
+        works = []
+        for rank in ranks:
+            works += post_send(tensor, rank, self._ctx.everyone, tag)
+        return works
 
     def _receive(self, into: Sequence[Tensor], ranks: Iterable[int], tag: int) -> list[dist.Work]:
-        pairs = zip(into, ranks, strict=True)
-        return [work for tensor, rank in pairs for work in post_recv(tensor, rank, self._ctx.everyone, tag)]
+        works = []
+        for tensor, rank in zip(into, ranks, strict=True):
+            works += post_recv(tensor, rank, self._ctx.everyone, tag)
+        return works
 
     def _receive_pushes(self, chunk: int) -> list[dist.Work]:
-        return self._receive(self._pushed[chunk], self._workers, _gradient_message_tag(chunk))
+        return self._receive(self._worker_gradients[chunk], self._workers, _gradient_message_tag(chunk))
 
     def _receive_gradients(self, chunk: int) -> list[dist.Work]:
         """Start receiving a chunk's gradients from this rack's workers, and its gradient sums from the other racks."""
-        sums = [self._sums[chunk][rack] for rack in self._other_racks]
+        sums = [self._rack_gradients[chunk][rack] for rack in self._other_racks]
         remote_servers = [self._rack_server_rank(chunk, rack) for rack in self._other_racks]
         return self._receive_pushes(chunk) + self._receive(sums, remote_servers, _gradient_message_tag(chunk))
 
@@ -283,21 +314,18 @@ class SyncServerService(Service):
         return self._ctx.num_workers + self._partition.chunk_owner(chunk)
 
     def state_dict(self) -> dict[str, Any]:
-        owned = sorted(self._owned)
-        return {
-            "shard": torch.cat([self._values[chunk] for chunk in owned]) if owned else torch.empty(0),
-            "update": self._optimizer.state_dict(),
-            "step": self._step,
-        }
+        shard = torch.empty(0)
+        if self._owned:
+            shard = torch.cat([self._values[chunk] for chunk in sorted(self._owned)])
+        return {"shard": shard, "optimizer": self._optimizer.state_dict(), "step": self._step}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        owned = sorted(self._owned)
         self._step = state["step"]
-        for chunk, values in zip(
-            owned, state["shard"].split([self._partition.sizes[chunk] for chunk in owned]), strict=True
-        ):
+        owned = sorted(self._owned)
+        sizes = [self._partition.sizes[chunk] for chunk in owned]
+        for chunk, values in zip(owned, state["shard"].split(sizes), strict=True):
             self._values[chunk].copy_(values)
-        self._optimizer.load_state_dict(state["update"])
+        self._optimizer.load_state_dict(state["optimizer"])
 
 
 def _gradient_message_tag(chunk: int) -> int:
@@ -310,19 +338,15 @@ def _parameter_message_tag(chunk: int) -> int:
     return _SHUTDOWN_TAG + 2 + 2 * chunk
 
 
-def _control_group(ctx: Context) -> dist.ProcessGroup:
-    """Create the group for shutdown messages, separate from the one used for serving."""
-    group = ctx.group(range(ctx.world_size))
-    assert group is not None, "every rank is in it"
-    return group
-
-
 def _grad_norm_group(ctx: Context, task: Task, partition: ServerPartition) -> dist.ProcessGroup | None:
     """Create the process group in which the servers all-reduce the gradient norm for clipping. Call on all ranks.
 
     Returns None if the task does not clip, or if one server holds all parameters.
     """
-    owners = sorted(
-        {ctx.num_workers + partition.chunk_owner(chunk) for chunk, size in enumerate(partition.sizes) if size}
-    )
-    return ctx.group(owners) if task.max_grad_norm is not None and len(owners) > 1 else None
+    owners = set()
+    for chunk, size in enumerate(partition.sizes):
+        if size > 0:
+            owners.add(ctx.num_workers + partition.chunk_owner(chunk))
+    if task.max_grad_norm is None or len(owners) <= 1:
+        return None
+    return ctx.group(sorted(owners))

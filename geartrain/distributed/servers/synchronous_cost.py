@@ -10,9 +10,10 @@ as its busiest link is occupied.
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import TransferSpec
@@ -20,15 +21,29 @@ from geartrain.distributed.gradient_exchange.sharded_optimizer import shard_size
 from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import ComputeModel
-from geartrain.perf.memory import GradientStorage
 from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.workload.spec import Workload
 
 _MAX_MODELED_CHUNKS = 256
 """Most parameter chunks that the cost model times one by one. More are approximated by this many larger ones."""
 
-_ChunkFlows = Mapping[tuple[int, int], Sequence[TransferSpec]]
-"""Network transfers, keyed by `(parameter chunk, rack)`."""
+_ChunkAndRack = tuple[int, int]
+_ChunkFlows = Mapping[_ChunkAndRack, Sequence[TransferSpec]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class _RoundTripTimes:
+    """Seconds to push the gradients, update the parameters and pull them.
+
+    Attributes:
+        end: Time from the start of forward until the workers have all new values.
+        server: Time that a server works on the chunk that it finishes last.
+        comm: Total time of the transfers, with each phase timed on its own.
+    """
+
+    end: float
+    server: float
+    comm: float
 
 
 def sync_server_step_cost(
@@ -48,8 +63,17 @@ def sync_server_step_cost(
     servers = range(partition.num_servers)
     sizes = [_chunks_numel(partition, partition.owned_chunks(server)) * element_size for server in servers]
     memory = [_server_memory(partition, server, workload, workers) for server in servers]
-    end, server_time, comm_time = _push_update_pull_times(partition, workload, placement, compute, compute_model)
-    exposed = end - compute.forward_backward - server_time
+    colocated_bytes = 0
+    if colocated:
+        colocated_bytes = max(sum(categories.values()) for categories in memory)
+
+    num_chunks = len([size for size in partition.sizes if size > 0])
+    sent = [Traffic(nbytes=sum(sizes), messages=num_chunks)] * workers
+    for server in servers:
+        sent.append(_server_traffic(server, partition, workers, element_size))
+
+    times = _push_update_pull_times(partition, workload, placement, compute, compute_model)
+    exposed = times.end - compute.forward_backward - times.server
     notes = [f"largest shard {max(sizes)} of {sum(sizes)} bytes; server updates count as wait time"]
     if partition.overlap:
         notes.append("overlapped pushes: approximate, assuming that a link sends one chunk at a time")
@@ -60,22 +84,13 @@ def sync_server_step_cost(
     return Cost(
         compute=compute.forward_backward,
         exposed_communication=exposed,
-        wait=server_time,
-        hidden_communication=max(0.0, comm_time - exposed),
-        sent=(
-            *[Traffic(nbytes=sum(sizes), messages=sum(map(bool, partition.sizes)))] * workers,
-            *(_server_traffic(server, partition, workers, element_size) for server in servers),
-        ),
-        memory=_worker_memory(
-            partition, workload, compute.max_local_batch_size, max(map(_total_memory_bytes, memory)) if colocated else 0
-        ),
+        wait=times.server,
+        hidden_communication=max(0.0, times.comm - exposed),
+        sent=tuple(sent),
+        memory=_worker_memory(partition, workload, compute.max_local_batch_size, colocated_bytes),
         services=tuple(memory),
         notes=tuple(notes),
     )
-
-
-def _total_memory_bytes(memory: Mapping[str, int]) -> int:
-    return sum(memory.values())
 
 
 def _chunks_numel(partition: ServerPartition, chunks: Sequence[int]) -> int:
@@ -87,13 +102,12 @@ def _server_traffic(server: int, partition: ServerPartition, num_workers: int, e
     rack_size = len(partition.workers(partition.rack_of(server), num_workers))
     owned = partition.owned_chunks(server)
     relayed = partition.chunks_relayed_between_racks(server)
+    # New values go to the rack's workers. The owner also sends them to the other racks, and a relay sends its
+    # gradient sum to the owner.
     owned_fanout = rack_size + partition.num_racks - 1
     relayed_fanout = rack_size + 1
-    return Traffic(
-        nbytes=(owned_fanout * _chunks_numel(partition, owned) + relayed_fanout * _chunks_numel(partition, relayed))
-        * element_size,
-        messages=owned_fanout * len(owned) + relayed_fanout * len(relayed),
-    )
+    numel = owned_fanout * _chunks_numel(partition, owned) + relayed_fanout * _chunks_numel(partition, relayed)
+    return Traffic(nbytes=numel * element_size, messages=owned_fanout * len(owned) + relayed_fanout * len(relayed))
 
 
 def _push_update_pull_times(
@@ -102,89 +116,108 @@ def _push_update_pull_times(
     placement: Placement,
     compute: cost_terms.StepComputeTimes,
     compute_model: ComputeModel,
-) -> tuple[float, float, float]:
-    """Estimate the time to send gradients to the parameter servers, update the weights and send them back.
-
-    Returns:
-        Seconds from the start of forward until the workers have all new values, seconds of server work on the last
-        chunk, and seconds of all transfers in isolation.
-    """
-    workers = placement.num_workers
-    element_size = workload.element_size
+) -> _RoundTripTimes:
+    """Estimate the time to send gradients to the parameter servers, update the weights and send them back."""
+    num_workers = placement.num_workers
     racks = range(partition.num_racks)
     numels = [parameter.numel for parameter in workload.parameters]
     if len(partition.sizes) > max(_MAX_MODELED_CHUNKS, partition.num_servers):
         chunks_per_server = max(1, _MAX_MODELED_CHUNKS // partition.num_servers)
-        partition = replace(
-            partition, sizes=tuple(shard_sizes(numels, chunks_per_server * partition.num_servers, "even"))
-        )
+        sizes = shard_sizes(numels, chunks_per_server * partition.num_servers, "even")
+        partition = replace(partition, sizes=tuple(sizes))
+    tensor_indices = partition.tensor_indices_per_shard(numels)
     ready = [compute.forward_backward] * len(partition.sizes)
     if partition.overlap:
-        ready = cost_terms.grad_ready_times(compute, workload, partition.tensor_indices_per_shard(numels))
-    # Ranks: the owner of each part, and the server to which a rack pushes it.
-    owners = {chunk: workers + partition.chunk_owner(chunk) for chunk in partition.chunk_push_order}
-    entries = {
-        (chunk, rack): workers + partition.rack_server(chunk, rack)
-        for chunk in partition.chunk_push_order
-        for rack in racks
-    }
-    relays = {key: relay for key, relay in entries.items() if relay != owners[key[0]]}
-    members = [partition.workers(rack, workers) for rack in racks]
-    nbytes = [size * element_size for size in partition.sizes]
+        ready = cost_terms.grad_ready_times(compute, workload, tensor_indices)
 
-    pushes = {key: [(worker, entry, nbytes[key[0]]) for worker in members[key[1]]] for key, entry in entries.items()}
-    sums = {key: [(relay, owners[key[0]], nbytes[key[0]])] for key, relay in relays.items()}
-    values = _reverse_flows(sums)
+    pushes, rack_sums = _gradient_flows(partition, num_workers, workload.element_size)
+    rack_values = _reverse_flows(rack_sums)
     pulls = _reverse_flows(pushes)
 
-    arrival_times = _arrival_times(placement, {key: ready[key[0]] for key in pushes}, pushes)
-    free_at = defaultdict[int, float](float)
-    send_times = {}
-    for key, relay in relays.items():
-        adds = len(members[key[1]]) - 1
-        add_time = adds * cost_terms.reduce_time(placement, relay, partition.sizes[key[0]], workload, compute_model)
-        send_times[key] = free_at[relay] = max(free_at[relay], arrival_times[key]) + add_time
-    arrival_times |= _arrival_times(placement, send_times, sums)
+    # 1. Workers push their gradients to a server in their rack.
+    push_times = {(chunk, rack): ready[chunk] for chunk, rack in pushes}
+    arrivals = _arrival_times(placement, push_times, pushes)
 
-    free_at.clear()
-    served = {}
-    server_time = {}
-    tensors = partition.tensor_indices_per_shard([parameter.numel for parameter in workload.parameters])
-    for chunk, owner in owners.items():
-        server_time[chunk] = _chunk_update_time(
-            partition, chunk, len(tensors[chunk]), workload, placement, compute_model
-        )
-        served[chunk] = free_at[owner] = (
-            max(free_at[owner], *(arrival_times[chunk, rack] for rack in racks)) + server_time[chunk]
-        )
-    send_times = {key: served[key[0]] for key in entries}
-    send_times |= _arrival_times(placement, {key: served[key[0]] for key in values}, values)
+    # 2. A server that does not own the chunk sums its rack's gradients, and relays the sum to the owner.
+    relay_free_at: dict[int, float] = defaultdict(float)
+    relay_times = {}
+    for chunk, rack in rack_sums:
+        relay = num_workers + partition.rack_server(chunk, rack)
+        num_adds = len(partition.workers(rack, num_workers)) - 1
+        add_time = num_adds * cost_terms.reduce_time(placement, relay, partition.sizes[chunk], workload, compute_model)
+        relay_free_at[relay] = max(relay_free_at[relay], arrivals[chunk, rack]) + add_time
+        relay_times[chunk, rack] = relay_free_at[relay]
+    arrivals.update(_arrival_times(placement, relay_times, rack_sums))
 
-    end = max(_arrival_times(placement, send_times, pulls).values())
-    phases = [[flow for flows in phase.values() for flow in flows] for phase in (pushes, sums, values, pulls)]
-    if sums:
-        end = max(end, min(ready) + cost_terms.transfer_time(placement, [flow for phase in phases for flow in phase]))
-    if partition.overlap:  # the new values move into the model when backward no longer needs the old ones
-        end = max(end, compute.forward_backward) + cost_terms.memory_bound_op_time(
-            placement, 2, 1, workload, compute_model
+    # 3. Each owner updates its chunks one after another.
+    owner_free_at: dict[int, float] = defaultdict(float)
+    update_times = {}
+    updated_at = {}
+    for chunk in partition.chunk_push_order:
+        owner = partition.chunk_owner(chunk)
+        num_tensors = len(tensor_indices[chunk])
+        update_times[chunk] = _chunk_update_time(partition, chunk, num_tensors, workload, placement, compute_model)
+        last_arrival = max(arrivals[chunk, rack] for rack in racks)
+        owner_free_at[owner] = max(owner_free_at[owner], last_arrival) + update_times[chunk]
+        updated_at[chunk] = owner_free_at[owner]
+
+    # 4. The new values go to the workers, through the relays in the other racks.
+    pull_times = {(chunk, rack): updated_at[chunk] for chunk, rack in pulls}
+    value_times = {(chunk, rack): updated_at[chunk] for chunk, rack in rack_values}
+    pull_times.update(_arrival_times(placement, value_times, rack_values))
+    end = max(_arrival_times(placement, pull_times, pulls).values())
+
+    phase_times = []
+    all_flows: list[TransferSpec] = []
+    for phase in (pushes, rack_sums, rack_values, pulls):
+        flows = list(itertools.chain.from_iterable(phase.values()))
+        phase_times.append(cost_terms.transfer_time(placement, flows))
+        all_flows.extend(flows)
+    if rack_sums:
+        # The phases were timed separately, but with several racks they share links.
+        end = max(end, min(ready) + cost_terms.transfer_time(placement, all_flows))
+    if partition.overlap:
+        # The new values are copied into the model once backward no longer needs the old ones.
+        copy_time = cost_terms.memory_bound_op_time(
+            placement, passes=2, kernels=1, workload=workload, compute_model=compute_model
         )
-    last = max(served, key=lambda chunk: (served[chunk], chunk))
-    return end, server_time[last], sum(cost_terms.transfer_time(placement, phase) for phase in phases)
+        end = max(end, compute.forward_backward) + copy_time
+
+    last_chunk = max(updated_at, key=lambda chunk: (updated_at[chunk], chunk))
+    return _RoundTripTimes(end=end, server=update_times[last_chunk], comm=sum(phase_times))
+
+
+def _gradient_flows(partition: ServerPartition, num_workers: int, element_size: int) -> tuple[_ChunkFlows, _ChunkFlows]:
+    """Return the transfers from the workers to their rack's servers, and those from relaying servers to owners."""
+    rack_workers = [partition.workers(rack, num_workers) for rack in range(partition.num_racks)]
+    pushes = {}
+    rack_sums = {}
+    for chunk in partition.chunk_push_order:
+        nbytes = partition.sizes[chunk] * element_size
+        owner = num_workers + partition.chunk_owner(chunk)
+        for rack, workers in enumerate(rack_workers):
+            server = num_workers + partition.rack_server(chunk, rack)
+            pushes[chunk, rack] = [(worker, server, nbytes) for worker in workers]
+            if server != owner:
+                rack_sums[chunk, rack] = [(server, owner, nbytes)]
+    return pushes, rack_sums
 
 
 def _reverse_flows(phase: _ChunkFlows) -> _ChunkFlows:
     """Return the network transfers with source and target swapped."""
-    return {key: [(target, source, nbytes) for source, target, nbytes in flows] for key, flows in phase.items()}
+    reversed_phase = {}
+    for key, flows in phase.items():
+        reversed_phase[key] = [(target, source, nbytes) for source, target, nbytes in flows]
+    return reversed_phase
 
 
 def _arrival_times(
-    placement: Placement, send_times: Mapping[tuple[int, int], float], phase: _ChunkFlows
-) -> dict[tuple[int, int], float]:
+    placement: Placement, send_times: Mapping[_ChunkAndRack, float], phase: _ChunkFlows
+) -> dict[_ChunkAndRack, float]:
     """Return the arrival times of flows sent at `send_times` over first-in, first-out links."""
     keys = sorted(send_times, key=lambda key: send_times[key])
-    return dict(
-        zip(keys, cost_terms.arrival_times(placement, [(send_times[key], phase[key]) for key in keys]), strict=True)
-    )
+    arrivals = cost_terms.arrival_times(placement, [(send_times[key], phase[key]) for key in keys])
+    return dict(zip(keys, arrivals, strict=True))
 
 
 def _chunk_update_time(
@@ -199,17 +232,18 @@ def _chunk_update_time(
     server = partition.chunk_owner(chunk)
     numel = partition.sizes[chunk]
     rank = placement.num_workers + server
-    adds = len(partition.workers(partition.rack_of(server), placement.num_workers)) + partition.num_racks - 2
+    rack_size = len(partition.workers(partition.rack_of(server), placement.num_workers))
+    adds = (rack_size - 1) + (partition.num_racks - 1)  # Within the rack, then over the racks.
     add_time = adds * cost_terms.reduce_time(placement, rank, numel, workload, compute_model)
     return add_time + cost_terms.update_time(placement, rank, numel, tensors, workload, compute_model)
 
 
 def _worker_memory(partition: ServerPartition, workload: Workload, samples: int, server: int) -> dict[str, int]:
     """Return a worker's memory in bytes by category, including `server` bytes for a parameter server on its device."""
-    gradients: GradientStorage = "kept" if partition.overlap else "moved"
+    gradients = cost_terms.gradient_storage(partition.overlap)
     memory = cost_terms.worker_memory(workload, samples, optimizer=0.0, gradients=gradients)
     if partition.overlap:
-        memory["arriving"] = workload.gradient_bytes
+        memory["received"] = workload.gradient_bytes
     if server:
         memory["server"] = server
     return memory
@@ -219,10 +253,9 @@ def _server_memory(partition: ServerPartition, server: int, workload: Workload, 
     """Return a parameter server's memory in bytes by category, including buffers for chunks it relays between racks."""
     element_size = workload.element_size
     rack_size = len(partition.workers(partition.rack_of(server), num_workers))
-    owned, relayed = (
-        _chunks_numel(partition, chunks) * element_size
-        for chunks in (partition.owned_chunks(server), partition.chunks_relayed_between_racks(server))
-    )
+    owned = _chunks_numel(partition, partition.owned_chunks(server)) * element_size
+    relayed = _chunks_numel(partition, partition.chunks_relayed_between_racks(server)) * element_size
+    # One receive buffer for each worker of the rack and, for owned chunks, one for each other rack.
     gradients = rack_size * (owned + relayed) + (partition.num_racks - 1) * owned
     state = round(owned * workload.optimizer_state)
     return cost_terms.server_memory(workload, owned + relayed, gradients=gradients, state=state)

@@ -121,7 +121,7 @@ def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
     def logged(server, group):
         if not masters:
             masters.append((server, server._flat.double()))
-        log.append(server._pushed[group[0]].clone())
+        log.append(server._pushed_gradients[group[0]].clone())
         before = server._optimizer._rule.vhat.clone()
         update_with(server, group)
         assert (server._optimizer._rule.vhat >= before).all()
@@ -157,8 +157,8 @@ def test_server_state_resumes_exactly():
 
 def test_workers_hold_no_moments():
     results = harness.train(SimulatedEngine(), parse("apam"), CurveFitTask(), 2)
-    assert set(results[0]["state"][0]) == {"model", "backward", "past"}
-    assert set(results[2]["state"]["update"]["rule"]) == {"k", "m", "v", "vhat"}
+    assert set(results[0]["state"][0]) == {"model", "backward", "history"}
+    assert set(results[2]["state"]["optimizer"]["rule"]) == {"step", "m", "v", "vhat"}
 
 
 # 4. Updates and delays

@@ -103,7 +103,7 @@ def updates(monkeypatch):
     found, update_with = [], asynchronous.AsyncServerService._apply_worker_gradients
 
     def logged(server, group):
-        used = [(worker, server._versions[worker], server._pushed[worker].clone()) for worker in group]
+        used = [(worker, server._worker_versions[worker], server._pushed_gradients[worker].clone()) for worker in group]
         update_with(server, group)
         found.append((used, server._flat.clone()))
 
