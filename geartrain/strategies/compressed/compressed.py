@@ -93,7 +93,8 @@ class Compressed(CompressedStrategy):
         self.compression.check_compatibility(self)
 
     def _reject_options_of_other_codecs(self) -> None:
-        for key, supported_codecs in (("density", ("top_k", "random_k")), ("levels", ("qsgd",))):
+        codecs_by_option = {"density": ("top_k", "random_k"), "levels": ("qsgd",)}
+        for key, supported_codecs in codecs_by_option.items():
             value = getattr(self, key)
             if value is not None and self.codec not in supported_codecs:
                 raise IncompatibleComponents(
@@ -108,11 +109,15 @@ class Compressed(CompressedStrategy):
     @property
     def compression(self) -> CompressionConfig:
         """The gradient codec, the collective that exchanges its output, and the error feedback mode."""
-        feedback: ErrorFeedbackMode = "error_feedback" if self.error_feedback else "none"
+        feedback: ErrorFeedbackMode = "none"
+        if self.momentum_correction:
+            feedback = "momentum_correction"
+        elif self.error_feedback:
+            feedback = "error_feedback"
         return CompressionConfig(
             codec=self._build_codec(),
             exchange=EXCHANGES[self.exchange],
-            feedback="momentum_correction" if self.momentum_correction else feedback,
+            feedback=feedback,
             bucket_size=self.bucket_size,
             overlap=self.overlap,
         )
@@ -120,6 +125,7 @@ class Compressed(CompressedStrategy):
     def _build_codec(self) -> Codec:
         codec = CODECS[self.codec]
         if isinstance(codec, RandomK):
+            # Error feedback sends the other values later, so scaling up the selected ones would count them twice.
             codec = replace(codec, unbiased=not self.error_feedback)
         if isinstance(codec, RandomK | TopKCodec) and self.density is not None:
             return replace(codec, density=self.density)

@@ -109,11 +109,11 @@ class PowerSGD(Strategy):
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         def bucket_cost(shapes: tuple[torch.Size, ...], dtype: torch.dtype, estimate_time: ComputeTimeFn) -> BucketCost:
-            key = (self, shapes, dtype)
-            low_rank = _meta_device_bucket_cache.get_or_compute(
-                key, lambda: LowRankBucket(*key, torch.device("meta"), torch.Generator())
-            )
-            return _bucket_cost(low_rank, placement, estimate_time)
+            def build_bucket() -> LowRankBucket:
+                return LowRankBucket(self, shapes, dtype, torch.device("meta"), torch.Generator())
+
+            bucket = _meta_device_bucket_cache.get_or_compute((self, shapes, dtype), build_bucket)
+            return _bucket_cost(bucket, placement, estimate_time)
 
         return bucketed_step_cost(
             workload, placement, batch, compute_model, self.bucket_size, self.overlap, bucket_cost
@@ -122,13 +122,21 @@ class PowerSGD(Strategy):
 
 @dataclass(frozen=True)
 class _LowRankMatrix:
-    """A gradient matrix approximated as P Q^T: its slice of the bucket, and views of the low-rank factors."""
+    """A gradient matrix that is approximated as P Q^T.
+
+    Attributes:
+        bucket_slice: Position of the matrix in the flat bucket.
+        p: Left factor, of shape `(rows, rank)`.
+        q: Right factor, of shape `(columns, rank)`.
+        residual: Compression error of the last step, flattened. None without error feedback.
+    """
 
     bucket_slice: slice
     rows: int
     columns: int
     p: Tensor
     q: Tensor
+    residual: Tensor | None
 
     def view_in_bucket(self, flat: Tensor) -> Tensor:
         return flat[self.bucket_slice].view(self.rows, self.columns)
@@ -160,30 +168,50 @@ class LowRankBucket:
     ) -> None:
         self._strategy = strategy
         self._shared_rng = shared_rng
-        ends = [sum(shape.numel() for shape in shapes[: k + 1]) for k in range(len(shapes))]
-        spans = [slice(end - shape.numel(), end) for end, shape in zip(ends, shapes, strict=True)]
-        ranks = [_compression_rank(strategy, shape) for shape in shapes]
-        self._vectors = [span for span, rank in zip(spans, ranks, strict=True) if not rank]
-        matrices = [
-            (span, *_matrix_shape(shape), rank) for span, shape, rank in zip(spans, shapes, ranks, strict=True) if rank
-        ]
-        num_dense = sum(span.stop - span.start for span in self._vectors)
 
-        def zeros(count: int) -> Tensor:
-            return torch.zeros(count, dtype=dtype, device=device)
+        # Decide which tensors to compress, and count the elements of the buffers.
+        self._vectors: list[slice] = []
+        compressed: list[tuple[slice, torch.Size]] = []
+        dense_numel = 0
+        p_numel = 0
+        q_numel = 0
+        self.numel = 0
+        for shape in shapes:
+            span = slice(self.numel, self.numel + shape.numel())
+            self.numel = span.stop
+            rank = _compression_rank(strategy, shape)
+            if rank == 0:
+                self._vectors.append(span)
+                dense_numel += shape.numel()
+            else:
+                compressed.append((span, shape))
+                rows, columns = _matrix_shape(shape)
+                p_numel += rows * rank
+                q_numel += columns * rank
 
-        self.p_buffer = zeros(num_dense + sum(n * r for _, n, _, r in matrices))
-        self.q_buffer = zeros(sum(m * r for _, _, m, r in matrices))
-        self._dense = self.p_buffer[:num_dense]
-        ps = self.p_buffer[num_dense:].split([n * r for _, n, _, r in matrices])
-        qs = self.q_buffer.split([m * r for _, _, m, r in matrices])
-        self._matrices = [
-            _LowRankMatrix(span, n, m, p.view(n, r), q.view(m, r))
-            for (span, n, m, r), p, q in zip(matrices, ps, qs, strict=True)
-        ]
-        self.residual = zeros(sum(n * m for _, n, m, _ in matrices) * strategy.error_feedback)
-        self._errors = self.residual.split([n * m for _, n, m, _ in matrices] if strategy.error_feedback else [0])
-        self.numel = ends[-1] if ends else 0
+        # The factors are views of two flat buffers, so that a bucket needs only two all-reduces.
+        self.p_buffer = torch.zeros(dense_numel + p_numel, dtype=dtype, device=device)
+        self.q_buffer = torch.zeros(q_numel, dtype=dtype, device=device)
+        residual_numel = self.numel - dense_numel if strategy.error_feedback else 0
+        self.residual = torch.zeros(residual_numel, dtype=dtype, device=device)
+        self._dense = self.p_buffer[:dense_numel]
+
+        self._matrices: list[_LowRankMatrix] = []
+        p_offset = dense_numel
+        q_offset = 0
+        residual_offset = 0
+        for span, shape in compressed:
+            rows, columns = _matrix_shape(shape)
+            rank = _compression_rank(strategy, shape)
+            p = self.p_buffer.narrow(0, p_offset, rows * rank).view(rows, rank)
+            q = self.q_buffer.narrow(0, q_offset, columns * rank).view(columns, rank)
+            residual = None
+            if strategy.error_feedback:
+                residual = self.residual.narrow(0, residual_offset, rows * columns)
+            self._matrices.append(_LowRankMatrix(span, rows, columns, p, q, residual))
+            p_offset += rows * rank
+            q_offset += columns * rank
+            residual_offset += rows * columns
         self._randomize_q_factors()
 
     @property
@@ -197,6 +225,7 @@ class LowRankBucket:
 
     def _randomize_q_factors(self) -> None:
         if self.has_matrices:
+            # Every worker must start from the same Q, or the sum of their P would not be the P of their sum.
             self.q_buffer.normal_(generator=self._shared_rng)
 
     def compute_p(self, flat: Tensor) -> None:
@@ -209,9 +238,9 @@ class LowRankBucket:
             self._randomize_q_factors()
         if self._vectors:
             torch.cat([flat[span] for span in self._vectors], out=self._dense)
-        for k, matrix in enumerate(self._matrices):
-            if self._strategy.error_feedback:
-                flat[matrix.bucket_slice].add_(self._errors[k])
+        for matrix in self._matrices:
+            if matrix.residual is not None:
+                flat[matrix.bucket_slice].add_(matrix.residual)
             torch.mm(matrix.view_in_bucket(flat), matrix.q, out=matrix.p)
 
     def compute_q(self, flat: Tensor) -> None:
@@ -220,8 +249,8 @@ class LowRankBucket:
         The all-reduced left factors P are orthonormalized first.
         """
         for matrix in self._matrices:
-            wide = matrix.p.to(at_least_fp32(matrix.p.dtype))  # QR does not support half precision
-            matrix.p.copy_(torch.linalg.qr(wide).Q)
+            p = matrix.p.to(at_least_fp32(matrix.p.dtype))  # QR does not support half precision.
+            matrix.p.copy_(torch.linalg.qr(p).Q)
             torch.mm(matrix.view_in_bucket(flat).t(), matrix.p, out=matrix.q)
 
     def reconstruct(self, flat: Tensor, num_workers: int) -> None:
@@ -230,15 +259,16 @@ class LowRankBucket:
         Each gradient matrix M is replaced by the product P Q^T of its low-rank factors, and its error-feedback residual
         becomes M - P Q^T / `num_workers`. Uncompressed gradients are replaced by their sums.
         """
-        for k, matrix in enumerate(self._matrices):
-            target = matrix.view_in_bucket(flat)
-            if self._strategy.error_feedback:
-                error = self._errors[k].view(matrix.rows, matrix.columns)
-                error.copy_(target)
-                torch.mm(matrix.p, matrix.q.t(), out=target)
-                error.sub_(target, alpha=1 / num_workers)
-            else:
-                torch.mm(matrix.p, matrix.q.t(), out=target)
+        for matrix in self._matrices:
+            gradient = matrix.view_in_bucket(flat)
+            if matrix.residual is None:
+                torch.mm(matrix.p, matrix.q.t(), out=gradient)
+                continue
+            residual = matrix.residual.view(matrix.rows, matrix.columns)
+            residual.copy_(gradient)
+            torch.mm(matrix.p, matrix.q.t(), out=gradient)
+            # P Q^T approximates the sum over all workers, so each subtracts an equal share of it.
+            residual.sub_(gradient, alpha=1 / num_workers)
         if self._vectors:
             parts = self._dense.split([span.stop - span.start for span in self._vectors])
             for span, part in zip(self._vectors, parts, strict=True):
@@ -255,7 +285,19 @@ def _compression_rank(strategy: PowerSGD, shape: torch.Size) -> int:
         return 0
     rows, columns = _matrix_shape(shape)
     rank = min(strategy.rank, rows, columns)
-    return rank if rows * columns > strategy.min_ratio * rank * (rows + columns) else 0
+    factor_numel = rank * (rows + columns)
+    if rows * columns <= strategy.min_ratio * factor_numel:
+        return 0
+    return rank
+
+
+@dataclass(eq=False)
+class _StartedBucket:
+    """A bucket's gradients and factors, with its latest all-reduce. An empty bucket has none."""
+
+    flat: Tensor
+    factors: LowRankBucket
+    work: dist.Work | None
 
 
 class LowRankExchange(BucketExchange):
@@ -264,30 +306,25 @@ class LowRankExchange(BucketExchange):
     def __init__(self, strategy: PowerSGD, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
         self._ctx = ctx
         self._shared_rng = same_seed_generator(ctx)
-        self.buckets = [
-            LowRankBucket(
-                strategy,
-                [parameter.shape for parameter in layout.parameters],
-                layout.parameters[0].dtype,
-                layout.parameters[0].device,
-                self._shared_rng,
-            )
-            for layout in layouts
-        ]
-        self._started: list[tuple[Tensor, LowRankBucket, dist.Work | None]] = []
+        self.buckets: list[LowRankBucket] = []
+        for layout in layouts:
+            shapes = [parameter.shape for parameter in layout.parameters]
+            first = layout.parameters[0]
+            self.buckets.append(LowRankBucket(strategy, shapes, first.dtype, first.device, self._shared_rng))
+        self._started: list[_StartedBucket] = []
 
     @torch.no_grad()
     def start(self, flat: Tensor) -> None:
         """Compress the gradient bucket `flat`, and start all-reducing its first low-rank factor asynchronously."""
         bucket = self.buckets[len(self._started)]
         work = None
-        if not bucket.has_matrices:
-            work = self._start_all_reduce(flat) if flat.numel() else None
-        else:
-            with self._ctx.trace.span("compress"), cache_op_costs(bucket, "project"):
+        if bucket.has_matrices:
+            with self._ctx.trace.span("compress"), cache_op_costs(bucket, "compute_p"):
                 bucket.compute_p(flat)
             work = self._start_all_reduce(bucket.p_buffer)
-        self._started.append((flat, bucket, work))
+        elif flat.numel():
+            work = self._start_all_reduce(flat)
+        self._started.append(_StartedBucket(flat, bucket, work))
 
     def _start_all_reduce(self, tensor: Tensor) -> dist.Work:
         return start_all_reduce(tensor, self._ctx.workers, dist.ReduceOp.SUM)
@@ -295,18 +332,21 @@ class LowRankExchange(BucketExchange):
     @torch.no_grad()
     def wait(self) -> None:
         """Block until all started buckets have been reduced and reconstructed."""
-        pending_q = []
-        for flat, bucket, work in self._started:
-            if work is not None:
-                work.wait()
-            if bucket.has_matrices:
-                with self._ctx.trace.span("compress"), cache_op_costs(bucket, "project back"):
-                    bucket.compute_q(flat)
-                pending_q.append((flat, bucket, self._start_all_reduce(bucket.q_buffer)))
-        for flat, bucket, q_work in pending_q:
-            q_work.wait()
-            with self._ctx.trace.span("decompress"), cache_op_costs(bucket, "reconstruct"):
-                bucket.reconstruct(flat, self._ctx.num_workers)
+        # Start the all-reduce of every Q before waiting for any, so that they overlap with the other buckets' compute.
+        for bucket in self._started:
+            if bucket.work is not None:
+                bucket.work.wait()
+            if bucket.factors.has_matrices:
+                with self._ctx.trace.span("compress"), cache_op_costs(bucket.factors, "compute_q"):
+                    bucket.factors.compute_q(bucket.flat)
+                bucket.work = self._start_all_reduce(bucket.factors.q_buffer)
+
+        for bucket in self._started:
+            if bucket.factors.has_matrices:
+                assert bucket.work is not None, "the all-reduce of Q was started above"
+                bucket.work.wait()
+                with self._ctx.trace.span("decompress"), cache_op_costs(bucket.factors, "reconstruct"):
+                    bucket.factors.reconstruct(bucket.flat, self._ctx.num_workers)
         self._started.clear()
 
     def state_dict(self) -> dict[str, Any]:
@@ -334,14 +374,16 @@ def _bucket_cost(bucket: LowRankBucket, placement: Placement, estimate_time: Com
         return BucketCost(encode_time=0.0, comm_time=seconds, decode_time=0.0, sent=sent)
     p_seconds, p_traffic = native_collective_cost(placement, "all_reduce", bucket.p_buffer.nbytes, size)
     q_seconds, q_traffic = native_collective_cost(placement, "all_reduce", bucket.q_buffer.nbytes, size)
+    p_ops = record_op_costs(lambda: bucket.compute_p(flat), "compute_p", bucket)
+    q_ops = record_op_costs(lambda: bucket.compute_q(flat), "compute_q", bucket)
+    reconstruct_ops = record_op_costs(lambda: bucket.reconstruct(flat, placement.num_workers), "reconstruct", bucket)
+    # P has the timing of a codec's shared scales: it is all-reduced during backward, and the payload Q waits for it.
     return BucketCost(
-        scale_time=estimate_time(record_op_costs(lambda: bucket.compute_p(flat), "project", bucket)),
+        scale_time=estimate_time(p_ops),
         scale_comm_time=p_seconds,
-        encode_time=estimate_time(record_op_costs(lambda: bucket.compute_q(flat), "project back", bucket)),
+        encode_time=estimate_time(q_ops),
         comm_time=q_seconds,
-        decode_time=estimate_time(
-            record_op_costs(lambda: bucket.reconstruct(flat, placement.num_workers), "reconstruct", bucket)
-        ),
+        decode_time=estimate_time(reconstruct_ops),
         sent=sum_traffic_by_rank([p_traffic, q_traffic]),
         residual_bytes=bucket.residual.nbytes,
         buffer_bytes=bucket.p_buffer.nbytes + bucket.q_buffer.nbytes,

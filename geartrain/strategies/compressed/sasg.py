@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from itertools import chain
 from typing import Any
 
 import torch
@@ -44,7 +43,7 @@ from geartrain.training.strategy_api import (
     bucketed_hooks,
 )
 
-_UNUSED_GENERATORS = CodecRandomGenerators(torch.Generator(), torch.Generator())  # top-k draws no random numbers
+_UNUSED_GENERATORS = CodecRandomGenerators(torch.Generator(), torch.Generator())  # Top-k draws no random numbers.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,7 +103,9 @@ class SASG(Strategy):
     slack: float = 0.1
 
     def roles(self, num_workers: int) -> Roles:
-        return single_server_roles() if num_workers > 1 else Roles()
+        if num_workers == 1:
+            return Roles()
+        return single_server_roles()
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         if ctx.role == "worker":
@@ -114,7 +115,9 @@ class SASG(Strategy):
 
     def make_codec(self) -> Codec:
         """Return the codec that compresses the gradients that a worker sends to the server."""
-        return Dense() if self.density == 1 else ErrorFeedback(inner=TopKCodec(density=self.density))
+        if self.density == 1:
+            return Dense()
+        return ErrorFeedback(inner=TopKCodec(density=self.density))
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if ctx.num_workers == 1:
@@ -157,13 +160,14 @@ class _SASGServer(Service):
         self._codec = strategy.make_codec()
         self._specs = bucket_specs(layouts)
         self._remote_workers = [rank for rank in range(ctx.num_workers) if rank != ctx.rank]
-        self._payload_templates = [
-            self._codec.encode(zeros, spec, self._codec.init_state(spec), _UNUSED_GENERATORS)[0].sent
-            for zeros, spec in zip(self._allocate_gradient_sums(), self._specs, strict=True)
-        ]
-        self.uploads = [
-            [pack_bytes(template).clone() for template in self._payload_templates] for _ in range(ctx.num_workers)
-        ]
+        # Payload sizes do not depend on the data, so encoding zeros gives the shapes and dtypes of every upload.
+        self._payload_templates: list[tuple[Tensor, ...]] = []
+        for zeros, spec in zip(self._allocate_gradient_sums(), self._specs, strict=True):
+            payload, _ = self._codec.encode(zeros, spec, self._codec.init_state(spec), _UNUSED_GENERATORS)
+            self._payload_templates.append(payload.sent)
+        self.uploads: list[list[Tensor]] = []
+        for _worker in range(ctx.num_workers):
+            self.uploads.append([pack_bytes(template).clone() for template in self._payload_templates])
 
     def _allocate_gradient_sums(self) -> list[Tensor]:
         return [torch.zeros(spec.numel, dtype=spec.dtype, device=spec.device) for spec in self._specs]
@@ -172,7 +176,7 @@ class _SASGServer(Service):
         sums = self._allocate_gradient_sums()
         while self.receive_compressed_gradients():
             step = self._step
-            self._step += 1  # before replying, so that a checkpoint sees it
+            self._step += 1  # Advance before replying, so that a checkpoint sees it.
             self._ctx.mark_step(step, "begin")
             self.send_gradient_sums(sums)
             self._ctx.mark_step(step, "end")
@@ -186,7 +190,8 @@ class _SASGServer(Service):
         for rank, works in header_works.items():
             wait_all(works)
             if headers[rank].item() == _GradientUploadStatus.UPLOAD:
-                upload_works += [work for upload in self.uploads[rank] for work in post_recv(upload, rank, group)]
+                for upload in self.uploads[rank]:
+                    upload_works += post_recv(upload, rank, group)
         wait_all(upload_works)
         return _GradientUploadStatus.SHUTDOWN not in headers.flatten().tolist()
 
@@ -198,16 +203,21 @@ class _SASGServer(Service):
                 for upload in self.uploads:
                     payload = Payload(unpack_bytes(upload[index], self._payload_templates[index]))
                     self._codec.add(payload, self._specs[index], flat)
-        replies = [post_send(flat, rank, self._ctx.everyone) for rank in self._remote_workers for flat in sums]
-        wait_all(chain(*replies))
+        works = []
+        for rank in self._remote_workers:
+            for flat in sums:
+                works += post_send(flat, rank, self._ctx.everyone)
+        wait_all(works)
 
     def state_dict(self) -> dict[str, Any]:
         return {"uploads": self.uploads, "step": self._step}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._step = state["step"]
-        if len(state["uploads"]) == self._ctx.num_workers:  # otherwise all workers upload in the next step
-            for upload, saved in zip(chain(*self.uploads), chain(*state["uploads"]), strict=True):
+        if len(state["uploads"]) != self._ctx.num_workers:
+            return  # After a resize, every worker uploads in the next step.
+        for uploads, saved_uploads in zip(self.uploads, state["uploads"], strict=True):
+            for upload, saved in zip(uploads, saved_uploads, strict=True):
                 upload.copy_(saved)
 
 
@@ -222,29 +232,41 @@ class _SASGHooks(GradientSyncHooks):
         self._strategy = strategy
         self._ctx = ctx
         self._loop = loop
-        self._codec, self._specs = strategy.make_codec(), bucket_specs(self._layouts)
+        self._codec = strategy.make_codec()
+        self._specs = bucket_specs(self._layouts)
         self._residuals = [self._codec.init_state(spec) for spec in self._specs]
+
+        # In a user's loop, every rank is a worker, so worker 0 also acts as the server.
         self._has_dedicated_server = ctx.world_size > ctx.num_workers
         self._server_rank = ctx.num_workers if self._has_dedicated_server else 0
-        self._local_server = _SASGServer(strategy, ctx, self._layouts) if ctx.rank == self._server_rank else None
-        self._upload_weights = [parameter.detach().clone() for parameter in self._parameters]  # at the last upload
-        self._age = strategy.delay  # steps since then
-        self._squared_norms = deque[float](maxlen=strategy.delay)  # |g|^2 of the last steps
+        self._local_server: _SASGServer | None = None
+        if ctx.rank == self._server_rank:
+            self._local_server = _SASGServer(strategy, ctx, self._layouts)
+
+        self._upload_weights = [parameter.detach().clone() for parameter in self._parameters]  # As of the last upload.
+        self._age = strategy.delay  # Steps since the last upload. This start value forces one in the first step.
+        self._squared_norms: deque[float] = deque(maxlen=strategy.delay)  # |g|^2 of the most recent steps.
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
         must_upload = self._age >= self._strategy.delay or self._gradient_changed_enough_to_send()
         with torch.no_grad():
-            self._exchange_with_server(self._prepare_gradient_upload() if must_upload else [])
+            upload = []
+            if must_upload:
+                upload = self._prepare_gradient_upload()
+            self._exchange_with_server(upload)
             self._age += 1
             self._squared_norms.append(_squared_norm(self._buckets.flat_buffers))
         optimizer_step()
 
     def _gradient_changed_enough_to_send(self) -> bool:
-        workers = self._ctx.num_workers
-        allowed = self._strategy.slack * sum(self._squared_norms) / self._strategy.delay
-        pairs = zip(self._buckets.flat_buffers, self._recompute_gradients_at_old_weights(), strict=True)
-        change = workers**2 * _squared_norm(now - before for now, before in pairs)
-        return not change <= allowed / workers**2  # written so that NaN also triggers an upload
+        num_workers = self._ctx.num_workers
+        threshold = self._strategy.slack * sum(self._squared_norms) / self._strategy.delay / num_workers**2
+        old_gradients = self._recompute_gradients_at_old_weights()
+        differences = (new - old for new, old in zip(self._buckets.flat_buffers, old_gradients, strict=True))
+        # The buckets hold gradients weighted by about 1 / W, but the rule compares unweighted ones.
+        change = num_workers**2 * _squared_norm(differences)
+        # A negated comparison, so that NaN is uploaded too and stops all workers.
+        return not change <= threshold
 
     def _recompute_gradients_at_old_weights(self) -> list[Tensor]:
         """Recompute this batch's gradients at the weights that this worker had when it last sent a gradient.
@@ -252,15 +274,18 @@ class _SASGHooks(GradientSyncHooks):
         The result has one flat tensor per bucket. If it is close to the current gradients, sending them can be skipped.
         """
         gradients = [parameter.grad for parameter in self._parameters]
+        # The extra forward pass must not count in buffers such as batch-norm statistics.
         saved_buffers = [(buffer, buffer.clone()) for buffer in self._loop.model.buffers()]
         self._swap_current_and_last_upload_weights()
         for parameter in self._parameters:
             parameter.grad = None
         try:
             self._loop.recompute_gradients()
-            return [
-                torch.cat([_flat_gradient(p) for p in layout.parameters]).mul_(self._weight) for layout in self._layouts
-            ]
+            flats = []
+            for layout in self._layouts:
+                flat = torch.cat([_flat_gradient(parameter) for parameter in layout.parameters])
+                flats.append(flat.mul_(self._weight))
+            return flats
         finally:
             self._swap_current_and_last_upload_weights()
             for parameter, gradient in zip(self._parameters, gradients, strict=True):
@@ -285,23 +310,36 @@ class _SASGHooks(GradientSyncHooks):
             saved.copy_(parameter)
         self._age = 0
         self._ctx.trace.count("uploads", 1)
-        return [pack_bytes(self._compress_bucket(index, flat)) for index, flat in enumerate(self._buckets.flat_buffers)]
+        upload = []
+        for index, flat in enumerate(self._buckets.flat_buffers):
+            upload.append(pack_bytes(self._compress_bucket(index, flat)))
+        return upload
 
     def _exchange_with_server(self, upload: Sequence[Tensor]) -> None:
         """Send `upload`, which is empty in a skipped step, and receive the summed gradients into the buckets."""
         buckets = self._buckets.flat_buffers
-        if self._local_server is None:
-            self._send_to_server(_GradientUploadStatus.UPLOAD if upload else _GradientUploadStatus.SKIP, upload)
-            wait_all([work for flat in buckets for work in post_recv(flat, self._server_rank, self._ctx.everyone)])
+        if self._local_server is not None:
+            for index, payload in enumerate(upload):
+                self._local_server.uploads[self._ctx.rank][index].copy_(payload)
+            self._local_server.receive_compressed_gradients()
+            self._local_server.send_gradient_sums(buckets)
             return
-        for index, payload in enumerate(upload):
-            self._local_server.uploads[self._ctx.rank][index].copy_(payload)
-        self._local_server.receive_compressed_gradients()
-        self._local_server.send_gradient_sums(buckets)
+
+        if upload:
+            self._send_to_server(_GradientUploadStatus.UPLOAD, upload)
+        else:
+            self._send_to_server(_GradientUploadStatus.SKIP)
+        works = []
+        for flat in buckets:
+            works += post_recv(flat, self._server_rank, self._ctx.everyone)
+        wait_all(works)
 
     def _send_to_server(self, header: _GradientUploadStatus, upload: Sequence[Tensor] = ()) -> None:
         messages = [torch.full((1,), header.value, dtype=torch.uint8, device=self._ctx.device), *upload]
-        wait_all([work for message in messages for work in post_send(message, self._server_rank, self._ctx.everyone)])
+        works = []
+        for message in messages:
+            works += post_send(message, self._server_rank, self._ctx.everyone)
+        wait_all(works)
 
     def state_dict(self) -> dict[str, Any]:
         server = self._local_server.state_dict() if self._local_server else None
@@ -316,7 +354,7 @@ class _SASGHooks(GradientSyncHooks):
         for residual, saved_residual in zip(self._residuals, state["residuals"], strict=True):
             load_codec_state(residual, saved_residual)
         if state["num_workers"] != self._ctx.num_workers:
-            return  # every worker uploads in the next step, as in the first one
+            return  # After a resize, every worker uploads in the next step, as in the first one.
         self._age = state["local"]["age"]
         self._squared_norms.extend(state["squared_norms"])
         for weight, saved in zip(self._upload_weights, state["local"]["upload_weights"], strict=True):

@@ -65,11 +65,14 @@ class SignSGD(CompressedStrategy):
     @property
     def compression(self) -> CompressionConfig:
         """The compression setup: all-gathered gradient signs, with error feedback or a majority vote."""
-        uses_majority = self.kind == "majority"
+        if self.kind == "majority":
+            return CompressionConfig(
+                codec=Sign(), exchange=GatherSum(), bucket_size=self.bucket_size, overlap=self.overlap
+            )
         return CompressionConfig(
-            codec=Sign() if uses_majority else ScaledSign(),
+            codec=ScaledSign(),
             exchange=GatherSum(),
-            feedback="none" if uses_majority else "error_feedback",
+            feedback="error_feedback",
             bucket_size=self.bucket_size,
             overlap=self.overlap,
         )

@@ -6,8 +6,10 @@ from dataclasses import dataclass
 from typing import Literal
 
 from geartrain.distributed.compression import terngrad
+from geartrain.distributed.compression.base import Codec
 from geartrain.distributed.gradient_exchange.all_gather import GatherSum
 from geartrain.distributed.gradient_exchange.all_reduce import AllReduce
+from geartrain.distributed.gradient_exchange.base import Exchange
 from geartrain.distributed.gradient_exchange.compressed_strategy import CompressedStrategy, CompressionConfig
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Requirements, Size
@@ -61,10 +63,12 @@ class TernGrad(CompressedStrategy):
     @property
     def compression(self) -> CompressionConfig:
         """The compression setup: ternary gradients, all-reduced if workers share a scale and all-gathered if not."""
-        shared = self.scaler == "shared"
-        return CompressionConfig(
-            codec=terngrad.SharedTernGradCodec() if shared else terngrad.TernGradCodec(),
-            exchange=AllReduce() if shared else GatherSum(),
-            bucket_size=self.bucket_size,
-            overlap=self.overlap,
-        )
+        codec: Codec
+        exchange: Exchange
+        if self.scaler == "shared":
+            codec = terngrad.SharedTernGradCodec()
+            exchange = AllReduce()
+        else:
+            codec = terngrad.TernGradCodec()
+            exchange = GatherSum()
+        return CompressionConfig(codec=codec, exchange=exchange, bucket_size=self.bucket_size, overlap=self.overlap)

@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.collectives.groups import new_worker_group
+from geartrain.distributed.collectives.registry import NATIVE_ALGORITHM_NAME, get_collective
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.compute.models import step_times
@@ -129,44 +130,52 @@ class ABSSGD(Strategy):
 
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
         """Redistribute the accumulated, not yet all-reduced gradients when the number of workers changes."""
-        unsent = reshard_residuals(
-            [{key: state[key] for key in ("sums", "items")} for state in states], rank, num_workers
-        )
-        return {**states[0], **unsent}
+        unsent = [{"sums": state["sums"], "items": state["items"]} for state in states]
+        return {**states[0], **reshard_residuals(unsent, rank, num_workers)}
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         workers = placement.num_workers
         microbatch_times = [self._microbatch_time(rank, workload, placement, compute_model) for rank in range(workers)]
-        nbytes = (workload.num_parameters + 1) * workload.element_size
-        seconds, gradient_traffic = native_collective_cost(placement, "all_reduce", nbytes, workload.element_size)
-        vote_seconds, vote_traffic = native_collective_cost(placement, "all_reduce", 8, 4)
-        update = cost_terms.slowest_worker_compute(workload, placement, workers, compute_model).update
+        update_seconds = cost_terms.slowest_worker_compute(workload, placement, workers, compute_model).update
         limit = self.max_microbatches_per_step(batch, workers)
-        # A worker votes at the end of a micro-batch; the result arrives during the next one.
-        vote_starts = [
-            _num_microbatches_within_time(max(seconds, self.min_microbatches * microbatch_time), microbatch_time, limit)
-            * microbatch_time
-            for microbatch_time in microbatch_times
-        ]
-        vote_end = max(seconds, *vote_starts) + vote_seconds
-        counts = [
-            _num_microbatches_within_time(vote_end, microbatch_time, limit) for microbatch_time in microbatch_times
-        ]
-        ends = [count * microbatch_time for count, microbatch_time in zip(counts, microbatch_times, strict=True)]
-        end = max(vote_end, *ends)
-        exposed = max(0.0, seconds - min(ends))
+        # The gradients carry the sample count in one extra element. A vote is two float32 values.
+        nbytes = (workload.num_parameters + 1) * workload.element_size
+        reduce_seconds, gradient_traffic = native_collective_cost(
+            placement, "all_reduce", nbytes, workload.element_size
+        )
+        vote_seconds, vote_traffic = native_collective_cost(placement, "all_reduce", 8, 4)
+
+        # A worker votes at the end of a micro-batch, once the all-reduce is done and it has run its minimum.
+        last_vote = reduce_seconds
+        for microbatch_time in microbatch_times:
+            earliest_vote = max(reduce_seconds, self.min_microbatches * microbatch_time)
+            count = _num_microbatches_within_time(earliest_vote, microbatch_time, limit)
+            last_vote = max(last_vote, count * microbatch_time)
+        vote_end = last_vote + vote_seconds
+
+        # Every worker keeps starting micro-batches until the result of the vote has arrived.
+        compute_times = []
+        local_batch_sizes = []
+        for microbatch_time in microbatch_times:
+            count = _num_microbatches_within_time(vote_end, microbatch_time, limit)
+            compute_times.append(count * microbatch_time)
+            local_batch_sizes.append(count * self.microbatch_size)
+        round_end = max(vote_end, *compute_times)
+
+        # The breakdown is that of the worker that stops computing first.
+        shortest_compute = min(compute_times)
+        exposed = max(0.0, reduce_seconds - shortest_compute)
+        samples = " + ".join(str(size) for size in local_batch_sizes)
         return Cost(
-            compute=min(ends) + update,
+            compute=shortest_compute + update_seconds,
             exposed_communication=exposed,
-            wait=end - exposed - min(ends),
-            hidden_communication=seconds - exposed,
+            wait=round_end - exposed - shortest_compute,
+            hidden_communication=reduce_seconds - exposed,
             sent=tuple(gradients + votes for gradients, votes in zip(gradient_traffic, vote_traffic, strict=True)),
             memory=cost_terms.worker_memory(workload, self.microbatch_size, sent=workload.gradient_bytes),
-            notes=(
-                f"a step is one round, in which the workers process {self._format_local_batch_sizes(counts)} samples",
-            ),
+            notes=(f"a step is one round, in which the workers process {samples} samples",),
         )
 
     def _microbatch_time(
@@ -176,12 +185,10 @@ class ABSSGD(Strategy):
         times = step_times(workload, placement.device(rank), self.microbatch_size, compute_model)
         return (sum(times.forward) + sum(times.backward)) / placement.speed(rank)
 
-    def _format_local_batch_sizes(self, counts: Sequence[int]) -> str:
-        return " + ".join(str(count * self.microbatch_size) for count in counts)
-
 
 def _num_microbatches_within_time(seconds: float, microbatch_time: float, limit: int) -> int:
     """Return how many micro-batches a worker starts within `seconds`, at most `limit`."""
+    # The factor keeps a rounding error from turning an exact multiple into one more micro-batch.
     return min(limit, math.ceil(seconds / microbatch_time * (1 - 1e-9)))
 
 
@@ -193,14 +200,19 @@ class _GradientAccumulator:
 
     def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
         self.flats: list[Tensor] = []
-        self._views: list[tuple[nn.Parameter, Tensor]] = []
-        for indices in assign_buckets([p.nbytes for p in parameters], [(p.dtype, p.device) for p in parameters], None):
+        self._views: dict[nn.Parameter, Tensor] = {}
+        sizes = [parameter.nbytes for parameter in parameters]
+        kinds = [(parameter.dtype, parameter.device) for parameter in parameters]
+        for indices in assign_buckets(sizes, kinds, None):
             group = [parameters[index] for index in indices]
             numels = [parameter.numel() for parameter in group]
-            extra = 0 if self.flats else 1
-            flat = torch.zeros(sum(numels) + extra, dtype=group[0].dtype, device=group[0].device)
+            buffer_numel = sum(numels)
+            if not self.flats:  # The count is all-reduced together with the gradients.
+                buffer_numel += 1
+            flat = torch.zeros(buffer_numel, dtype=group[0].dtype, device=group[0].device)
             parts = flat[: sum(numels)].split(numels)
-            self._views += [(p, part.view(p.shape)) for p, part in zip(group, parts, strict=True)]
+            for parameter, part in zip(group, parts, strict=True):
+                self._views[parameter] = part.view(parameter.shape)
             self.flats.append(flat)
 
     @property
@@ -214,7 +226,7 @@ class _GradientAccumulator:
 
     def bind_parameter_grads(self) -> None:
         """Point each parameter's `.grad` at its view of the buffers."""
-        for parameter, view in self._views:
+        for parameter, view in self._views.items():
             parameter.grad = view
 
     def divide_by_item_count(self) -> None:
@@ -225,8 +237,20 @@ class _GradientAccumulator:
 
     def signal_nonfinite_loss(self, nonfinite_flag_param: nn.Parameter, value: Tensor) -> None:
         """Add `value` (zero or NaN) to the gradient element that signals a non-finite loss."""
-        view = next(view for parameter, view in self._views if parameter is nonfinite_flag_param)
-        view.view(-1)[0] += value
+        self._views[nonfinite_flag_param].view(-1)[0] += value
+
+
+class _BackgroundAllReduces:
+    """The background tasks that all-reduce the gradients and the votes, so that a worker can poll both."""
+
+    def __init__(self, ctx: Context) -> None:
+        all_reduce = get_collective("all_reduce", NATIVE_ALGORITHM_NAME)
+        self.gradients = BackgroundCollectives(ctx, new_worker_group(ctx), all_reduce, "gradients")
+        self.votes = BackgroundCollectives(ctx, new_worker_group(ctx), all_reduce, "votes")
+
+    def close(self) -> None:
+        self.gradients.close()
+        self.votes.close()
 
 
 class _ABSSGDWorker(Worker):
@@ -243,41 +267,38 @@ class _ABSSGDWorker(Worker):
         self._optimizer = OptimizerStep(task, self.model, lr_scale=strategy.lr_scale)
         self._accumulating = _GradientAccumulator(parameters)
         self._in_flight = _GradientAccumulator(parameters)
-        # loss items accumulated; whether any are unsent
-        self._items = 0.0
+        self._items = 0.0  # The samples or tokens whose gradients are in `_accumulating`.
         self._has_gradients = False
-        self._microbatch_limit = 1  # set by the first micro-batch, whose weight gives the global batch size
-        self._vote = torch.zeros(2, dtype=torch.float32, device=ctx.device)  # [samples, at its limit]
+        self._microbatch_limit = 1  # Set by the first micro-batch, whose weight gives the global batch size.
+        # After the all-reduce: the samples of this round, and the number of workers that are at their limit.
+        self._vote = torch.zeros(2, dtype=torch.float32, device=ctx.device)
+        self._vote_in_flight = False
         if ctx.uses_meta_tensors and strategy.target_batch is not None:
             raise StrategyError(
                 f"{strategy} counts samples at run time, which a timing-only run cannot; leave target_batch out"
             )
-        self._queues = (
-            [self._make_background_all_reduce_queue(name) for name in ("sums", "counts")] if ctx.num_workers > 1 else []
-        )
+        self._all_reduces: _BackgroundAllReduces | None = None
+        if ctx.num_workers > 1:
+            self._all_reduces = _BackgroundAllReduces(ctx)
 
     def _reject_half_precision_parameters(self, parameters: Sequence[nn.Parameter]) -> None:
-        half = next((p.dtype for p in parameters if p.element_size() < 4), None)
-        if half is not None:
-            raise StrategyError(
-                f"{self._strategy} accumulates gradients and sample counts in the parameters' dtype, for which {half} "
-                "is too imprecise; train in float32"
-            )
-
-    def _make_background_all_reduce_queue(self, name: str) -> BackgroundCollectives:
-        group = self._ctx.group(range(self._ctx.num_workers))
-        assert group is not None, "every worker is in it"
-        return BackgroundCollectives(self._ctx, group, _all_reduce, name)
+        for parameter in parameters:
+            if parameter.element_size() < 4:
+                raise StrategyError(
+                    f"{self._strategy} accumulates gradients and sample counts in the parameters' dtype, "
+                    f"for which {parameter.dtype} is too imprecise; train in float32"
+                )
 
     def step(self, batches: Batches) -> StepResult:
-        sending = self._has_gradients
-        if sending:
-            self._start_gradient_all_reduce()
-        loss, samples = self._run_microbatches(batches)
-        if sending:
-            self._apply_reduced_gradients()
+        if not self._has_gradients:  # The first round has nothing to send or to apply.
+            loss, samples = self._run_microbatches(batches)
+            return StepResult(loss, samples, updates=0)
+
+        self._start_gradient_all_reduce()
+        loss, samples = self._run_microbatches(batches)  # Returns only after the all-reduce has finished.
+        self._apply_reduced_gradients()
         self._accumulating.bind_parameter_grads()
-        return StepResult(loss, samples, updates=int(sending), staleness=1.0 if sending else None)
+        return StepResult(loss, samples, updates=1, staleness=1.0)
 
     def _start_gradient_all_reduce(self) -> None:
         """Start all-reducing the previous step's gradients, and switch accumulation to the second gradient buffer."""
@@ -285,72 +306,87 @@ class _ABSSGDWorker(Worker):
         self._in_flight.count.fill_(self._items)
         self._accumulating.reset()
         self._items = 0.0
-        for flat in self._in_flight.flats if self._queues else ():
-            self._queues[0].start(flat)
+        if self._all_reduces is not None:
+            for flat in self._in_flight.flats:
+                self._all_reduces.gradients.start(flat)
 
     def _run_microbatches(self, batches: Batches) -> tuple[float | None, int]:
         """Accumulate micro-batches until all workers agree to stop. Return the mean loss and the sample count."""
-        strategy = self._strategy
-        total = 0.0
+        loss_sum = 0.0
         count = 0
-        vote_pending = False
-        ended = False
         self._accumulating.bind_parameter_grads()
-        while not ended:
+        while True:
             if count < self._microbatch_limit:
                 loss, items = self._run_microbatch(batches)
-                # item() synchronizes with the device. Otherwise the host would run ahead and queue too many
-                # micro-batches.
-                total += 0.0 if self._ctx.uses_meta_tensors else loss.item() * items
+                if not self._ctx.uses_meta_tensors:
+                    # `item` waits for the device. Otherwise the host would run ahead and queue too many micro-batches.
+                    loss_sum += loss.item() * items
                 self._items += items
                 count += 1
-            vote_pending, ended = self._poll_stop_accumulating_vote(count, vote_pending)
+            if self._is_round_over(count):
+                break
         self._has_gradients = True
-        return None if self._ctx.uses_meta_tensors else total / (self._items or 1), count * strategy.microbatch_size
+
+        samples = count * self._strategy.microbatch_size
+        if self._ctx.uses_meta_tensors:
+            return None, samples
+        return loss_sum / (self._items or 1), samples
 
     def _run_microbatch(self, batches: Batches) -> tuple[Tensor, float]:
         """Accumulate one micro-batch's gradients. Return its mean loss and its number of samples or tokens."""
         size = self._strategy.microbatch_size
         batch = batches.take(size).to(self._ctx.device)
-        self._microbatch_limit = self._strategy.max_microbatches_per_step(
-            round(size / batch.weight), self._ctx.num_workers
-        )
+        global_batch_size = round(size / batch.weight)
+        self._microbatch_limit = self._strategy.max_microbatches_per_step(global_batch_size, self._ctx.num_workers)
         with cache_op_costs_if_static_graph(self._task, self.model, batch):
             loss = self._task.compute_loss(self.model, batch)
             items = size if loss.items is None else loss.items
+            # Accumulate sums rather than means, because the total count is known only after the all-reduce.
             weighted_backward(loss.mean, items)
         detached = loss.mean.detach()
+        # The difference is 0, or NaN if the loss is not finite.
         self._accumulating.signal_nonfinite_loss(self._nonfinite_flag_param, detached - detached)
         return detached, items
 
-    def _poll_stop_accumulating_vote(self, count: int, vote_pending: bool) -> tuple[bool, bool]:
-        """Poll the workers' vote to stop accumulating gradients. Return (vote is pending, vote has passed).
+    def _is_round_over(self, count: int) -> bool:
+        """Return whether the workers have agreed to stop accumulating, after `count` micro-batches on this one.
 
         A worker votes once its all-reduce has finished and it has run enough micro-batches. It keeps computing until
         all workers have voted, or blocks if it has reached its limit. All workers get the same result.
         """
         samples = count * self._strategy.microbatch_size
+        has_run_minimum = count >= self._strategy.min_microbatches
         at_limit = count >= self._microbatch_limit
-        if not self._queues:
-            return False, count >= self._strategy.min_microbatches and self._target_batch_reached(samples, at_limit)
-        sums, counts = self._queues
+        if self._all_reduces is None:  # A single worker decides alone.
+            return has_run_minimum and self._target_batch_reached(samples, int(at_limit))
+
+        gradients = self._all_reduces.gradients
+        votes = self._all_reduces.votes
         if at_limit:
-            sums.wait()
-        if not vote_pending:
-            if count < self._strategy.min_microbatches or not sums.ready():
-                return False, False
+            gradients.wait()
+        if not self._vote_in_flight:
+            if not has_run_minimum or not gradients.ready():
+                return False
             self._vote[0] = samples
             self._vote[1] = at_limit
-            counts.start(self._vote)
+            votes.start(self._vote)
+            self._vote_in_flight = True
         if at_limit:
-            counts.wait()
-        if not counts.ready():
-            return True, False
-        return False, self._strategy.target_batch is None or self._target_batch_reached(*self._vote.tolist())
+            votes.wait()
+        if not votes.ready():
+            return False
 
-    def _target_batch_reached(self, samples: float, at_limit: float) -> bool:
+        self._vote_in_flight = False
+        if self._strategy.target_batch is None:  # The result is not read, so that this also runs on meta tensors.
+            return True
+        # If the target is not reached yet, all workers vote again.
+        total_samples, num_at_limit = self._vote.tolist()
+        return self._target_batch_reached(total_samples, num_at_limit)
+
+    def _target_batch_reached(self, samples: float, num_at_limit: float) -> bool:
+        """Return whether the round has enough samples, or cannot get more because all workers are at their limit."""
         target = self._strategy.target_batch
-        return target is None or samples >= target or at_limit == self._ctx.num_workers
+        return target is None or samples >= target or num_at_limit == self._ctx.num_workers
 
     def _apply_reduced_gradients(self) -> None:
         """Take an optimizer step with the mean of the all-reduced gradients."""
@@ -362,8 +398,8 @@ class _ABSSGDWorker(Worker):
         """All-reduce and apply the gradients of the final round."""
         if self._has_gradients:
             self._start_gradient_all_reduce()
-            for queue in self._queues:
-                queue.wait()
+            if self._all_reduces is not None:
+                self._all_reduces.gradients.wait()
             self._apply_reduced_gradients()
 
     def state_dict(self) -> dict[str, Any]:
@@ -384,10 +420,6 @@ class _ABSSGDWorker(Worker):
         self._has_gradients = state["has_gradients"]
 
     def close(self) -> None:
-        for queue in self._queues:
-            queue.close()
+        if self._all_reduces is not None:
+            self._all_reduces.close()
         self._optimizer.zero_grad()
-
-
-def _all_reduce(flat: Tensor, group: dist.ProcessGroup) -> None:
-    dist.all_reduce(flat, group=group)

@@ -46,7 +46,7 @@ class MGWFBP(Strategy):
 
         measured:  when the gradient of each tensor k is ready, and the time a + b n of a message of n bytes
         merge:     tensor k+1 joins the group of k if it is ready before that group would be sent, and either the link
-                   is busy until then or waiting takes less than a          (`exchange.tensor_fusion`)
+                   is busy until then or waiting takes less than a          (see `fuse_tensors`)
         then:      each group is all-reduced when its last member is ready, one after another
 
     The first step sends all gradients in one message after backward and then measures message times. After the second
@@ -106,18 +106,21 @@ class MGWFBP(Strategy):
             seconds, sent = native_collective_cost(placement, "all_reduce", nbytes, size)
             return BucketCost(encode_time=0.0, comm_time=seconds, decode_time=0.0, sent=sent)
 
-        order = [k for k in reversed(range(len(workload.parameters))) if workload.parameters[k].numel]
-        nbytes = [workload.parameters[k].numel * size for k in order]
-        ready = _make_ready_times_monotonic(cost_terms.grad_ready_times(compute, workload, [[k] for k in order]))
-        min_seconds, max_seconds = (
-            native_collective_cost(placement, "all_reduce", n, size)[0] for n in (size, sum(nbytes))
+        # Merge the gradients as a run would, with predicted times instead of measured ones.
+        parameters = workload.parameters
+        order = [index for index in reversed(range(len(parameters))) if parameters[index].numel]
+        nbytes = [parameters[index].numel * size for index in order]
+        ready_times = cost_terms.grad_ready_times(compute, workload, [[index] for index in order])
+        min_seconds, _ = native_collective_cost(placement, "all_reduce", size, size)
+        max_seconds, _ = native_collective_cost(placement, "all_reduce", sum(nbytes), size)
+        groups = []
+        for positions in _merge_gradients(ready_times, nbytes, min_seconds, max_seconds):
+            groups.append([order[position] for position in positions])
+
+        cost = step_cost_for_bucket_assignment(
+            workload, placement, compute, compute_model, groups, overlap=True, bucket_cost=bucket_cost
         )
-        alpha, beta = _fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes)
-        groups = [[order[j] for j in group] for group in fuse_tensors(ready, nbytes, alpha, beta)]
-        return replace(
-            step_cost_for_bucket_assignment(workload, placement, compute, compute_model, groups, True, bucket_cost),
-            memory=_peak_memory(workload, compute.max_local_batch_size),
-        )
+        return replace(cost, memory=_peak_memory(workload, compute.max_local_batch_size))
 
 
 def _peak_memory(workload: Workload, samples: int) -> dict[str, int]:
@@ -131,16 +134,19 @@ def _peak_memory(workload: Workload, samples: int) -> dict[str, int]:
     return max(first, later, key=lambda kinds: sum(kinds.values()))
 
 
-def _fit_latency_and_time_per_byte(
-    min_seconds: float, max_seconds: float, nbytes: Sequence[int]
-) -> tuple[float, float]:
-    """Return the latency and seconds per byte, from the times of the smallest and largest message."""
-    return min_seconds, max(0.0, max_seconds - min_seconds) / sum(nbytes)
+def _merge_gradients(
+    ready_times: Sequence[float], nbytes: Sequence[int], min_seconds: float, max_seconds: float
+) -> list[list[int]]:
+    """Group gradients into messages, and return the positions of each group's gradients.
 
-
-def _make_ready_times_monotonic(ready_times: Sequence[float]) -> list[float]:
-    """Return the running maximum of gradient-ready times, because gradients are all-reduced in a fixed order."""
-    return list(accumulate(ready_times, max))
+    Args:
+        ready_times, nbytes: Ready time and size of each gradient, in the order in which they are sent.
+        min_seconds, max_seconds: Time to all-reduce one element, and time to all-reduce all gradients at once.
+    """
+    # Gradients are sent in a fixed order, so none can go before those ahead of it.
+    sendable_times = list(accumulate(ready_times, max))
+    seconds_per_byte = max(0.0, max_seconds - min_seconds) / sum(nbytes)
+    return fuse_tensors(sendable_times, nbytes, alpha=min_seconds, beta=seconds_per_byte)
 
 
 class _GradientFusionProfiler:
@@ -151,7 +157,7 @@ class _GradientFusionProfiler:
         self._order = [parameter for parameter in reversed(parameters) if parameter.numel()]
         self._empty = [parameter for parameter in parameters if not parameter.numel()]
         self._ready_times: dict[nn.Parameter, float] = {}
-        self.costs: tuple[float, float] | None = None  # seconds for the smallest and the largest message
+        self.costs: tuple[float, float] | None = None  # Seconds of the smallest and of the largest message.
 
     def reset(self) -> None:
         self._ready_times.clear()
@@ -161,23 +167,32 @@ class _GradientFusionProfiler:
 
     def choose_bucket_layouts(self) -> list[BucketLayout]:
         """Merge gradients into all-reduce buckets based on the measured times. All workers get the same buckets."""
+        # A parameter that backward did not reach counts as ready last.
         latest = max(self._ready_times.values(), default=0.0)
         ready_times = [self._ready_times.get(parameter, latest) for parameter in self._order]
         nbytes = [parameter.nbytes for parameter in self._order]
-        costs = self.costs or self._time_smallest_and_largest_all_reduce(sum(nbytes))
-        numbers = [*costs, *(ready_time - min(ready_times) for ready_time in ready_times)]
-        device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device  # meta tensors cannot hold the timings
-        totals = torch.tensor(numbers, dtype=torch.float64, device=device)
-        dist.all_reduce(totals, group=self._ctx.workers)
-        min_seconds, max_seconds, *ready = [total / self._ctx.num_workers for total in totals.tolist()]
+        costs = self.costs
+        if costs is None:
+            costs = self._time_smallest_and_largest_all_reduce(sum(nbytes))
+
+        # The workers' clocks differ, so average the times since each one's first gradient.
+        earliest = min(ready_times)
+        delays = [ready_time - earliest for ready_time in ready_times]
+        min_seconds, max_seconds, *delays = self._average_over_workers([*costs, *delays])
         self.costs = (min_seconds, max_seconds)
-        groups = fuse_tensors(
-            _make_ready_times_monotonic(ready),
-            nbytes,
-            *_fit_latency_and_time_per_byte(min_seconds, max_seconds, nbytes),
-        )
-        layouts = [part for group in groups for part in _split_by_dtype_and_device([self._order[k] for k in group])]
-        return [*layouts, *(BucketLayout((parameter,), (0, 0)) for parameter in self._empty)]
+
+        layouts = []
+        for positions in _merge_gradients(delays, nbytes, min_seconds, max_seconds):
+            layouts += _split_by_dtype_and_device([self._order[position] for position in positions])
+        for parameter in self._empty:
+            layouts.append(_single_bucket_layout([parameter]))
+        return layouts
+
+    def _average_over_workers(self, values: Sequence[float]) -> list[float]:
+        device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device  # Meta tensors cannot hold values.
+        totals = torch.tensor(values, dtype=torch.float64, device=device)
+        dist.all_reduce(totals, group=self._ctx.workers)
+        return [total / self._ctx.num_workers for total in totals.tolist()]
 
     def _time_smallest_and_largest_all_reduce(self, nbytes: int) -> tuple[float, float]:
         largest = max(self._order, key=lambda parameter: parameter.nbytes)
@@ -194,12 +209,17 @@ class _GradientFusionProfiler:
         return min(times[1:])
 
 
+def _single_bucket_layout(parameters: Sequence[nn.Parameter]) -> BucketLayout:
+    numel = sum(parameter.numel() for parameter in parameters)
+    return BucketLayout(tuple(parameters), boundaries=(0, numel))
+
+
 def _split_by_dtype_and_device(parameters: Sequence[nn.Parameter]) -> list[BucketLayout]:
     """Return one bucket layout per dtype and device, keeping the parameter order."""
     kinds: dict[tuple[torch.dtype, torch.device], list[nn.Parameter]] = {}
     for parameter in parameters:
         kinds.setdefault((parameter.dtype, parameter.device), []).append(parameter)
-    return [BucketLayout(tuple(kind), (0, sum(p.numel() for p in kind))) for kind in kinds.values()]
+    return [_single_bucket_layout(members) for members in kinds.values()]
 
 
 class _SkipEmptyBucketsReducer(AsyncGradReducer):
@@ -211,18 +231,25 @@ class _SkipEmptyBucketsReducer(AsyncGradReducer):
 def _buckets_to_parameter_indices(
     layouts: Sequence[BucketLayout], parameters: Sequence[nn.Parameter]
 ) -> list[list[int]]:
-    index = {parameter: k for k, parameter in enumerate(parameters)}
-    return [[index[parameter] for parameter in layout.parameters] for layout in layouts]
+    index_of = {parameter: index for index, parameter in enumerate(parameters)}
+    groups = []
+    for layout in layouts:
+        groups.append([index_of[parameter] for parameter in layout.parameters])
+    return groups
 
 
 def _buckets_from_parameter_indices(
     groups: Sequence[Sequence[int]], parameters: Sequence[nn.Parameter]
 ) -> list[BucketLayout]:
-    tensors = [tuple(parameters[k] for k in group) for group in groups]
-    return [BucketLayout(group, (0, sum(p.numel() for p in group))) for group in tensors]
+    layouts = []
+    for group in groups:
+        layouts.append(_single_bucket_layout([parameters[index] for index in group]))
+    return layouts
 
 
 class _MGWFBPHooks(StepHooks):
+    """Delegates to `GradientSyncHooks`, which are rebuilt with new buckets after each profiled step."""
+
     sums_gradients = True
 
     def __init__(self, ctx: Context, loop: TrainingLoop) -> None:
@@ -259,7 +286,10 @@ class _MGWFBPHooks(StepHooks):
             self._profiler.reset()
 
     def state_dict(self) -> dict[str, Any]:
-        groups = _buckets_to_parameter_indices(self._layouts, self._parameters) if self._merged else None
+        # The groups depend on measured times, so a resumed run could not derive the same ones.
+        groups = None
+        if self._merged:
+            groups = _buckets_to_parameter_indices(self._layouts, self._parameters)
         return {"steps": self._steps, "groups": groups, "costs": self._profiler.costs}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -131,8 +131,8 @@ class PeerToPeer(Strategy):
     def reshard_state(self, states: Sequence[dict[str, Any]], rank: int, num_workers: int) -> dict[str, Any]:
         if self.kind == "broadcast":
             return states[0]
-        old_states = list(states)
-        return {**old_states[0], "update": merge_shard_states([state["update"] for state in old_states])}
+        optimizer_state = merge_shard_states([state["optimizer"] for state in states])
+        return {**states[0], "optimizer": optimizer_state}
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
@@ -144,41 +144,39 @@ class PeerToPeer(Strategy):
     def _sharded_cost(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         workers = placement.num_workers
-        element = workload.element_size
+        element_size = workload.element_size
         shards = shard_sizes([workload.num_parameters], workers, "even")
-        gradients = self._all_to_all_time(placement, lambda source, target: shards[target] * element)
-        parameters = self._all_to_all_time(placement, lambda source, target: shards[source] * element)
-        tensors = tensor_indices_per_shard([parameter.numel for parameter in workload.parameters], shards)
-        update_seconds = max(
-            (workers - 1) * cost_terms.reduce_time(placement, rank, shard, workload, compute_model)
-            + cost_terms.update_time(placement, rank, shard, len(tensors[rank]), workload, compute_model)
-            for rank, shard in enumerate(shards)
-        )
-        skipped_kernels = workload.update_kernels * (1 - max(map(len, tensors)) / len(workload.parameters))
-        launches_end = compute.host + (workers - 1 - skipped_kernels) * compute.host_per_kernel
-        if compute.host_per_kernel:  # the device may have to wait for the host to launch the update
-            update_seconds = max(update_seconds, launches_end - compute.forward_backward - gradients)
-        total = sum(shards)
-        num_nonempty = sum(shard > 0 for shard in shards)
-        sent = tuple(
-            Traffic(
-                nbytes=(total - shard + (workers - 1) * shard) * element,
-                messages=num_nonempty - 1 + workers - 1 if shard else num_nonempty,
-            )
-            for shard in shards
-        )
+        gradient_seconds = self._all_to_all_time(placement, lambda source, target: shards[target] * element_size)
+        parameter_seconds = self._all_to_all_time(placement, lambda source, target: shards[source] * element_size)
+
+        # Each worker sums the gradients of its shard and updates it. The others wait for the slowest.
+        tensor_indices = tensor_indices_per_shard([parameter.numel for parameter in workload.parameters], shards)
+        update_seconds = 0.0
+        for rank, numel in enumerate(shards):
+            num_tensors = len(tensor_indices[rank])
+            sum_seconds = (workers - 1) * cost_terms.reduce_time(placement, rank, numel, workload, compute_model)
+            step_seconds = cost_terms.update_time(placement, rank, numel, num_tensors, workload, compute_model)
+            update_seconds = max(update_seconds, sum_seconds + step_seconds)
+        if compute.host_per_kernel:
+            # The device may have to wait for the host, which launches W - 1 sums but updates only its shard's tensors.
+            max_tensors = max(len(indices) for indices in tensor_indices)
+            skipped_kernels = workload.update_kernels * (1 - max_tensors / len(workload.parameters))
+            launches_end = compute.host + (workers - 1 - skipped_kernels) * compute.host_per_kernel
+            update_seconds = max(update_seconds, launches_end - compute.forward_backward - gradient_seconds)
+
+        latency_terms = "2 (W - 1)" if self.sends == "one_at_a_time" else "2"
         return Cost(
             compute=compute.forward_backward + update_seconds,
-            exposed_communication=gradients + parameters,
-            sent=sent,
+            exposed_communication=gradient_seconds + parameter_seconds,
+            sent=_sharded_traffic(shards, element_size),
             memory=cost_terms.worker_memory(
                 workload,
                 compute.max_local_batch_size,
                 optimizer=1 / workers,
                 gradients="moved",
-                received=(workers - 1) * max(shards) * element,
+                received=(workers - 1) * max(shards) * element_size,
             ),
-            notes=(self._latency_note("2 (W - 1)" if self.sends == "one_at_a_time" else "2"),),
+            notes=(self._latency_note(latency_terms),),
         )
 
     def _broadcast_cost(
@@ -195,6 +193,7 @@ class PeerToPeer(Strategy):
         exposed = self._all_to_all_time(placement, lambda source, target: size)
         sum_seconds = (workers - 1) * reduce_seconds
         update_seconds = compute.update_after(exposed + sum_seconds, (workers - 1) * compute.host_per_kernel)
+        latency_terms = "W - 1" if self.sends == "one_at_a_time" else "1"
         return Cost(
             compute=compute.forward_backward + sum_seconds + update_seconds,
             exposed_communication=exposed,
@@ -202,7 +201,7 @@ class PeerToPeer(Strategy):
             memory=cost_terms.worker_memory(
                 workload, compute.max_local_batch_size, gradients="moved", received=(workers - 1) * size
             ),
-            notes=(self._latency_note("W - 1" if self.sends == "one_at_a_time" else "1"),),
+            notes=(self._latency_note(latency_terms),),
         )
 
     def _all_to_all_time(self, placement: Placement, nbytes: Callable[[int, int], int]) -> float:
@@ -210,23 +209,47 @@ class PeerToPeer(Strategy):
         workers = placement.num_workers
         sequential = self.sends == "one_at_a_time"
 
-        def flows(k: int) -> list[tuple[int, int, int]]:
-            return [(i, (i + k) % workers, nbytes(i, (i + k) % workers)) for i in range(workers)]
+        def round_flows(distance: int) -> list[cost_terms.TransferSpec]:
+            flows = []
+            for source in range(workers):
+                target = (source + distance) % workers
+                flows.append((source, target, nbytes(source, target)))
+            return flows
 
-        if sequential and placement.homogeneous and workers > 1:  # all rounds send the same sizes over separate links
-            return sum([cost_terms.transfer_time(placement, flows(1))] * (workers - 1))
+        if sequential and placement.homogeneous and workers > 1:
+            # All rounds send the same sizes over separate links. Sum rather than multiply, to round as below.
+            round_seconds = cost_terms.transfer_time(placement, round_flows(1))
+            return sum([round_seconds] * (workers - 1))
         if workers > MAX_PAIRWISE_WORKERS:
             raise StrategyError(
                 f"{self}: {workers:,} workers send {workers * (workers - 1):,} messages, "
                 f"too many to estimate individually; give {MAX_PAIRWISE_WORKERS:,} workers or fewer"
             )
-        rounds = map(flows, range(1, workers))
         if sequential:
-            return sum(cost_terms.transfer_time(placement, round_flows) for round_flows in rounds)
-        return cost_terms.transfer_time(placement, [flow for round_flows in rounds for flow in round_flows])
+            return sum(cost_terms.transfer_time(placement, round_flows(distance)) for distance in range(1, workers))
+        all_flows = []
+        for distance in range(1, workers):
+            all_flows += round_flows(distance)
+        return cost_terms.transfer_time(placement, all_flows)
 
     def _latency_note(self, terms: str) -> str:
         return f"sends {self.sends}: {terms} sequential latency terms"
+
+
+def _sharded_traffic(shards: Sequence[int], element_size: int) -> tuple[Traffic, ...]:
+    """Return what each worker sends: the gradients of the other shards, and its own shard to all other workers."""
+    num_peers = len(shards) - 1
+    total_numel = sum(shards)
+    num_nonempty = len(shards) - shards.count(0)  # Empty shards are not sent.
+    sent = []
+    for numel in shards:
+        if numel == 0:
+            messages = num_nonempty
+        else:
+            messages = (num_nonempty - 1) + num_peers
+        sent_numel = (total_numel - numel) + num_peers * numel
+        sent.append(Traffic(nbytes=sent_numel * element_size, messages=messages))
+    return tuple(sent)
 
 
 def _exchange(
@@ -236,9 +259,10 @@ def _exchange(
     rank = group.rank()
     size = group.size()
     works: list[dist.Work] = []
-    for k in range(1, size):
-        source = (rank - k) % size
-        target = (rank + k) % size
+    # In each round, every worker has a different target, so that no link receives two messages.
+    for distance in range(1, size):
+        source = (rank - distance) % size
+        target = (rank + distance) % size
         works += post_recv(incoming[source], source, group, tag)
         works += post_send(outgoing[target], target, group, tag)
         if strategy.sends == "one_at_a_time":
@@ -248,7 +272,9 @@ def _exchange(
 
 
 class _ShardedWorker(Stateful, Worker):
-    saved = ("model", "_update", "_backward")
+    """Worker that owns one shard of the parameters: it sums their gradients, updates them and sends them to all."""
+
+    saved = ("model", "_optimizer", "_backward")
 
     def __init__(self, strategy: PeerToPeer, ctx: Context, task: Task) -> None:
         self._strategy = strategy
@@ -265,19 +291,23 @@ class _ShardedWorker(Stateful, Worker):
         self._received = [torch.empty_like(local_shard) for _ in range(ctx.num_workers)]
         self._received[ctx.rank] = self._gradients[ctx.rank]
         shards = {ctx.rank: (local_shard, self._received[ctx.rank])}
-        self._update = ShardOptimizer(task, self.model, layout, shards, "element", ctx.workers)
+        self._optimizer = ShardOptimizer(task, self.model, layout, shards, "element", ctx.workers)
 
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
         batch = batches.take().to(ctx.device)
         loss = self._backward.backward_into_buckets(self._buckets, batch)
+
+        # Reduce-scatter the gradients, update the local shard, and all-gather the parameters.
         _exchange(self._strategy, ctx.workers, self._gradients, self._received, _GRADIENT_TAG)
         sum_in_fixed_order(self._received, into=ctx.rank)
-        self._update.clip_and_step()
-        self._update.advance_lr_schedule()
-        local_shard = [self._shards[ctx.rank]] * ctx.num_workers
-        _exchange(self._strategy, ctx.workers, local_shard, self._shards, _PARAMETER_TAG)
-        return StepResult(None if ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items)
+        self._optimizer.clip_and_step()
+        self._optimizer.advance_lr_schedule()
+        outgoing = [self._shards[ctx.rank]] * ctx.num_workers
+        _exchange(self._strategy, ctx.workers, outgoing, self._shards, _PARAMETER_TAG)
+
+        mean_loss = None if ctx.uses_meta_tensors else loss.mean.item()
+        return StepResult(mean_loss, batch.num_samples, items=loss.items)
 
     def close(self) -> None:
         self._buckets.close()
@@ -291,13 +321,14 @@ class _BroadcastExchange(BucketExchange):
         self._strategy = strategy
         self._group = ctx.workers
         first = layout.parameters[0]
-        self._gradients = [
-            torch.empty(layout.numel, dtype=first.dtype, device=first.device) for _ in range(ctx.num_workers)
-        ]
+        self._gradients = []
+        for _ in range(ctx.num_workers):
+            self._gradients.append(torch.empty(layout.numel, dtype=first.dtype, device=first.device))
 
     def start(self, flat: Tensor) -> None:
         rank = self._group.rank()
         gradients = self._gradients
         gradients[rank] = flat
         _exchange(self._strategy, self._group, [flat] * len(gradients), gradients, _GRADIENT_TAG)
+        # All workers add in the same order, so their models stay bitwise identical.
         sum_in_fixed_order(gradients, into=rank)

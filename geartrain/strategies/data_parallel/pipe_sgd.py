@@ -89,11 +89,9 @@ class PipeSGD(Strategy):
             placement, 4, 2 * len(workload.parameters), workload, compute_model
         )
         # Scaling runs between two all-reduces, so it hides no communication.
-        scale_seconds = (
-            cost_terms.memory_bound_op_time(placement, 2, 1, workload, compute_model)
-            if placement.num_workers > 1
-            else 0.0
-        )
+        scale_seconds = 0.0
+        if placement.num_workers > 1:
+            scale_seconds = cost_terms.memory_bound_op_time(placement, 2, 1, workload, compute_model)
         copy_launch_seconds = 2 * len(workload.parameters) * compute.host_per_kernel
         step = compute.forward_backward + copy_seconds + compute.update_after(copy_seconds, copy_launch_seconds)
         seconds, sent = cost_terms.backend_all_reduce_cost(placement, workload.num_parameters, workload)
@@ -104,7 +102,7 @@ class PipeSGD(Strategy):
             hidden_communication=seconds - exposed,
             sent=sent,
             memory=cost_terms.worker_memory(
-                workload, compute.max_local_batch_size, gradients="fresh", travelling=2 * workload.gradient_bytes
+                workload, compute.max_local_batch_size, gradients="fresh", in_flight=2 * workload.gradient_bytes
             ),
         )
 
@@ -122,23 +120,28 @@ class _PipeSGDHooks(StepHooks):
             raise StrategyError("pipe_sgd gives parameters that no rank used a gradient of zero; leave out skip_unused")
         self._loop = loop
         self._parameters = trainable_parameters(loop.model)
-        self._sent, self._next = FlatAllReduce(ctx, self._parameters), FlatAllReduce(ctx, self._parameters)
+        # Two buffers alternate: one receives this step's gradients while the other is being all-reduced.
+        self._previous = FlatAllReduce(ctx, self._parameters)
+        self._current = FlatAllReduce(ctx, self._parameters)
         self._in_flight = False
 
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
-        return ctx.group(range(ctx.num_workers))  # counts must not queue behind the gradients in flight
+        # A new group, so that the all-reduce of token counts does not queue behind the gradients in flight.
+        return ctx.group(range(ctx.num_workers))
 
     def after_backward(self) -> None:
-        self._next.pack_gradients()
-        self._sent.wait()
-        self._next.start(self._loop.batch_weight(), self._next.pack_gradients)
+        self._current.pack_gradients()
+        self._previous.wait()
+        # Start before unpacking, so that the link is idle for as short a time as possible.
+        self._current.start(self._loop.batch_weight(), self._current.pack_gradients)
         self._set_grads_from_previous_step()
-        self._sent, self._next, self._in_flight = self._next, self._sent, True
+        self._previous, self._current = self._current, self._previous
+        self._in_flight = True
 
     def _set_grads_from_previous_step(self) -> None:
         """Set `.grad` to the previous step's all-reduced gradients, or to None in the first step."""
         if self._in_flight:
-            self._sent.unpack_gradients()
+            self._previous.unpack_gradients()
         else:
             for parameter in self._parameters:
                 parameter.grad = None
@@ -146,7 +149,7 @@ class _PipeSGDHooks(StepHooks):
     def finish(self) -> None:
         """Wait for the last all-reduce and apply its gradients."""
         if self._in_flight:
-            self._sent.wait()
+            self._previous.wait()
             self._set_grads_from_previous_step()
             self._in_flight = False
             if isinstance(self._loop, TaskLoop):
@@ -154,10 +157,11 @@ class _PipeSGDHooks(StepHooks):
             self._loop.optimizer.step()
 
     def state_dict(self) -> dict[str, Any]:
-        self._sent.wait()
-        return {"sum": self._sent.flats if self._in_flight else None}
+        self._previous.wait()
+        gradients = self._previous.flats if self._in_flight else None
+        return {"sum": gradients}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._in_flight = state["sum"] is not None
         if self._in_flight:
-            self._sent.copy_from(state["sum"])
+            self._previous.copy_from(state["sum"])

@@ -23,8 +23,9 @@ from geartrain.distributed.servers.asynchronous_cost import async_server_step_co
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Context, Momentum, Positive, Stateful, StrategyError, Task
 
-_UPDATE_COST_BY_OPTIMIZER = {"sgd": (1, 3), "momentum": (2, 6), "adam": (6, 17), "amsgrad": (7, 20)}
-"""Kernel launches, and tensor reads and writes, per update of each server optimizer."""
+_KERNELS_PER_UPDATE = {"sgd": 1, "momentum": 2, "adam": 6, "amsgrad": 7}
+_MEMORY_PASSES_PER_UPDATE = {"sgd": 3, "momentum": 6, "adam": 17, "amsgrad": 20}
+"""Number of times that each update rule reads or writes a tensor of the model's size."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -107,7 +108,9 @@ class APAM(AsyncServerStrategy):
         return AsyncServerConfig(grads_per_update=1, blocking=True)
 
     def make_stale_weights_buffer(self, ctx: Context) -> ModelHistory | None:
-        return ModelHistory(self.max_delay, ctx.rng("delays")) if self.max_delay else None
+        if self.max_delay == 0:
+            return None
+        return ModelHistory(self.max_delay, ctx.rng("delays"))
 
     def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
         return _AMSGradServerOptimizer(self, optimizer)
@@ -118,68 +121,87 @@ class APAM(AsyncServerStrategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        kernels, tensors = _UPDATE_COST_BY_OPTIMIZER[self.rule]
+        kernels = _KERNELS_PER_UPDATE[self.rule]
+        passes = _MEMORY_PASSES_PER_UPDATE[self.rule]
         if self.weight_decay:
-            kernels = kernels + 1
-            tensors = tensors + 3
+            kernels += 1
+            passes += 3
         numel = workload.num_parameters
         nbytes = workload.gradient_bytes
-        work = OpCost("update", kernels * numel, tensors * nbytes, workload.dtype, kernels)
-        update_seconds = cost_terms.op_time(work, placement, placement.num_workers, compute_model)
+        update = OpCost(
+            "update", flop=kernels * numel, nbytes=passes * nbytes, dtype=workload.dtype, num_kernels=kernels
+        )
+        server = placement.num_workers
+        update_seconds = cost_terms.op_time(update, placement, server, compute_model)
         history_size = self.max_delay + 1 if self.max_delay else 0
-        serving = self.server_config(placement.num_workers)
+        config = self.server_config(placement.num_workers)
         return async_server_step_cost(
-            serving,
+            config,
             update_seconds,
             workload,
             placement,
             batch,
             compute_model,
-            state_bytes=3 * nbytes,
+            state_bytes=3 * nbytes,  # m, v and vhat are allocated for every rule.
             history_size=history_size,
         )
 
 
 class AMSGradUpdateRule(Stateful):
-    """Applies AMSGrad, Adam, momentum or SGD updates to the parameter server's flat parameter tensor."""
+    """Applies AMSGrad, Adam, momentum or SGD updates to the parameter server's flat parameter tensor.
 
-    saved = ("_k", "m", "v", "vhat")
+    Attributes:
+        gradient: Buffer for the next gradient.
+        m, v: Moving averages of the gradient and of its square.
+        vhat: Elementwise maximum of all `v` so far.
+    """
+
+    saved = ("_step", "m", "v", "vhat")
 
     def __init__(self, strategy: APAM, flat: Tensor, gradient: Tensor | None = None) -> None:
         self._strategy = strategy
-        self._x = flat
-        self._k = 0
+        self._flat = flat
+        self._step = 0
         self.gradient = torch.zeros_like(flat) if gradient is None else gradient
-        self.m, self.v, self.vhat = (torch.zeros_like(flat) for _ in range(3))
+        self.m = torch.zeros_like(flat)
+        self.v = torch.zeros_like(flat)
+        self.vhat = torch.zeros_like(flat)
 
     def apply(self, lr_factor: float = 1.0) -> None:
         """Update the parameters with `gradient`, at `lr_factor` times the learning rate."""
-        s = self._strategy
-        g = self.gradient
-        self._k += 1
-        if s.weight_decay:
-            g = g.add(self._x, alpha=s.weight_decay)
-        if s.rule == "sgd":
-            self._x.add_(g, alpha=-lr_factor * self._learning_rate())
+        options = self._strategy
+        self._step += 1
+        lr = lr_factor * self._learning_rate()
+        gradient = self.gradient
+        if options.weight_decay:
+            gradient = gradient.add(self._flat, alpha=options.weight_decay)
+        if options.rule == "sgd":
+            self._flat.add_(gradient, alpha=-lr)
             return
-        self.m.lerp_(g, 1 - s.beta1)
-        if s.rule == "momentum":
-            self._x.add_(self.m, alpha=-lr_factor * self._learning_rate())
+
+        self.m.lerp_(gradient, 1 - options.beta1)
+        if options.rule == "momentum":
+            self._flat.add_(self.m, alpha=-lr)
             return
-        self.v.mul_(s.beta2).addcmul_(g, g, value=1 - s.beta2)
-        if s.rule == "amsgrad":
+
+        self.v.mul_(options.beta2).addcmul_(gradient, gradient, value=1 - options.beta2)
+        second_moment = self.v
+        if options.rule == "amsgrad":
             torch.maximum(self.vhat, self.v, out=self.vhat)
-        second = self.vhat if s.rule == "amsgrad" else self.v
-        self._x.addcdiv_(self.m, second.sqrt().add_(s.eps), value=-lr_factor * self._learning_rate())
+            second_moment = self.vhat
+        self._flat.addcdiv_(self.m, second_moment.sqrt().add_(options.eps), value=-lr)
 
     def _learning_rate(self) -> float:
-        s = self._strategy
-        k = self._k
-        alpha = s.lr / math.sqrt(k) if s.lr_schedule == "inverse_root" else s.lr
-        if not s.bias_correction or s.rule == "sgd":
-            return alpha
-        second = 1.0 if s.rule == "momentum" else math.sqrt(1 - s.beta2**k)
-        return alpha * second / (1 - s.beta1**k)
+        """Return alpha_k, which includes the bias correction of the moments that the rule uses."""
+        options = self._strategy
+        lr = options.lr
+        if options.lr_schedule == "inverse_root":
+            lr /= math.sqrt(self._step)
+        if not options.bias_correction or options.rule == "sgd":
+            return lr
+        if options.rule != "momentum":
+            lr *= math.sqrt(1 - options.beta2**self._step)
+        return lr / (1 - options.beta1**self._step)
 
 
 class _AMSGradServerOptimizer(Stateful):
@@ -195,7 +217,8 @@ class _AMSGradServerOptimizer(Stateful):
     def apply(self, staleness: Sequence[int]) -> None:
         optimizer = self._task_optimizer
         optimizer.load_gradients()
-        if any(parameter.grad is not None for parameter in optimizer.parameters):  # none after a float16 overflow
+        # After a float16 overflow, no parameter has a gradient and the update is skipped.
+        if any(parameter.grad is not None for parameter in optimizer.parameters):
             optimizer.clip()
             self._rule.apply(optimizer.lr_factor)
 

@@ -85,15 +85,16 @@ class AsyncSGD(AsyncServerStrategy):
             raise StrategyError("async_sgd: on_stale=block needs a staleness bound; give max_staleness")
 
     def server_config(self, num_workers: int) -> AsyncServerConfig:
-        serving = AsyncServerConfig(
+        config = AsyncServerConfig(
             grads_per_update=self.grads_per_update or num_workers,
             max_staleness=self.max_staleness,
             on_stale=self.on_stale,
         )
-        return serving.check(self, num_workers)
+        return config.check(self, num_workers)
 
     def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
-        return _StalenessScaledUpdate(self, optimizer, self.server_config(num_workers).staleness_bound(num_workers))
+        max_staleness = self.server_config(num_workers).staleness_bound(num_workers)
+        return _StalenessScaledUpdate(self, optimizer, max_staleness)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -108,17 +109,15 @@ class AsyncSGD(AsyncServerStrategy):
 
     @property
     def steps_per_period(self) -> int:
-        return self.grads_per_update or 1  # after this many steps, no gradient is left waiting for an update
+        return self.grads_per_update or 1  # After this many steps, no gradient is left waiting for an update.
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         numel = workload.num_parameters
-        tensors = len(workload.parameters)
-        update_seconds = cost_terms.update_time(
-            placement, placement.num_workers, numel, tensors, workload, compute_model
-        )
-        state = round(workload.gradient_bytes * workload.optimizer_state)
+        num_tensors = len(workload.parameters)
+        server = placement.num_workers
+        update_seconds = cost_terms.update_time(placement, server, numel, num_tensors, workload, compute_model)
         return async_server_step_cost(
             self.server_config(placement.num_workers),
             update_seconds,
@@ -126,7 +125,7 @@ class AsyncSGD(AsyncServerStrategy):
             placement,
             batch,
             compute_model,
-            state_bytes=state,
+            state_bytes=round(workload.gradient_bytes * workload.optimizer_state),
         )
 
 
@@ -155,5 +154,7 @@ class _StalenessScaledUpdate(Stateful):
             return 1.0
         if self._strategy.lr_schedule == "per_update":
             return 1 / max(1, oldest)
-        static = 1 / (1 + self._strategy.kappa * self._max_staleness)
-        return static / self._updates if self._strategy.lr_schedule == "decaying" else static
+        factor = 1 / (1 + self._strategy.kappa * self._max_staleness)
+        if self._strategy.lr_schedule == "decaying":
+            factor /= self._updates
+        return factor

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed import cost_terms
-from geartrain.distributed.averaging.node_groups import group_ranks_by_node
+from geartrain.distributed.averaging.node_groups import create_node_groups, group_ranks_by_node
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.servers.asynchronous import (
     AsyncServerClient,
@@ -100,21 +100,22 @@ class DPSGDHybrid(Strategy):
 
     @property
     def profiling_steps(self) -> int:
-        return self.period  # the first pushes arrive together; later ones are staggered
+        return self.period  # The first pushes arrive together, while later ones are staggered.
 
     def roles(self, num_workers: int) -> Roles:
-        return single_server_roles() if num_workers > 1 else Roles()
+        if num_workers == 1:
+            return Roles()
+        return single_server_roles()
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        return NoOpHooks()  # only a single worker can attach: more need a server
+        return NoOpHooks()  # Only a single worker can attach, because more would need a server.
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         if ctx.num_workers == 1:
             return super().bind(ctx, task)
-        groups = [ctx.group(workers) for workers in group_ranks_by_node(ctx.nodes[: ctx.num_workers])]
-        machine = next((group for group in groups if group is not None), None)
-        if machine is not None:
-            return _HogwildWorker(self, ctx, task, machine)
+        node_group = create_node_groups(ctx)  # The server calls this too, and gets None.
+        if node_group is not None:
+            return _HogwildWorker(self, ctx, task, node_group)
         _, _, flat = build_flat_model(ctx, task)
         return AsyncServerService(_SERVER_CONFIG, ctx, flat, _DeltaSumServerOptimizer(flat))
 
@@ -127,10 +128,12 @@ class DPSGDHybrid(Strategy):
         update_seconds = cost_terms.reduce_time(
             placement, placement.num_workers, workload.num_parameters, workload, compute_model
         )
+        ranks_by_node = group_ranks_by_node(placement.nodes[: placement.num_workers])
         push_round = GradientPushInterval(
-            pushing_ranks=[workers[0] for workers in group_ranks_by_node(placement.nodes[: placement.num_workers])],
+            pushing_ranks=[workers[0] for workers in ranks_by_node],
             steps=self.period,
             local_update_time=cost_terms.slowest_worker_compute(workload, placement, batch, compute_model).update,
+            # Computing the delta takes three passes over the model, and saving the reply takes two.
             prepare_time=cost_terms.memory_bound_op_time(placement, 5, 2, workload, compute_model),
         )
         server_cost = async_server_step_cost(
@@ -170,21 +173,21 @@ class _HogwildWorker(Stateful, Worker):
 
     saved = ("model", "_optimizer", "_backward", "_pulled", "_steps")
 
-    def __init__(self, strategy: DPSGDHybrid, ctx: Context, task: Task, machine: dist.ProcessGroup) -> None:
+    def __init__(self, strategy: DPSGDHybrid, ctx: Context, task: Task, node_group: dist.ProcessGroup) -> None:
         self._ctx = ctx
-        self._machine = machine
+        self._node_group = node_group
         self._period = strategy.period
         self.model, layout, flat = build_flat_model(ctx, task)
         # Processes share only host memory, so a GPU trains a replica and adds its updates to the shared model.
-        self._gpu_replica = flat if flat.is_cuda else None
+        self._gpu_replica: Tensor | None = None
         if flat.is_cuda:
+            self._gpu_replica = flat
             flat = flat.cpu()
             self._shared = ctx.tensor_shared_within_node(flat).copy_(flat)
         else:
             self._shared = flatten_parameters(layout, out=ctx.tensor_shared_within_node(flat))
-        # the weights last pulled from the server
-        self._is_leader = machine.rank() == 0
-        self._pulled = flat
+        self._is_leader = node_group.rank() == 0
+        self._pulled = flat  # The weights that the server last sent.
         self._backward = TaskBackward(task, self.model)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
         self._optimizer = OptimizerStep(task, self.model)
@@ -194,11 +197,11 @@ class _HogwildWorker(Stateful, Worker):
 
     def step(self, batches: Batches) -> StepResult:
         if not self._started:
-            self._node_barrier()  # wait until all have initialized the shared memory
+            self._node_barrier()  # A worker that initializes the shared model late would overwrite an update.
             self._started = True
         batch = batches.take().to(self._ctx.device)
         loss = self._backward.backward_into_buckets(self._buckets, batch)
-        self._ctx.clock.sleep(0.0)  # yield, so that other workers' writes are also visible in simulation
+        self._ctx.clock.sleep(0.0)  # Yield, so that a simulation also interleaves the workers' writes in time order.
         clear_unused_gradients(self._buckets.locally_unused)
         self._update_shared_model()
         self._ctx.clock.sleep(0.0)
@@ -206,9 +209,8 @@ class _HogwildWorker(Stateful, Worker):
         if self._steps % self._period == 0:
             self._sync_with_server()
         self._refresh_gpu_replica()
-        return StepResult(
-            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
-        )
+        mean_loss = None if self._ctx.uses_meta_tensors else loss.mean.item()
+        return StepResult(mean_loss, batch.num_samples, items=loss.items)
 
     def _update_shared_model(self) -> None:
         if self._gpu_replica is None:
@@ -229,14 +231,14 @@ class _HogwildWorker(Stateful, Worker):
 
     def _node_barrier(self) -> None:
         """Wait for all workers of this machine, so that none is writing to the shared model."""
-        if self._machine.size() > 1:
-            dist.barrier(group=self._machine)
+        if self._node_group.size() > 1:
+            dist.barrier(group=self._node_group)
 
     @torch.no_grad()
     def _sync_with_server(self) -> None:
         self._node_barrier()
         if self._is_leader:
-            self._server.push(self._shared - self._pulled)
+            self._server.push(self._shared - self._pulled)  # The reply overwrites the shared model.
             self._pulled.copy_(self._shared)
         self._node_barrier()
 
@@ -249,10 +251,15 @@ class _HogwildWorker(Stateful, Worker):
     def finish(self) -> None:
         """Pull the server's final model and add all machines' unpushed changes."""
         self._node_barrier()
-        unpushed = self._shared - self._pulled if self._is_leader else torch.zeros_like(self._shared)
+        if self._is_leader:
+            unpushed = self._shared - self._pulled
+        else:  # Each machine's changes must be counted once.
+            unpushed = torch.zeros_like(self._shared)
+        # Any worker's pull overwrites the shared model, so the leader must have read it first.
         self._node_barrier()
         self._server.finish()
-        dist.all_reduce(unpushed, group=self._ctx.workers)  # every machine has pulled the final model by now
+        # This is also a barrier: after it, no pull can overwrite what the leader adds.
+        dist.all_reduce(unpushed, group=self._ctx.workers)
         if self._is_leader:
             self._shared.add_(unpushed)
             self._pulled.copy_(self._shared)

@@ -81,9 +81,8 @@ class ParameterServer(SyncServerStrategy):
                 f"{self.servers} colocated servers need one worker each, but there are only {num_workers}.\n"
                 f"  use servers={num_workers}, or placement=dedicated"
             )
-        return Roles(
-            tuple(ServicePlacement("server", "colocated", colocated_with=worker) for worker in range(self.servers))
-        )
+        servers = [ServicePlacement("server", "colocated", colocated_with=worker) for worker in range(self.servers)]
+        return Roles(tuple(servers))
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (

@@ -71,17 +71,24 @@ class PBox(SyncServerStrategy):
     overlap: bool = True
 
     def roles(self, num_workers: int) -> Roles:
-        min_workers = self.racks * (self.nics if self.placement == "colocated" else 1)
+        min_workers = self.racks
+        if self.placement == "colocated":  # Every server needs a worker whose device it can share.
+            min_workers *= self.nics
         if num_workers < min_workers:
             raise StrategyError(
                 f"{self} needs at least {min_workers} workers, so that every rack has some; got {num_workers}.\n"
                 "  use fewer racks or nics"
             )
-        servers = [(rack, nic) for rack in range(self.racks) for nic in range(self.nics)]
-        if self.placement == "dedicated":
-            return Roles(tuple(ServicePlacement("server", rack=rack) for rack, _ in servers))
-        first = [rack_workers(rack, self.racks, num_workers).start for rack in range(self.racks)]
-        return Roles(tuple(ServicePlacement("server", "colocated", first[rack] + nic) for rack, nic in servers))
+        # `ServerPartition` expects the servers to be numbered rack by rack.
+        servers = []
+        for rack in range(self.racks):
+            workers = rack_workers(rack, self.racks, num_workers)
+            for nic in range(self.nics):
+                if self.placement == "dedicated":
+                    servers.append(ServicePlacement("server", rack=rack))
+                else:
+                    servers.append(ServicePlacement("server", "colocated", colocated_with=workers[nic]))
+        return Roles(tuple(servers))
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (

@@ -496,6 +496,6 @@ def test_real_ring_traffic_matches_cost_model():
     assert equal(record.results[0]["weights"], weights(str(strategy), task, 3, steps=steps, batch=6))
     expected = strategy.cost(task_workload(task), Placement(CLUSTER, 3), 6).sent
     for log, traffic in itertools.zip_longest(record.logs, expected):
-        messages = [op for op in log.ops if op.task_name == "halves"]
+        messages = [op for op in log.ops if op.task_name == "dear"]
         assert sum(op.nbytes for op in messages) == steps * traffic.nbytes
         assert sum(op.messages for op in messages) == steps * traffic.messages

@@ -114,7 +114,7 @@ def test_tuner_state_is_saved_and_restored():
                     nn.functional.mse_loss(model(inputs), targets).backward()
                     stepper.step()
                 states.append(running.state_dict())
-        return [len(state["tuner"]["tried"]) for state in states]
+        return [len(state["tuner"]["history"]) for state in states]
 
     # The first step of a block has no step before it to be measured from.
     assert SimulatedEngine().run(main, CLUSTER, workers=2).results == [[1, 3], [1, 3]]

@@ -78,7 +78,7 @@ def test_neither_the_first_window_nor_the_first_step_of_a_window_counts():
     tuner = BayesianTuner(1.0, 100.0, 25.0, trials=2, window=3)
     answers = [tuner.observe(seconds) for seconds in (9.0, 9.0, 9.0, 9.0, 1.0, 3.0)]
     assert answers == [False] * 5 + [True]
-    assert tuner.state_dict()["tried"] == [(25.0, 2.0)]
+    assert tuner.state_dict()["history"] == [(25.0, 2.0)]
     tuner.set_current_value(50.0)
     assert not tuner.done
     assert [tuner.observe(seconds) for seconds in (0.1, 7.0, 7.0)] == [False, False, True]

@@ -25,27 +25,39 @@ def priority_schedule_cost(
     """Estimate a step that all-reduces gradient partitions by priority; see `ByteScheduler` for the options."""
     compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
     buckets = bucket_parameters_by_module(workload, partition_size, None)
-    numels = [sum(workload.parameters[index].numel for index in bucket) for bucket in buckets]
-    partitions = [partition_numels(numel, workload.element_size, partition_size) for numel in numels]
-    counts = Counter(numel for bucket in partitions for numel in bucket)
+    partitions = []
+    counts: Counter[int] = Counter()  # Number of partitions by size. Each size is estimated once.
+    for bucket in buckets:
+        numel = sum(workload.parameters[index].numel for index in bucket)
+        numels = partition_numels(numel, workload.element_size, partition_size)
+        partitions.append(numels)
+        counts.update(numels)
 
+    # Each partition takes one broadcast, to agree on it, and one all-reduce.
     broadcast_seconds, sent = native_collective_cost(placement, "broadcast", _BUCKET_INDEX_BYTES, _BUCKET_INDEX_BYTES)
     traffic = [_multiply_traffic(sent, counts.total())]
-    seconds = {}
+    seconds_by_numel = {}
     for numel, count in counts.items():
-        seconds[numel], sent = cost_terms.backend_all_reduce_cost(placement, numel, workload)
+        seconds_by_numel[numel], sent = cost_terms.backend_all_reduce_cost(placement, numel, workload)
         traffic.append(_multiply_traffic(sent, count))
+    durations = []
+    for numels in partitions:
+        durations.append([seconds_by_numel[numel] for numel in numels])
+    comm_seconds = sum(sum(bucket_durations) for bucket_durations in durations)
 
-    durations = [[seconds[numel] for numel in bucket] for bucket in partitions]
+    # A stall also delays all later layers, so the total stall is that of the bucket that is latest for its use.
     ready = cost_terms.grad_ready_times(compute, workload, buckets)
-    reduced = bucket_all_reduce_finish_times(ready, durations, credit, broadcast_seconds)
+    reduced_at = bucket_all_reduce_finish_times(ready, durations, credit, broadcast_seconds)
     updates = [bucket_optimizer_step_time(bucket, workload, placement, compute_model) for bucket in buckets]
-    needed = _forward_start_times_by_bucket(compute, layer_indices_by_bucket(workload, buckets), updates)
-    exposed = max(0.0, *(end - use for end, use in zip(reduced, needed, strict=True)))
+    needed_at = _forward_start_times_by_bucket(compute, layer_indices_by_bucket(workload, buckets), updates)
+    exposed = 0.0
+    for reduced, needed in zip(reduced_at, needed_at, strict=True):
+        exposed = max(exposed, reduced - needed)
+
     return Cost(
         compute=compute.forward_backward + sum(updates),
         exposed_communication=exposed,
-        hidden_communication=max(0.0, sum(map(sum, durations)) - exposed),
+        hidden_communication=max(0.0, comm_seconds - exposed),
         sent=cost_terms.sum_traffic(traffic, placement.num_ranks),
         memory=cost_terms.worker_memory(workload, compute.max_local_batch_size),
         notes=(f"{counts.total()} partition(s), first layers first",),
@@ -68,20 +80,27 @@ def bucket_all_reduce_finish_times(
         [2.0, 4.0]
     """
     unreleased = list(ready)
-    waiting = list[tuple[int, float]]()  # a stack, because each new bucket is more urgent than all before it
-    ends = list[float]()
+    # The (bucket, seconds) of unsent partitions. A stack, because each new bucket is more urgent than all before it.
+    waiting: list[tuple[int, float]] = []
+    partition_ends: list[float] = []
     finish_times = [0.0] * len(ready)
-    now = 0.0
+    now = 0.0  # The scheduler's time. It runs up to `credit` partitions ahead of the link.
+    link_free_at = 0.0
     while unreleased or waiting:
-        if len(ends) >= credit:
-            now = max(now, ends[-credit])
+        if len(partition_ends) >= credit:
+            now = max(now, partition_ends[-credit])
+
+        # Take in the buckets that are ready by now, or wait for the next one if there is nothing to send.
         while unreleased and (not waiting or unreleased[-1] <= now):
             now = max(now, unreleased.pop())
-            waiting += [(len(unreleased), seconds) for seconds in durations[len(unreleased)]]
+            released = len(unreleased)
+            waiting += [(released, seconds) for seconds in durations[released]]
+
         bucket, seconds = waiting.pop()
         now += broadcast_seconds
-        finish_times[bucket] = max(now, ends[-1] if ends else 0.0) + seconds
-        ends.append(finish_times[bucket])
+        link_free_at = max(now, link_free_at) + seconds
+        partition_ends.append(link_free_at)
+        finish_times[bucket] = link_free_at
     return finish_times
 
 
@@ -90,9 +109,25 @@ def _forward_start_times_by_bucket(
 ) -> list[float]:
     """Return when the next forward pass needs each parameter bucket if it never stalls, from this step's start."""
     layer_starts = list(accumulate(compute.forward_by_layer, initial=compute.forward_backward))
-    first_uses = [min(layer_starts[-1 if layer is None else layer] for layer in bucket) for bucket in layers]
-    in_order = list(accumulate(reversed(first_uses), min))[::-1]  # a bucket is updated before all later ones
-    return [use + earlier for use, earlier in zip(in_order, accumulate(update_seconds, initial=0.0), strict=False)]
+    first_uses = []
+    for bucket_layers in layers:
+        first_use = layer_starts[-1]  # A bucket that forward does not use is updated at its end.
+        for layer in bucket_layers:
+            if layer is not None:
+                first_use = min(first_use, layer_starts[layer])
+        first_uses.append(first_use)
+
+    # Buckets are updated in order, so each is needed as soon as any later one is.
+    for index in reversed(range(len(first_uses) - 1)):
+        first_uses[index] = min(first_uses[index], first_uses[index + 1])
+
+    # The updates of earlier buckets delay forward.
+    start_times = []
+    earlier_updates = 0.0
+    for first_use, seconds in zip(first_uses, update_seconds, strict=True):
+        start_times.append(first_use + earlier_updates)
+        earlier_updates += seconds
+    return start_times
 
 
 def _multiply_traffic(sent: Sequence[Traffic], count: int) -> tuple[Traffic, ...]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import torch
 import torch.distributed as dist
 
@@ -17,7 +19,8 @@ def partition_numels(numel: int, element_size: int, partition_size: int) -> list
         >>> partition_numels(10, element_size=4, partition_size=16)
         [4, 3, 3]
     """
-    count = max(1, -(-numel // max(1, partition_size // element_size)))
+    max_numel = max(1, partition_size // element_size)
+    count = max(1, math.ceil(numel / max_numel))
     size, remainder = divmod(numel, count)
     return [size + 1] * remainder + [size] * (count - remainder)
 
@@ -34,17 +37,19 @@ class PriorityReducer(DeferredUpdateReducer):
 
     def __init__(self, ctx: Context, loop: TrainingLoop, partition_size: int, credit: int) -> None:
         super().__init__(ctx, loop.model, loop.optimizer)
-        self._partitions = [
-            flat.split_with_sizes(partition_numels(flat.numel(), flat.element_size(), partition_size))
-            for flat in self._allocate_buckets(partition_size)
-        ]
+        self._partitions = []
+        for flat in self._allocate_buckets(partition_size):
+            numels = partition_numels(flat.numel(), flat.element_size(), partition_size)
+            self._partitions.append(flat.split_with_sizes(numels))
+        # Separate groups, so that the workers can agree on the next partition while an all-reduce is running.
         self._order_group = ctx.group(range(ctx.num_workers))
         self._gradient_group = ctx.group(range(ctx.num_workers))
         self._ready_buckets = ctx.queue()
         self._chosen_partitions = ctx.queue()
         self._completions = [ctx.queue() for _ in self._partitions]
-        self._credits = ctx.queue()
-        for _ in range(min(credit, sum(map(len, self._partitions)))):
+        self._credits = ctx.queue()  # A semaphore: one item for each partition that may still be chosen.
+        num_partitions = sum(len(partitions) for partitions in self._partitions)
+        for _ in range(min(credit, num_partitions)):
             self._credits.put(None)
         self._num_buckets_in_flight = 0
         self._tasks = [
@@ -62,12 +67,13 @@ class PriorityReducer(DeferredUpdateReducer):
         self._num_buckets_in_flight -= 1
 
     def _schedule_partitions(self) -> None:
-        unsent = dict[int, list[torch.Tensor]]()
+        unsent: dict[int, list[torch.Tensor]] = {}
         while True:
             self._credits.get()
             if not self._collect_ready_buckets(unsent, required=None):
                 break
             index = self._agree_on_next_bucket(min(unsent))
+            # Worker 0 may have chosen a bucket that this worker's backward pass has not reached yet.
             if not self._collect_ready_buckets(unsent, required=index):
                 break
             self._chosen_partitions.put((index, unsent[index].pop()))
@@ -80,12 +86,17 @@ class PriorityReducer(DeferredUpdateReducer):
 
         Blocks until `unsent` has the bucket `required`, or any bucket if that is None.
         """
-        while self._ready_buckets.ready() or not unsent or (required is not None and required not in unsent):
+        while True:
+            if required is None:
+                must_wait = not unsent
+            else:
+                must_wait = required not in unsent
+            if not self._ready_buckets.ready() and not must_wait:
+                return True
             index = self._ready_buckets.get()
-            if index is None:
+            if index is None:  # Sent by `close`.
                 return False
             unsent[index] = list(self._partitions[index])
-        return True
 
     def _agree_on_next_bucket(self, index: int) -> int:
         device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device
@@ -96,7 +107,10 @@ class PriorityReducer(DeferredUpdateReducer):
             return int(message)
 
     def _all_reduce_partitions(self) -> None:
-        while (chosen := self._chosen_partitions.get()) is not None:
+        while True:
+            chosen = self._chosen_partitions.get()
+            if chosen is None:  # The scheduler has stopped.
+                return
             index, partition = chosen
             dist.all_reduce(partition, group=self._gradient_group)
             self._credits.put(None)

@@ -52,18 +52,32 @@ def estimate_step_time(
     """Estimate the step time when reduce-scatters overlap with backward and all-gathers with the next forward.
 
     Args:
-        forward, backward: seconds of each layer, both in forward order.
-        host_seconds: time that the host needs to launch the updates, forward and backward.
+        forward, backward: Seconds of each layer, both in forward order.
+        groups: Times of the gradient buckets.
+        host_seconds: Time that the host needs to launch the updates, forward and backward.
     """
     now, stalled = _estimate_forward_and_stall_time(forward, groups)
-    now = max(now, host_seconds - sum(backward))
-    grad_ready_times = [0.0] * len(backward)
+    now = max(now, host_seconds - sum(backward))  # Backward cannot end before the host has launched it.
+    ready_by_layer = [0.0] * len(backward)
     for layer in reversed(range(len(backward))):
         now += backward[layer]
-        grad_ready_times[layer] = now
-    ready = [max(now if layer is None else grad_ready_times[layer] for layer in layers) for layers in groups.layers]
-    end = max(now, queued_transfers_finish_time(ready[::-1], groups.reduce_scatter_seconds[::-1]))
-    return DeARStepTime(end, stalled + end - now)
+        ready_by_layer[layer] = now
+    backward_end = now
+
+    ready_by_group = []
+    for layers in groups.layers:
+        ready_times = []
+        for used_in in layers:
+            if used_in is None:  # A parameter is known to be unused only when backward ends.
+                ready_times.append(backward_end)
+            else:
+                ready_times.append(ready_by_layer[used_in])
+        ready_by_group.append(max(ready_times))
+
+    # The reduce-scatters run last group first.
+    scatter_end = queued_transfers_finish_time(ready_by_group[::-1], groups.reduce_scatter_seconds[::-1])
+    end = max(backward_end, scatter_end)
+    return DeARStepTime(seconds=end, exposed_comm_seconds=stalled + end - backward_end)
 
 
 def _estimate_forward_and_stall_time(forward: Sequence[float], groups: DeARBucketTimes) -> tuple[float, float]:
@@ -71,22 +85,27 @@ def _estimate_forward_and_stall_time(forward: Sequence[float], groups: DeARBucke
 
     Time is counted from the start of the first all-gather.
     """
-    needed = [-1] * len(forward)
+    num_groups = len(groups.layers)
+    last_group_by_layer = [-1] * len(forward)
     for group, layers in enumerate(groups.layers):
         for layer in layers:
             if layer is not None:
-                needed[layer] = group
+                last_group_by_layer[layer] = group
+    stages = list(zip(last_group_by_layer, forward, strict=True))
+    stages.append((num_groups - 1, 0.0))  # Groups that no layer has used are updated at the end.
+
     now = 0.0
     stalled = 0.0
-    pending = 0
-    gathered = groups.all_gather_seconds[0]
-    for last, seconds in [*zip(needed, forward, strict=True), (len(groups.layers) - 1, 0.0)]:
-        while pending <= last:
-            stalled += max(0.0, gathered - now)
-            now = max(now, gathered)
-            if pending + 1 < len(groups.layers):
-                gathered = now + groups.all_gather_seconds[pending + 1]
-            now += groups.optimizer_seconds[pending]
-            pending += 1
-        now += seconds
+    next_group = 0
+    gathered_at = groups.all_gather_seconds[0]
+    for last_group, layer_seconds in stages:
+        # Before a layer runs: wait for each group that it needs, start the next all-gather, and update the group.
+        while next_group <= last_group:
+            stalled += max(0.0, gathered_at - now)
+            now = max(now, gathered_at)
+            if next_group + 1 < num_groups:
+                gathered_at = now + groups.all_gather_seconds[next_group + 1]
+            now += groups.optimizer_seconds[next_group]
+            next_group += 1
+        now += layer_seconds
     return now, stalled

@@ -10,7 +10,7 @@ process group serve both.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 
 from geartrain.distributed.collectives.autotune import benchmark_collectives
 from geartrain.distributed.collectives.background import BackgroundCollectives
+from geartrain.distributed.collectives.groups import new_worker_group
 from geartrain.distributed.collectives.p2p import as_subgroup
 from geartrain.distributed.collectives.registry import NATIVE_ALGORITHM_NAME, get_collective
 from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_scatter_in_place
@@ -34,42 +35,41 @@ DeARExchange = Literal["native", "ring", "measured"]
 _MAX_RING_TO_NATIVE_TIME_RATIO = 0.95
 """Ring collectives replace the backend's if they take less than this fraction of its time.
 
-The margin is our choice, to allow for timing noise.
+The margin is our timings, to allow for timing noise.
 """
 
 
-def pick_faster_collective(seconds: Mapping[CollectiveImplementation, float]) -> CollectiveImplementation:
+def pick_faster_collective(*, native_seconds: float, ring_seconds: float) -> CollectiveImplementation:
     """Return "ring" if geartrain's ring collectives are clearly faster than the backend's, else "native"."""
-    if len(seconds) == 1:
-        return next(iter(seconds))
-    return "ring" if seconds["ring"] < _MAX_RING_TO_NATIVE_TIME_RATIO * seconds["native"] else "native"
+    if ring_seconds < _MAX_RING_TO_NATIVE_TIME_RATIO * native_seconds:
+        return "ring"
+    return "native"
 
 
 def _make_ring_or_backend_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], CollectiveImplementation]:
     """Return a function that picks ring or backend collectives by message size, identically on all workers."""
     if exchange != "measured":
         return lambda nbytes: exchange
-    choice = benchmark_collectives(ctx, ("reduce_scatter", "all_gather"))
+    timings = benchmark_collectives(ctx, ("reduce_scatter", "all_gather"))
 
     def fastest(nbytes: int) -> CollectiveImplementation:
-        scatter_times = choice.times_at_nearest_size("reduce_scatter", nbytes)
-        gather_times = choice.times_at_nearest_size("all_gather", nbytes)
+        scatter_times = timings.times_at_nearest_size("reduce_scatter", nbytes)
+        gather_times = timings.times_at_nearest_size("all_gather", nbytes)
         return pick_faster_collective(
-            {
-                "native": scatter_times[NATIVE_ALGORITHM_NAME] + gather_times[NATIVE_ALGORITHM_NAME],
-                "ring": scatter_times["ring"] + gather_times["ring"],
-            }
+            native_seconds=scatter_times[NATIVE_ALGORITHM_NAME] + gather_times[NATIVE_ALGORITHM_NAME],
+            ring_seconds=scatter_times["ring"] + gather_times["ring"],
         )
 
     return fastest
 
 
 def _ring_reduce_scatter(flat: Tensor, group: dist.ProcessGroup) -> None:
-    reduce_scatter_in_place(flat, as_subgroup(group), 1)
+    # The same shift as in a ring all-reduce, so that the two halves round exactly as it does.
+    reduce_scatter_in_place(flat, as_subgroup(group), shift=1)
 
 
 def _ring_all_gather(flat: Tensor, group: dist.ProcessGroup) -> None:
-    all_gather_in_place(flat, as_subgroup(group), 1)
+    all_gather_in_place(flat, as_subgroup(group), shift=1)
 
 
 @dataclass(frozen=True, eq=False)
@@ -122,20 +122,25 @@ class DeARReducer(DeferredUpdateReducer):
         self._modules_per_bucket = modules_per_bucket
         self.tuner = tuner
         self._select_implementation = _make_ring_or_backend_selector(exchange, ctx)
-        group = ctx.group(range(ctx.num_workers))
-        assert group is not None, "every worker is in it"
-        self._queue = BackgroundCollectives(ctx, group, _ring_reduce_scatter, "halves")
+        self._queue = BackgroundCollectives(ctx, new_worker_group(ctx), _ring_reduce_scatter, "dear")
         self._last_step_time: float | None = None
         self._groups = self._build_buckets()
 
     def _build_buckets(self) -> list[_GradientBucket]:
         """Allocate the gradient buckets and their reduce-scatter outputs, in forward order."""
-        threshold = round(self.tuner.value) if self.tuner else self._bucket_size
-        flats = self._allocate_buckets(None if self._modules_per_bucket else threshold, self._modules_per_bucket)
+        if self._modules_per_bucket is not None:
+            bucket_size = None
+        elif self.tuner is not None:
+            bucket_size = round(self.tuner.value)
+        else:
+            bucket_size = self._bucket_size
+        flats = self._allocate_buckets(bucket_size, self._modules_per_bucket)
+
         groups = []
         for flat, gradients in zip(flats, self._gradients, strict=True):
-            is_native = self._uses_native_collectives([parameter for parameter, _ in gradients])
-            shard = flat.new_empty(flat.numel() // self._ctx.num_workers) if is_native else None
+            shard = None
+            if self._uses_native_collectives([parameter for parameter, _ in gradients]):
+                shard = flat.new_empty(flat.numel() // self._ctx.num_workers)
             groups.append(_GradientBucket(flat, shard))
         return groups
 
@@ -143,8 +148,11 @@ class DeARReducer(DeferredUpdateReducer):
         return self._select_implementation(sum(p.nbytes for p in parameters)) == "native"
 
     def _bucket_padding(self, parameters: Sequence[nn.Parameter]) -> int:
-        numel = sum(p.numel() for p in parameters)
-        return -numel % self._ctx.num_workers if self._uses_native_collectives(parameters) else 0
+        if not self._uses_native_collectives(parameters):
+            return 0
+        # The backend's reduce-scatter needs shards of equal size.
+        numel = sum(parameter.numel() for parameter in parameters)
+        return -numel % self._ctx.num_workers
 
     def _start_reduction(self, index: int) -> None:
         self._groups[index].start_reduce_scatter(self._queue)
@@ -164,7 +172,7 @@ class DeARReducer(DeferredUpdateReducer):
             self._groups[index + 1].start_all_gather(self._queue)
 
     def apply_pending_updates(self) -> None:
-        self._last_step_time = None  # do not time the next step: it has no all-gather to wait for
+        self._last_step_time = None  # Do not time the next step, since it has no all-gather to wait for.
         super().apply_pending_updates()
 
     def discard_pending_updates(self) -> None:
@@ -173,20 +181,26 @@ class DeARReducer(DeferredUpdateReducer):
 
     def _tune_bucket_size(self, tuner: BayesianTuner) -> None:
         ctx = self._ctx
-        since = self._last_step_time
+        step_start = self._last_step_time
         self._last_step_time = ctx.clock.now()
-        if since is None or not tuner.observe(self._last_step_time - since):
+        if step_start is None:
             return
-        self.apply_pending_updates()
-        value = torch.zeros(1, dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
+        is_trial_complete = tuner.observe(self._last_step_time - step_start)
+        if not is_trial_complete:
+            return
+
+        self.apply_pending_updates()  # Their gradients are in the buckets that are about to be replaced.
+        # Each worker has measured different times, but all need the same buckets, so worker 0 decides.
+        device = "cpu" if ctx.uses_meta_tensors else ctx.device
+        bucket_size = torch.zeros(1, dtype=torch.float64, device=device)
         if ctx.rank == 0:
-            value.fill_(tuner.propose())
-        dist.broadcast(value, group=ctx.workers, group_src=0)
-        self.set_bucket_size(value.item())
+            bucket_size.fill_(tuner.propose())
+        dist.broadcast(bucket_size, group=ctx.workers, group_src=0)
+        self.set_bucket_size(bucket_size.item())
 
     def set_bucket_size(self, value: float) -> None:
         """Rebuild the gradient buckets for a new size in bytes, keeping the parameters and optimizer state."""
-        assert self.tuner is not None, "only asked for where there is one"
+        assert self.tuner is not None, "the bucket size changes only while tuning"
         self.tuner.set_current_value(value)
         self.buckets.close()
         self._groups = self._build_buckets()

@@ -24,12 +24,10 @@ to 256 MB as bounds of the threshold; the former are used.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
-
-from torch import nn
-from torch.optim import Optimizer
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import (
@@ -41,6 +39,7 @@ from geartrain.distributed.cost_terms import (
     Workload,
     sum_traffic,
 )
+from geartrain.distributed.gradient_exchange.all_reduce import sum_traffic_by_rank
 from geartrain.distributed.gradient_exchange.deferred_update_cost import (
     bucket_optimizer_step_time,
     bucket_parameters_by_module,
@@ -77,8 +76,8 @@ from geartrain.training.strategy_api import (
 )
 
 _DEFAULT_BUCKET_BYTES = 25 * 2**20
-_BUCKET_BYTES_TUNING_BOUNDS = (10**6, 10**8)
-"""Lower and upper bound for tuning the gradient bucket size, in bytes."""
+_MIN_TUNED_BUCKET_BYTES = 10**6
+_MAX_TUNED_BUCKET_BYTES = 10**8
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,13 +141,15 @@ class DeAR(Strategy):
                 f"dear: modules_per_bucket={self.modules_per_bucket} cannot be combined with bucket_size or tune.\n"
                 "  give either modules_per_bucket, or bucket_size and tune"
             )
-        if self.tune and not (
-            self.bucket_size and _BUCKET_BYTES_TUNING_BOUNDS[0] <= self.bucket_size <= _BUCKET_BYTES_TUNING_BOUNDS[1]
-        ):
+        size = self.bucket_size
+        is_tunable = size is not None and _MIN_TUNED_BUCKET_BYTES <= size <= _MAX_TUNED_BUCKET_BYTES
+        if self.tune and not is_tunable:
             raise StrategyError("dear: tune=true needs a bucket_size to start from, between 1 MB and 100 MB")
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        return NoOpHooks() if ctx.num_workers == 1 else _DeARHooks(self, ctx, loop)
+        if ctx.num_workers == 1:
+            return NoOpHooks()
+        return _DeARHooks(self, ctx, loop)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         return blocked_overlap_warnings(task, "the all-gathers do not overlap with forward")
@@ -162,22 +163,23 @@ class DeAR(Strategy):
             Equivalence(DeAR(bucket_size=None, exchange="ring"), "equals", DDP(exchange="ring")),
         )
 
-    # --- analytical cost model ---
-
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         if placement.num_workers == 1:
             return Single().cost(workload, placement, batch, compute_model)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        groups = bucket_parameters_by_module(
-            workload, self.bucket_size if self.modules_per_bucket is None else None, self.modules_per_bucket
-        )
-        numels = [sum(workload.parameters[i].numel for i in group) for group in groups]
-        cost_by_numel = {
-            numel: self._bucket_comm_cost(numel, workload, placement, compute_model) for numel in set(numels)
-        }
-        group_costs = [cost_by_numel[numel] for numel in numels]
+        bucket_size = self.bucket_size if self.modules_per_bucket is None else None
+        groups = bucket_parameters_by_module(workload, bucket_size, self.modules_per_bucket)
+        cost_by_numel: dict[int, _BucketCommCost] = {}  # Repeated layers give many groups of the same size.
+        group_costs = []
+        for group in groups:
+            numel = sum(workload.parameters[index].numel for index in group)
+            if numel not in cost_by_numel:
+                cost_by_numel[numel] = self._bucket_comm_cost(numel, workload, placement, compute_model)
+            group_costs.append(cost_by_numel[numel])
+
+        shard_bytes = sum(group_cost.shard_bytes for group_cost in group_costs)
         update = [bucket_optimizer_step_time(group, workload, placement, compute_model) for group in groups]
         scatter = [group_cost.reduce_scatter_seconds for group_cost in group_costs]
         gather = [group_cost.all_gather_seconds for group_cost in group_costs]
@@ -193,9 +195,7 @@ class DeAR(Strategy):
             exposed_communication=times.exposed_comm_seconds,
             hidden_communication=sum(scatter) + sum(gather) - times.exposed_comm_seconds,
             sent=sum_traffic((group_cost.sent for group_cost in group_costs), placement.num_ranks),
-            memory=cost_terms.worker_memory(
-                workload, compute.max_local_batch_size, shards=sum(group_cost.shard_bytes for group_cost in group_costs)
-            ),
+            memory=cost_terms.worker_memory(workload, compute.max_local_batch_size, shards=shard_bytes),
             notes=(
                 f"{len(groups)} bucket(s); reduce-scatter and all-gather run one after another",
                 *self._cost_notes(group_costs),
@@ -209,37 +209,20 @@ class DeAR(Strategy):
 
         With `exchange="measured"`, the faster of the backend's collectives and geartrain's ring is assumed.
         """
-        workers = placement.num_workers
-        costs: dict[CollectiveImplementation, _BucketCommCost] = {}
-        if self.exchange != "ring":
-            padded = numel + -numel % workers
-            scatter, scatter_traffic = cost_terms.backend_collective_cost(placement, "reduce_scatter", padded, workload)
-            gather, gather_traffic = cost_terms.backend_collective_cost(placement, "all_gather", padded, workload)
-            sent = tuple(a + b for a, b in zip(scatter_traffic, gather_traffic, strict=True))
-            costs["native"] = _BucketCommCost(
-                "native", scatter, gather, sent, padded // workers * workload.element_size
-            )
-        if self.exchange != "native":
-            scatter, _ = cost_terms.p2p_collective_cost(
-                placement, "reduce_scatter", "ring", numel, workload, compute_model
-            )
-            gather, _ = cost_terms.p2p_collective_cost(placement, "all_gather", "ring", numel, workload, compute_model)
-            # As in an all-reduce, worker r ends the first half with chunk r + 1.
-            _, sent = cost_terms.p2p_collective_cost(placement, "all_reduce", "ring", numel, workload, compute_model)
-            costs["ring"] = _BucketCommCost("ring", scatter, gather, sent, 0)
-        return costs[
-            pick_faster_collective(
-                {
-                    implementation: cost.reduce_scatter_seconds + cost.all_gather_seconds
-                    for implementation, cost in costs.items()
-                }
-            )
-        ]
+        if self.exchange == "native":
+            return _native_bucket_cost(numel, workload, placement)
+        ring = _ring_bucket_cost(numel, workload, placement, compute_model)
+        if self.exchange == "ring":
+            return ring
+        native = _native_bucket_cost(numel, workload, placement)
+        if pick_faster_collective(native_seconds=native.seconds, ring_seconds=ring.seconds) == "ring":
+            return ring
+        return native
 
     def _cost_notes(self, group_costs: Sequence[_BucketCommCost]) -> list[str]:
         notes = []
         if self.exchange == "measured":
-            rings = sum(cost.implementation == "ring" for cost in group_costs)
+            rings = len([cost for cost in group_costs if cost.implementation == "ring"])
             notes.append(
                 f"exchange=measured: the analytical model chooses ring for {rings} bucket(s); a run chooses by timing"
             )
@@ -258,19 +241,28 @@ class _BucketCommCost:
     sent: tuple[Traffic, ...]
     shard_bytes: int
 
+    @property
+    def seconds(self) -> float:
+        return self.reduce_scatter_seconds + self.all_gather_seconds
 
-def _build_reducer(strategy: DeAR, ctx: Context, model: nn.Module, optimizer: Optimizer) -> DeARReducer:
-    return DeARReducer(
-        ctx,
-        model,
-        optimizer,
-        bucket_size=strategy.bucket_size,
-        modules_per_bucket=strategy.modules_per_bucket,
-        exchange=strategy.exchange,
-        tuner=BayesianTuner(*_BUCKET_BYTES_TUNING_BOUNDS, start=float(strategy.bucket_size or 0))
-        if strategy.tune
-        else None,
-    )
+
+def _native_bucket_cost(numel: int, workload: Workload, placement: Placement) -> _BucketCommCost:
+    shard_numel = math.ceil(numel / placement.num_workers)
+    padded_numel = shard_numel * placement.num_workers
+    scatter, scatter_traffic = cost_terms.backend_collective_cost(placement, "reduce_scatter", padded_numel, workload)
+    gather, gather_traffic = cost_terms.backend_collective_cost(placement, "all_gather", padded_numel, workload)
+    sent = sum_traffic_by_rank([scatter_traffic, gather_traffic])
+    return _BucketCommCost("native", scatter, gather, sent, shard_bytes=shard_numel * workload.element_size)
+
+
+def _ring_bucket_cost(
+    numel: int, workload: Workload, placement: Placement, compute_model: ComputeModel
+) -> _BucketCommCost:
+    scatter, _ = cost_terms.p2p_collective_cost(placement, "reduce_scatter", "ring", numel, workload, compute_model)
+    gather, _ = cost_terms.p2p_collective_cost(placement, "all_gather", "ring", numel, workload, compute_model)
+    # The two halves are shifted as in an all-reduce, which decides who sends the larger chunks.
+    _, sent = cost_terms.p2p_collective_cost(placement, "all_reduce", "ring", numel, workload, compute_model)
+    return _BucketCommCost("ring", scatter, gather, sent, shard_bytes=0)
 
 
 class _DeARHooks(DeferredUpdateHooks):
@@ -279,18 +271,32 @@ class _DeARHooks(DeferredUpdateHooks):
     _reducer: DeARReducer
 
     def __init__(self, strategy: DeAR, ctx: Context, loop: TrainingLoop) -> None:
-        super().__init__(ctx, loop, _build_reducer(strategy, ctx, loop.model, loop.optimizer))
+        tuner = None
+        if strategy.tune:
+            assert strategy.bucket_size is not None, "checked in `DeAR.__post_init__`"
+            tuner = BayesianTuner(_MIN_TUNED_BUCKET_BYTES, _MAX_TUNED_BUCKET_BYTES, start=float(strategy.bucket_size))
+        reducer = DeARReducer(
+            ctx,
+            loop.model,
+            loop.optimizer,
+            bucket_size=strategy.bucket_size,
+            modules_per_bucket=strategy.modules_per_bucket,
+            exchange=strategy.exchange,
+            tuner=tuner,
+        )
+        super().__init__(ctx, loop, reducer)
 
     def state_dict(self) -> dict[str, Any]:
         self._reducer.apply_pending_updates()
         tuner = self._reducer.tuner
-        return {"tuner": tuner.state_dict()} if tuner else {}
+        if tuner is None:
+            return {}
+        return {"tuner": tuner.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        # absent after a single-worker run
         reducer = self._reducer
-        tuning = state.get("tuner")
         reducer.discard_pending_updates()
-        if reducer.tuner and tuning:
-            reducer.tuner.load_state_dict(tuning)
+        tuner_state = state.get("tuner")  # A run with a single worker saves none.
+        if reducer.tuner is not None and tuner_state is not None:
+            reducer.tuner.load_state_dict(tuner_state)
             reducer.set_bucket_size(reducer.tuner.value)

@@ -1,13 +1,15 @@
-"""Online tuning of a scalar by Bayesian optimisation of the step time.
+"""Online tuning of a scalar by Bayesian optimization of the step time.
 
-    trial k     a window of steps with x_k; y_k = mean time of the steps in it, without the first one, which may pay for
-                the change. The very first window of a run warms up and does not count.
-    x_1         = the initial value
-    x_k+1       = argmax over a grid of E[max(0, y_best - xi * s - Y(x))],   Y ~ Gaussian process through the trials
-    in the end  the x_k with the least y_k
+Trial k runs a window of steps with the value x_k, and measures their mean time y_k. The first step of each window is
+excluded, because it may pay for the change. The first window of a run is a warm-up.
 
-Three details are our own choices: times are standardised before fitting, s is their standard deviation, and x is on a
-log scale. The tuner is deterministic: the same times give the same trials.
+    x_1     = the initial value
+    x_{k+1} = argmax over a grid of E[max(0, y_best - xi * s - Y(x))]      Y: Gaussian process fitted to the trials
+
+After the last trial, the tuner keeps the x_k with the smallest y_k. The same times always give the same trials.
+
+Three details are our own choices: times are standardized before fitting, s is their standard deviation, and x is on a
+log scale.
 
 Source: Zhang et al., 2023, arXiv 2302.12445, tune their buffer size this way (10 trials of 5 steps, xi = 0.1). The
 Gaussian process is scikit-learn's.
@@ -63,8 +65,8 @@ class BayesianTuner:
         self._trials = trials
         self._window = window
         self._seconds: list[float] = []
-        self._warm = False
-        self._tried: list[tuple[float, float]] = []
+        self._warmed_up = False
+        self._history: list[tuple[float, float]] = []  # The value and the mean step time of each trial.
         self.value = start
         self.done = False
 
@@ -77,37 +79,42 @@ class BayesianTuner:
             return False
         mean = statistics.fmean(self._seconds[1:])
         self._seconds = []
-        if not self._warm:
-            self._warm = True
+        if not self._warmed_up:
+            self._warmed_up = True
             return False
-        self._tried.append((self.value, mean))
+        self._history.append((self.value, mean))
         return True
 
     def propose(self) -> float:
         """Return the next value to try, or the best value once all trials are done."""
-        if len(self._tried) < self._trials:
+        if len(self._history) < self._trials:
             return self._maximize_expected_improvement()
-        return min(self._tried, key=lambda trial: trial[1])[0]
+        best_value, _ = min(self._history, key=lambda trial: trial[1])
+        return best_value
 
     def set_current_value(self, value: float) -> None:
         """Set the value of the tuned option, such as the bucket size, that the following steps run with."""
-        self.value, self.done = value, len(self._tried) >= self._trials
+        self.value = value
+        self.done = len(self._history) >= self._trials
 
     def _maximize_expected_improvement(self) -> float:
-        from sklearn.exceptions import ConvergenceWarning  # optional and slow to import
+        from sklearn.exceptions import ConvergenceWarning  # scikit-learn is optional, and slow to import.
         from sklearn.gaussian_process import GaussianProcessRegressor
         from sklearn.gaussian_process.kernels import Matern
 
-        process = GaussianProcessRegressor(Matern(0.2, (0.05, 2.0), nu=2.5), alpha=1e-4, normalize_y=True)
+        kernel = Matern(length_scale=0.2, length_scale_bounds=(0.05, 2.0), nu=2.5)
+        process = GaussianProcessRegressor(kernel, alpha=1e-4, normalize_y=True)
         grid = np.linspace(0.0, 1.0, _NUM_CANDIDATE_VALUES)
-        points = np.array([self._normalize(value) for value, _ in self._tried])
-        times = np.array([seconds for _, seconds in self._tried])
+        points = np.array([self._normalize(value) for value, _ in self._history])
+        times = np.array([seconds for _, seconds in self._history])
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", ConvergenceWarning)  # a length scale at its bound is as good as another
+            # The fit warns if the length scale ends at a bound, but such a fit is still usable.
+            warnings.simplefilter("ignore", ConvergenceWarning)
             process.fit(points[:, None], times)
         mean, deviation = process.predict(grid[:, None], return_std=True)
         gain = _expected_improvement(mean, deviation, times.min() - self._xi * times.std())
-        return self._low * math.exp(float(grid[int(np.argmax(gain))]) * math.log(self._high / self._low))
+        best_point = float(grid[int(np.argmax(gain))])
+        return self._low * math.exp(best_point * math.log(self._high / self._low))  # The inverse of `_normalize`.
 
     def _normalize(self, value: float) -> float:
         """Map `value` to [0, 1] on a log scale between the bounds."""
@@ -116,17 +123,17 @@ class BayesianTuner:
     def state_dict(self) -> dict[str, Any]:
         return {
             "value": self.value,
-            "tried": list(self._tried),
+            "history": list(self._history),
             "seconds": list(self._seconds),
-            "warm": self._warm,
+            "warmed_up": self._warmed_up,
             "done": self.done,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.value = state["value"]
-        self._warm = state["warm"]
+        self._warmed_up = state["warmed_up"]
         self.done = state["done"]
-        self._tried = [tuple(trial) for trial in state["tried"]]
+        self._history = [tuple(trial) for trial in state["history"]]
         self._seconds = list(state["seconds"])
 
 

@@ -1,15 +1,16 @@
 """Analytical model of the time that SwitchML takes to aggregate a tensor.
 
-For P packets of b bytes, sent in bursts of u (at most P / 8), with bandwidth B and round-trip time RTT:
+For P packets of b bytes, sent in bursts of u (at most P / 8) through s slots, with bandwidth B and round-trip time RTT:
 
-    turn = RTT + 2 u b / B                  a burst goes up, and its sums come down
-    link = (P - u) b / B                    the remaining bursts, if the link is never idle
-    wait = floor((P - 1) / s) turn + floor(((P - 1) mod s) / u) u b / B         if all s slots wait for their results
-    T    = turn + max(link, wait)
-    T    = T + RTT + 2 u h / B              block floating point: first exponents, in headers of h bytes
+    burst  = RTT + 2 u b / B                  one burst goes up, and its sums come down
+    link   = (P - u) b / B                    the remaining bursts, if the link is the bottleneck
+    window = floor((P - 1) / s) burst + floor(((P - 1) mod s) / u) u b / B       the same, if the slots are
+    T      = burst + max(link, window)
 
-With u = 1 and s >= turn B / b this is about the paper's RTT + P b / B, and with fewer slots P RTT / s; the packets
-without integers are in its P.
+Block floating point first sends exponents in headers of h bytes, which adds RTT + 2 u h / B.
+
+With u = 1 and s >= burst B / b, this is about the paper's RTT + P b / B, and with fewer slots it is P RTT / s. The
+paper's P includes the packets that carry only an exponent.
 """
 
 from __future__ import annotations
@@ -44,5 +45,7 @@ def aggregation_time(
     link_time = (num_packets - burst_packets) * packet_bytes / path.bandwidth
     rounds, rest = divmod(num_packets - 1, slots)
     window_time = rounds * burst_time + rest // burst_packets * burst_packets * packet_bytes / path.bandwidth
-    exponent_time = path.round_trip + 2 * burst_packets * HEADER_BYTES / path.bandwidth if exponents_ahead else 0.0
+    exponent_time = 0.0
+    if exponents_ahead:
+        exponent_time = path.round_trip + 2 * burst_packets * HEADER_BYTES / path.bandwidth
     return exponent_time + burst_time + max(link_time, window_time)

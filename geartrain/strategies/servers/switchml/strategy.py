@@ -24,20 +24,19 @@ Differs from the paper:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
 from dataclasses import dataclass, replace
 from typing import Annotated
 
 import torch
-import torch.distributed as dist
 
 from geartrain.distributed import cost_terms
+from geartrain.distributed.collectives.groups import new_world_group
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.gradient_exchange.grad_reduce import BlockingCollectiveGradReducer
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.cluster.spec import Matrix
-from geartrain.perf.memory import GradientStorage
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.servers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.strategies.servers.switchml.protocol.packets import HEADER_BYTES
@@ -49,7 +48,7 @@ from geartrain.strategies.servers.switchml.protocol.transport import (
     quantize_cost,
     run_switch,
 )
-from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
     BucketExchange,
@@ -75,9 +74,9 @@ from geartrain.training.strategy_api import (
 
 DEFAULT_PAYLOAD_BYTES = 1024
 """Payload bytes per packet if the cluster is unknown: the larger of the paper's two sizes."""
-_DEFAULT_MTU = 9000  # for links without an MTU in the cluster file, as in the emulated engine
+_DEFAULT_MTU = 9000  # For links without an MTU in the cluster file, as in the emulated engine.
 _IP_UDP_HEADER_BYTES = 28
-_MAX_PAYLOAD_BYTES = 65_488  # bytes of integers in one UDP packet
+_MAX_PAYLOAD_BYTES = 65_488  # The most bytes of integers that fit in one UDP packet.
 _SHUTDOWN_TAG = 1
 
 
@@ -125,14 +124,12 @@ class SwitchML(Strategy):
     name = "switchml"
     paper = Paper(
         title="Scaling Distributed Machine Learning with In-Network Aggregation",
-        authors="Amedeo Sapio, Marco Canini, Chen-Yu Ho, Jacob Nelson, Panos Kalnis, Changhoon "
-        "Kim, Arvind Krishnamurthy, "
-        "Masoud Moshref, Dan R. K. Ports, Peter Richtarik",
+        authors="Amedeo Sapio, Marco Canini, Chen-Yu Ho, Jacob Nelson, Panos Kalnis, Changhoon Kim, "
+        "Arvind Krishnamurthy, Masoud Moshref, Dan R. K. Ports, Peter Richtarik",
         year=2021,
         venue="NSDI 2021, arXiv 1903.06701",
-        section="abstract, introduction and the authors' code; algorithms 1 to 4 and the "
-        "evaluation are from memory, the "
-        "analytical models are derived",
+        section="abstract, introduction and the authors' code; algorithms 1 to 4 and the evaluation are from memory, "
+        "the analytical models are derived",
     )
     needs_dense_gradients = True
     requirements = Requirements(aggregating_switch=True)
@@ -158,7 +155,9 @@ class SwitchML(Strategy):
             )
 
     def roles(self, num_workers: int) -> Roles:
-        return Roles((ServicePlacement("switch", "switch"),) if num_workers > 1 else ())
+        if num_workers == 1:
+            return Roles()
+        return Roles((ServicePlacement("switch", "switch"),))
 
     def resolve_options(
         self,
@@ -171,16 +170,20 @@ class SwitchML(Strategy):
         mtu = _mtu(placement)
         if self.payload is not None or mtu is None:
             return self
-        return replace(
-            self, payload=min(_MAX_PAYLOAD_BYTES, max(4, (mtu - _IP_UDP_HEADER_BYTES - HEADER_BYTES) // 4 * 4))
-        )
+        # Fill each frame with as many 4-byte integers as fit after the headers.
+        num_values = max(1, (mtu - _IP_UDP_HEADER_BYTES - HEADER_BYTES) // 4)
+        return replace(self, payload=min(_MAX_PAYLOAD_BYTES, 4 * num_values))
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        return TaskWorker(ctx, task, self.attach) if ctx.role == "worker" else _SwitchService(self, ctx)
+        if ctx.role == "worker":
+            return TaskWorker(ctx, task, self.attach)
+        return _SwitchService(self, ctx)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         layouts = bucket_layouts(trainable_parameters(loop.model), self.bucket_size)
-        exchange = SwitchExchange(self, ctx, layouts) if ctx.num_workers > 1 else BucketExchange()
+        exchange = BucketExchange()
+        if ctx.num_workers > 1:
+            exchange = SwitchExchange(self, ctx)
         return _SwitchHooks(loop, layouts, exchange, ctx.workers, overlap=self.overlap)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -208,35 +211,43 @@ class SwitchML(Strategy):
         cost_terms.check_services(placement, self.roles(placement.num_workers).services, self)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
-        traffic = [self._traffic(numel, placement.num_workers) for numel in numels]
+        num_workers = placement.num_workers
         path = self._path_to_switch(placement)
-        network_times = [self._network_time(numel, path) for numel in numels]
-        codecs = [self._quantization_time(numel, workload, placement, compute_model) for numel in numels]
-        seconds = [network_time + codec for network_time, codec in zip(network_times, codecs, strict=True)]
+        seconds = []
+        worker_traffic = Traffic()
+        for numel in numels:
+            quantization_time = self._quantization_time(numel, workload, placement, compute_model)
+            seconds.append(self._network_time(numel, path) + quantization_time)
+            worker_traffic += self._traffic(numel, num_workers)
         exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=self.overlap)
-        sent = sum(traffic, Traffic())
-        switch_traffic = Traffic(
-            nbytes=placement.num_workers * sent.nbytes, messages=placement.num_workers * sent.messages
-        )
+
+        sent = [worker_traffic] * num_workers
+        if num_workers > 1:  # The switch answers every packet of every worker.
+            sent.append(
+                Traffic(nbytes=num_workers * worker_traffic.nbytes, messages=num_workers * worker_traffic.messages)
+            )
         return Cost(
             compute=compute.forward_backward + compute.update_after(exposed),
             exposed_communication=exposed,
             hidden_communication=sum(seconds) - exposed,
-            sent=(*[sent] * placement.num_workers, *[switch_traffic] * len(placement.services)),
+            sent=tuple(sent),
             memory=self._worker_memory(workload, compute.max_local_batch_size, max(numels, default=0)),
             notes=self._cost_notes(placement),
         )
 
     def _worker_memory(self, workload: Workload, samples: int, numel: int) -> dict[str, int]:
         """Return a worker's memory in bytes by category, including a gradient bucket copy padded to whole packets."""
-        copied = numel * workload.element_size if numel % self.protocol_config.values_per_packet else 0
-        gradients: GradientStorage = "kept" if self.overlap else "moved"
-        return cost_terms.worker_memory(workload, samples, gradients=gradients, backward_temporaries=copied)
+        padded_copy_bytes = 0
+        if numel % self.protocol_config.values_per_packet:
+            padded_copy_bytes = numel * workload.element_size
+        gradients = cost_terms.gradient_storage(self.overlap)
+        return cost_terms.worker_memory(workload, samples, gradients=gradients, backward_temporaries=padded_copy_bytes)
 
-    def _cost_notes(self, place: Placement) -> tuple[str, ...]:
+    def _cost_notes(self, placement: Placement) -> tuple[str, ...]:
         payload = self.protocol_config.values_per_packet * 4
-        mtu = _mtu(place)
-        pools = 2 * self.slots * (payload + place.num_workers / 8)
+        mtu = _mtu(placement)
+        # Each slot of the two pools holds one payload, and one bit per worker.
+        pools = 2 * self.slots * (payload + placement.num_workers / 8)
         notes = [
             f"the switch stores {pools:.0f} bytes of slot pools and bitmaps; "
             "quantization runs before and after the transfer"
@@ -249,7 +260,7 @@ class SwitchML(Strategy):
 
     def _packet_counts(self, numel: int) -> tuple[int, int]:
         """Return how many data packets and exponent-only packets a worker sends for `numel` gradient values."""
-        chunks = -(-numel // self.protocol_config.values_per_packet)
+        chunks = math.ceil(numel / self.protocol_config.values_per_packet)
         return chunks, num_header_only_packets(chunks, self.slots, exponents_ahead=self.scale is None)
 
     def _traffic(self, numel: int, num_workers: int) -> Traffic:
@@ -260,45 +271,50 @@ class SwitchML(Strategy):
             nbytes=full * self.protocol_config.packet_size + header_only * HEADER_BYTES, messages=full + header_only
         )
 
-    def _path_to_switch(self, place: Placement) -> SwitchPath | None:
+    def _path_to_switch(self, placement: Placement) -> SwitchPath | None:
         """Return the round-trip time and bandwidth to the switch when all workers send; None for one worker."""
-        workers = range(place.num_workers)
-        if place.num_workers == 1:
+        workers = range(placement.num_workers)
+        if placement.num_workers == 1:
             return None
-        switch = place.num_workers
+        switch = placement.num_workers
         config = self.protocol_config
-        up = cost_terms.transfer_time(place, [(worker, switch, config.packet_size) for worker in workers])
-        down = cost_terms.transfer_time(place, [(switch, worker, config.packet_size) for worker in workers])
-        up_latency = max(place.route(worker, switch).latency for worker in workers)
-        down_latency = max(place.route(switch, worker).latency for worker in workers)
+        up = cost_terms.transfer_time(placement, [(worker, switch, config.packet_size) for worker in workers])
+        down = cost_terms.transfer_time(placement, [(switch, worker, config.packet_size) for worker in workers])
+        up_latency = max(placement.route(worker, switch).latency for worker in workers)
+        down_latency = max(placement.route(switch, worker).latency for worker in workers)
         bandwidth = config.packet_size / max(up - up_latency, down - down_latency)
         return SwitchPath(round_trip=up_latency + down_latency, bandwidth=bandwidth)
 
     def _network_time(self, numel: int, path: SwitchPath | None) -> float:
         if path is None or not numel:
             return 0.0
-        config = self.protocol_config
+        num_packets, _ = self._packet_counts(numel)
         return aggregation_time(
             path,
-            num_packets=self._packet_counts(numel)[0],
-            packet_bytes=config.packet_size,
+            num_packets=num_packets,
+            packet_bytes=self.protocol_config.packet_size,
             slots=self.slots,
             burst=self.burst,
             exponents_ahead=self.scale is None,
         )
 
-    def _quantization_time(self, numel: int, workload: Workload, place: Placement, model: ComputeModel) -> float:
+    def _quantization_time(self, numel: int, workload: Workload, placement: Placement, model: ComputeModel) -> float:
         """Return the slowest worker's seconds for quantizing a bucket and dequantizing its sum."""
-        if place.num_workers == 1:
+        if placement.num_workers == 1:
             return 0.0
-        works = [make(numel, workload.element_size, workload.dtype) for make in (quantize_cost, dequantize_cost)]
-        return sum(cost_terms.slowest_op_time(work, place, model) for work in works)
+        op_costs = [
+            quantize_cost(numel, workload.element_size, workload.dtype),
+            dequantize_cost(numel, workload.element_size, workload.dtype),
+        ]
+        return sum(cost_terms.slowest_op_time(op_cost, placement, model) for op_cost in op_costs)
 
 
-def _mtu(place: Placement) -> int | None:
+def _mtu(placement: Placement) -> int | None:
     """Return the MTU of the links to the switch in bytes, or None if the topology has no switch."""
-    topology = place.cluster.topology
-    return None if isinstance(topology, Matrix) else topology.link.mtu or _DEFAULT_MTU
+    topology = placement.cluster.topology
+    if isinstance(topology, Matrix):
+        return None
+    return topology.link.mtu or _DEFAULT_MTU
 
 
 class _SwitchHooks(GradientSyncHooks):
@@ -310,7 +326,10 @@ class _SwitchHooks(GradientSyncHooks):
     def after_backward(self) -> None:
         super().after_backward()
         with uncharged():
-            nonzero = [p.grad.any() for p in self._parameters if p.grad is not None and p.numel() and not p.is_meta]
+            nonzero = []
+            for parameter in self._parameters:
+                if parameter.grad is not None and parameter.numel() and not parameter.is_meta:
+                    nonzero.append(parameter.grad.any())
             # All workers hold the same sums, so they agree on whether the extra all-reduce is needed.
             may_be_unused = bool(nonzero) and not torch.stack(nonzero).all()
         if may_be_unused:
@@ -323,38 +342,33 @@ class SwitchExchange(BlockingCollectiveGradReducer):
     It has no state to checkpoint: on resume, the workers and the switch restart their sequence numbers.
     """
 
-    def __init__(self, strategy: SwitchML, ctx: Context, layouts: Sequence[BucketLayout]) -> None:
+    def __init__(self, strategy: SwitchML, ctx: Context) -> None:
         self._ctx = ctx
-        self._control = _control_group(ctx)
-        self._sum = SwitchAllReduce(ctx, strategy.protocol_config, ctx.num_workers)
-        super().__init__(ctx, self._sum, ctx.workers, "aggregation" if strategy.overlap else "")
+        self._shutdown_group = new_world_group(ctx)
+        self._all_reduce = SwitchAllReduce(ctx, strategy.protocol_config, ctx.num_workers)
+        task_name = "aggregation" if strategy.overlap else None
+        super().__init__(ctx, self._all_reduce, ctx.workers, task_name)
 
     def close(self) -> None:
         """Tell the switch that this worker has finished."""
         super().close()
-        end = torch.zeros(1, device=self._ctx.device)
-        wait_all(post_send(end, self._ctx.num_workers, self._control, _SHUTDOWN_TAG))
-        self._sum.close()
+        message = torch.zeros(1, device=self._ctx.device)
+        wait_all(post_send(message, self._ctx.num_workers, self._shutdown_group, _SHUTDOWN_TAG))
+        self._all_reduce.close()
 
 
 class _SwitchService(Service):
     def __init__(self, strategy: SwitchML, ctx: Context) -> None:
         self._ctx = ctx
         self._config = strategy.protocol_config
-        self._control = _control_group(ctx)
+        self._shutdown_group = new_world_group(ctx)
 
     def run(self) -> None:
         """Serve packets in a daemon task until every worker has reported that it is finished."""
         ctx = self._ctx
         ctx.spawn(lambda: run_switch(ctx, self._config), "serve", daemon=True)
-        ends = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
-        wait_all(
-            [work for worker, end in enumerate(ends) for work in post_recv(end, worker, self._control, _SHUTDOWN_TAG)]
-        )
-
-
-def _control_group(ctx: Context) -> dist.ProcessGroup:
-    """Create the process group on which workers tell the switch process that they have finished training."""
-    group = ctx.group(range(ctx.world_size))
-    assert group is not None, "every rank is in it"
-    return group
+        messages = [torch.zeros(1, device=ctx.device) for _ in range(ctx.num_workers)]
+        works = []
+        for worker, message in enumerate(messages):
+            works += post_recv(message, worker, self._shutdown_group, _SHUTDOWN_TAG)
+        wait_all(works)

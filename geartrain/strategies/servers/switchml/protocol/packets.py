@@ -6,9 +6,8 @@
 
     slot = sequence mod s,   version = (sequence div s) mod 2
 
-So a slot is used with version 0 first, and the version flips each time the slot is used again, from one tensor to the
-next as well. Packets are rows of an array; a packet that carries an exponent only has no integers. Words are in the
-byte order of the host.
+A slot's version starts at 0 and flips each time the slot is reused, also across tensors. Packets are the rows of an
+array. A packet that carries only an exponent is just a header. Words are in the host's byte order.
 """
 
 from __future__ import annotations
@@ -64,6 +63,8 @@ def first_occurrences(sequence: Indices) -> Indices | None:
 
     Returns None if the numbers are already strictly ascending.
     """
-    if len(sequence) < 2 or bool((sequence[1:] > sequence[:-1]).all()):
+    is_ascending = len(sequence) < 2 or (sequence[1:] > sequence[:-1]).all()
+    if is_ascending:
         return None
-    return np.unique(sequence, return_index=True)[1]
+    _, indices = np.unique(sequence, return_index=True)
+    return indices

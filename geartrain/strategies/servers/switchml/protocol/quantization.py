@@ -1,21 +1,20 @@
 """Quantizers that convert tensors to 32-bit integers, which a switch can add.
 
-A chunk is the k numbers of one packet. Its exponent is the least e with 2^e > max|x|, and E the largest one of all
-workers, which the switch finds. With n workers
+A chunk holds the k values of one packet. Its exponent is the smallest e with 2^e > max|x|. The switch finds E, the
+largest exponent of all n workers.
 
-    f   = 2^(floor(log2((2^31 - 1) / n)) - E)      the factor of a chunk: a power of two
-    q_i = round(f * x_i)                           to the nearest, as 32 bits
-    sum = (sum_i q_i) / f,   |error| <= n / (2 f)  and the rounding of the result to the tensor's own type
+    f   = 2^(floor(log2((2^31 - 1) / n)) - E)      the chunk's scale factor, a power of two
+    q_i = round(f * x_i)                           to the nearest int32
+    sum = (sum_i q_i) / f                          |error| <= n / (2 f), plus the rounding to the tensor's dtype
 
-Nothing overflows: |f x_i| < (2^31 - 1)/n, so |q_i| <= (2^31 - 1)/n. A factor that is a power of two rounds nothing
-itself, so numbers whose bits all fit are exact: integers below 2^(31 - log2 n). Every worker computes the same from the
-same integers, so all get the same bits.
+The sum cannot overflow, because |q_i| <= (2^31 - 1)/n. Scaling by a power of two is exact, so integers below
+2^(31 - log2 n) are summed exactly. All workers convert the same integer sums, and so get bitwise identical results.
 
-Non-finite values cannot be sent. A reserved exponent, larger than any other, signals them, and the chunk becomes NaN on
-all workers.
+Non-finite values have no integer form. A reserved exponent, larger than any other, signals them, and the chunk becomes
+NaN on all workers.
 
-Source: SwitchML, section on fixed-point numbers, recalled; exponents as in the authors' code, which takes f =
-(2^31 - 1)/(n 2^E): at most one bit more, and integers are no longer exact.
+Source: SwitchML, section on fixed-point numbers, from memory. Exponents are handled as in the authors' code. That code
+uses f = (2^31 - 1)/(n 2^E), which gains at most one bit, but does not keep integers exact.
 """
 
 from __future__ import annotations
@@ -91,7 +90,7 @@ class BlockFloatingPoint(ChunkQuantizer):
         largest = np.maximum(chunks.max(axis=1), -chunks.min(axis=1))
         finite = np.isfinite(largest)
         exponents = np.frexp(np.where(finite, largest, 0))[1]
-        # all-zero chunks must not raise the maximum
+        # `frexp` gives 0 the exponent 0, which would cost the other workers' small values their precision.
         exponents = np.where(largest > 0, np.maximum(exponents, MIN_EXPONENT), MIN_EXPONENT)
         return np.where(finite, exponents, NONFINITE_EXPONENT).astype(np.int32)
 
@@ -101,12 +100,12 @@ class BlockFloatingPoint(ChunkQuantizer):
         return integers
 
     def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
-        bad = exponents == NONFINITE_EXPONENT
-        factors = self.scale_factors(np.where(bad, 0, exponents).astype(np.int32))
+        invalid = exponents == NONFINITE_EXPONENT
+        factors = self.scale_factors(np.where(invalid, 0, exponents).astype(np.int32))
         restored: PacketPayloadArray = sums.astype(self._dtype)
         restored /= factors[:, None]
-        if bad.any():
-            restored[bad] = np.nan
+        if invalid.any():
+            restored[invalid] = np.nan
         return restored
 
 
@@ -135,7 +134,7 @@ class FixedScaleQuantizer(ChunkQuantizer):
 
     def quantize(self, chunks: PacketPayloadArray, exponents: Int32Array) -> Int32Array:
         chunks, _ = _zero_invalid_chunks(chunks, exponents)
-        # In float64: the product with any factor is rounded once, to the integer.
+        # Multiply in float64, so that a factor that is not a power of two adds no float32 rounding.
         return np.rint(chunks * np.float64(self._factor)).astype(np.int32)
 
     def dequantize(self, sums: Int32Array, exponents: Int32Array) -> PacketPayloadArray:
@@ -146,9 +145,9 @@ class FixedScaleQuantizer(ChunkQuantizer):
                 "  use a smaller scale, or scale=none for block floating point"
             )
         restored: PacketPayloadArray = (sums / np.float64(self._factor)).astype(self._dtype)
-        bad = exponents == NONFINITE_EXPONENT
-        if bad.any():
-            restored[bad] = np.nan
+        invalid = exponents == NONFINITE_EXPONENT
+        if invalid.any():
+            restored[invalid] = np.nan
         return restored
 
 
@@ -169,7 +168,9 @@ class IdentityQuantizer(ChunkQuantizer):
 
 def _zero_invalid_chunks(chunks: PacketPayloadArray, exponents: Int32Array) -> tuple[PacketPayloadArray, Int32Array]:
     """Replace non-finite or too large chunks, and their exponents, with zeros."""
-    bad = exponents >= OVERFLOW_EXPONENT
-    if not bad.any():
+    invalid = exponents >= OVERFLOW_EXPONENT
+    if not invalid.any():
         return chunks, exponents
-    return np.where(bad[:, None], 0, chunks).astype(chunks.dtype), np.where(bad, 0, exponents).astype(np.int32)
+    chunks = np.where(invalid[:, None], 0, chunks).astype(chunks.dtype)
+    exponents = np.where(invalid, 0, exponents).astype(np.int32)
+    return chunks, exponents

@@ -65,7 +65,9 @@ class RetransmissionTimer:
     @property
     def timeout(self) -> float:
         """Seconds after which a packet without an answer is sent again."""
-        estimate = 0.0 if self._srtt is None else self._srtt + 4 * self._rttvar
+        estimate = 0.0
+        if self._srtt is not None:
+            estimate = self._srtt + 4 * self._rttvar
         return min(max(estimate, self._min_timeout) * self._backoff, self._max_timeout)
 
     def record_round_trip(self, seconds: float) -> None:
@@ -91,7 +93,7 @@ def num_header_only_packets(num_chunks: int, slots: int, *, exponents_ahead: boo
 
 def packets_per_burst(num_chunks: int, burst: int) -> int:
     """Return how many packets to send at once: at most an eighth of a tensor, so that sends and replies overlap."""
-    return max(1, min(burst, -(-num_chunks // 8)))
+    return max(1, min(burst, math.ceil(num_chunks / 8)))
 
 
 class SlidingWindowSender:
@@ -120,11 +122,13 @@ class SlidingWindowSender:
         self._chunks = chunks
         self._quantizer = quantizer
         self._slots = slots
-        self._first = first
+        self._first_sequence = first
         self._timer = timer
         self._num_chunks = len(chunks)
-        self._extra = num_header_only_packets(len(chunks), slots, exponents_ahead=quantizer.sends_exponents_first)
-        self.num_packets = len(chunks) + self._extra
+        self._num_header_only = num_header_only_packets(
+            len(chunks), slots, exponents_ahead=quantizer.sends_exponents_first
+        )
+        self.num_packets = len(chunks) + self._num_header_only
         self._remaining = self.num_packets
         self._global_exponents = np.full(len(chunks), NO_EXPONENT, np.int32)
         self._issued = np.zeros(self.num_packets, np.bool_)
@@ -152,30 +156,35 @@ class SlidingWindowSender:
 
     def start(self, now: float) -> list[PacketRows]:
         """Return the first window of packets to send."""
-        return self._send(np.arange(min(self._extra or self._slots, self.num_packets)), now)
+        # If exponents go first, data must wait for their results even if there are free slots.
+        window = self._num_header_only or self._slots
+        return self._send(np.arange(min(window, self.num_packets)), now)
 
     def on_packets(self, rows: PacketRows, now: float) -> list[PacketRows]:
         """Store the sums in equally long reply packets from the switch, and return the packets to send next."""
-        where = first_occurrences(sequence_numbers(rows))
-        rows = rows if where is None else rows[where]
-        index = sequence_numbers(rows) - self._first
-        fresh = (index >= 0) & (index < self.num_packets)
-        fresh[fresh] = ~self._received[index[fresh]]
-        if not fresh.all():
-            index = index[fresh]
-            rows = rows[fresh]
-        if not len(index):
+        # Drop the duplicates that retransmissions cause: within this batch, of earlier tensors, and of this one.
+        unique = first_occurrences(sequence_numbers(rows))
+        if unique is not None:
+            rows = rows[unique]
+        index = sequence_numbers(rows) - self._first_sequence
+        is_new = (index >= 0) & (index < self.num_packets)
+        is_new[is_new] = ~self._received[index[is_new]]
+        if not is_new.all():
+            index = index[is_new]
+            rows = rows[is_new]
+        if len(index) == 0:
             return []
+
         self._acknowledge(index, now)
         has_exponent = index < self._num_chunks
         self._global_exponents[index[has_exponent]] = rows[has_exponent, EXPONENT_HEADER_INDEX]
-        if rows.shape[1] > HEADER_WORDS and self._chunks.flags.writeable:
-            chunk = index - self._extra
-            exponents = (
-                self._global_exponents[chunk]
-                if self._quantizer.sends_exponents_first
-                else rows[:, EXPONENT_HEADER_INDEX]
-            )
+        has_sums = rows.shape[1] > HEADER_WORDS
+        if has_sums and self._chunks.flags.writeable:
+            chunk = index - self._num_header_only
+            if self._quantizer.sends_exponents_first:  # The header already belongs to a later chunk.
+                exponents = self._global_exponents[chunk]
+            else:
+                exponents = rows[:, EXPONENT_HEADER_INDEX]
             self._chunks[chunk] = self._quantizer.dequantize(rows[:, HEADER_WORDS:], exponents)
         return self._send(self._next_sendable_packets(index), now)
 
@@ -190,52 +199,64 @@ class SlidingWindowSender:
         return self._outgoing_packets(expired)
 
     def _acknowledge(self, index: Indices, now: float) -> None:
-        slot = (self._first + index) % self._slots
-        once = ~self._retransmitted[slot]
-        if once.any():
-            self._timer.record_round_trip(float(now - self._sent_at[slot[once]].min()))
+        slot = (self._first_sequence + index) % self._slots
+        # Karn's rule: the answer to a retransmitted packet could belong to either copy, so its time is unknown.
+        sent_once = ~self._retransmitted[slot]
+        if sent_once.any():
+            self._timer.record_round_trip(float(now - self._sent_at[slot[sent_once]].min()))
         self._sent_at[slot] = math.inf
         self._received[index] = True
         self._remaining -= len(index)
 
     def _next_sendable_packets(self, index: Indices) -> Indices:
         """Return the packets that may be sent now that the results for `index` have arrived."""
-        extra = self._extra
-        slots = self._slots
-        steps = {slots, extra} - {0}
-        following = index + slots
-        if len(steps) > 1:
-            following = np.unique(np.concatenate([following, index + extra]))
-        following = following[following < self.num_packets]
-        free = ~self._issued[following]
-        for step in steps:
-            free &= (following < step) | self._received[np.maximum(following - step, 0)]
-        return following[free]
+        # Packet j needs the result of packet j - s, which frees its slot, and that of packet j - w, with its exponent.
+        distances = [self._slots]
+        candidates = index + self._slots
+        if self._num_header_only not in (0, self._slots):
+            distances.append(self._num_header_only)
+            candidates = np.unique(np.concatenate([candidates, index + self._num_header_only]))
+        candidates = candidates[candidates < self.num_packets]
+
+        is_sendable = ~self._issued[candidates]
+        for distance in distances:
+            has_no_predecessor = candidates < distance
+            is_sendable &= has_no_predecessor | self._received[np.maximum(candidates - distance, 0)]
+        return candidates[is_sendable]
 
     def _send(self, index: Indices, now: float) -> list[PacketRows]:
         """Build and return the packets with the numbers in `index`, and mark them as awaiting the switch's reply."""
-        if not len(index):
+        if len(index) == 0:
             return []
         self._issued[index] = True
-        slot = (self._first + index) % self._slots
-        self._sent_at[slot], self._retransmitted[slot], self._header_only[slot] = now, False, index < self._extra
+        slot = (self._first_sequence + index) % self._slots
+        self._sent_at[slot] = now
+        self._retransmitted[slot] = False
+        self._header_only[slot] = index < self._num_header_only
+
         rows = np.empty((len(index), self._in_flight.shape[1]), np.int32)
-        sequence_numbers(rows)[:] = self._first + index
+        sequence_numbers(rows)[:] = self._first_sequence + index
         rows[:, WORKER_HEADER_INDEX] = self._worker
         rows[:, EXPONENT_HEADER_INDEX] = NO_EXPONENT
-        known = int(np.searchsorted(index, self._num_chunks))
-        rows[:known, EXPONENT_HEADER_INDEX] = own = self._quantizer.scale_exponents(
-            select_rows(self._chunks, index[:known])
-        )
-        begin = int(np.searchsorted(index, self._extra))
-        chunk = index[begin:] - self._extra
+
+        # `index` is ascending, so the packets with an exponent are a prefix, and those with data are a suffix.
+        exponents_end = int(np.searchsorted(index, self._num_chunks))
+        local_exponents = self._quantizer.scale_exponents(select_rows(self._chunks, index[:exponents_end]))
+        rows[:exponents_end, EXPONENT_HEADER_INDEX] = local_exponents
+        data_begin = int(np.searchsorted(index, self._num_header_only))
+        chunk = index[data_begin:] - self._num_header_only
         if len(chunk):
-            exponents = self._global_exponents[chunk] if self._quantizer.sends_exponents_first else own
-            rows[begin:, HEADER_WORDS:] = self._quantizer.quantize(select_rows(self._chunks, chunk), exponents)
-        self._in_flight[slot] = rows
-        return [part for part in (rows[:begin, :HEADER_WORDS], rows[begin:]) if len(part)]
+            exponents = local_exponents
+            if self._quantizer.sends_exponents_first:
+                exponents = self._global_exponents[chunk]
+            rows[data_begin:, HEADER_WORDS:] = self._quantizer.quantize(select_rows(self._chunks, chunk), exponents)
+
+        self._in_flight[slot] = rows  # Kept for retransmission.
+        headers = rows[:data_begin, :HEADER_WORDS]
+        return [batch for batch in (headers, rows[data_begin:]) if len(batch)]
 
     def _outgoing_packets(self, slot: Indices) -> list[PacketRows]:
         header_only = self._header_only[slot]
-        parts = self._in_flight[slot[header_only], :HEADER_WORDS], self._in_flight[slot[~header_only]]
-        return [part for part in parts if len(part)]
+        headers = self._in_flight[slot[header_only], :HEADER_WORDS]
+        full_packets = self._in_flight[slot[~header_only]]
+        return [batch for batch in (headers, full_packets) if len(batch)]

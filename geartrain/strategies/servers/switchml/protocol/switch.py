@@ -3,14 +3,14 @@
 State: pool[2][s][k], count[2][s] = 0, seen[2][s][n] = 0, newest[s][n].
 
     on p(worker, version, slot, vector):
-      p.sequence < newest[slot][worker]: drop                   it comes too late
+      p.sequence < newest[slot][worker]: drop                   a delayed duplicate
       if not seen[version][slot][worker]:
         seen[version][slot][worker] = 1,  seen[1 - version][slot][worker] = 0
         count[version][slot] = (count[version][slot] + 1) mod n
-        count was 0:  pool[version][slot] = vector              which is how a slot is cleaned
+        count was 0:  pool[version][slot] = vector              overwriting resets the slot
         else:         pool[version][slot] += vector
         count is 0:   send pool[version][slot] to all workers
-      else (sent again):
+      else (a retransmission):
         count[version][slot] = 0:  send pool[version][slot] to this worker
 
 Two pools are enough. A worker sends phase t + 2 of a slot only after receiving the result of phase t + 1. All workers
@@ -19,8 +19,8 @@ contributed to that result, so all have the result of phase t, which can be over
 Paper: SwitchML, algorithm 3, recalled; the authors' code agrees. Differs from the paper:
     - `newest`: with only one bit per worker, a duplicate delayed by two phases would be added to the wrong phase.
       Links within a rack do not delay packets that long, but a host's sockets can, and the tests do.
-    - exponents: as in the authors' code the largest of all workers is returned.
-    - packets are handled many at once. The order within a batch is not kept, as if the network had changed it.
+    - The result carries the largest exponent of all workers, as in the authors' code.
+    - Packets are processed in batches. The order within a batch is not kept, as if the network had reordered it.
 """
 
 from __future__ import annotations
@@ -83,8 +83,12 @@ class SwitchState:
 
     def missing_workers(self) -> list[int]:
         """Return the workers whose packets the switch still needs to complete a partial sum."""
-        begun = np.nonzero(self._count)
-        return np.flatnonzero(~self._seen[begun].all(axis=0)).tolist() if len(begun[0]) else []
+        version, slot = np.nonzero(self._count)
+        if len(slot) == 0:
+            return []
+        has_sent_all = self._seen[version, slot].all(axis=0)
+        missing: list[int] = np.flatnonzero(~has_sent_all).tolist()
+        return missing
 
     def _process_worker_packets(self, worker: int, rows: PacketRows, replies: SwitchReplies) -> None:
         """Add one worker's packets to the switch's running sums. No two may use the same summation buffer."""
@@ -99,6 +103,7 @@ class SwitchState:
         self._newest[worker, slot] = sequence
         duplicate = self._seen[version, slot, worker]
         if duplicate.any():
+            # The worker missed the result. If the sum is complete, send it again; otherwise it will be broadcast.
             ready = duplicate & (self._count[version, slot] == 0)
             if ready.any():
                 replies.unicast_packets.append((worker, self._result_packets(rows[ready], version[ready], slot[ready])))
@@ -121,22 +126,26 @@ class SwitchState:
         self._seen[1 - version, slot, worker] = False
 
     def _accumulate_packets(self, rows: PacketRows, version: Indices, slot: Indices, replies: SwitchReplies) -> None:
-        before = self._count[version, slot]
-        self._count[version, slot] = after = (before + 1) % self._num_workers
+        old_count = self._count[version, slot]
+        new_count = (old_count + 1) % self._num_workers
+        self._count[version, slot] = new_count
+
+        # The first packet of a phase overwrites the slot, which still holds the result of two phases ago.
+        is_first = old_count == 0
         exponents = rows[:, EXPONENT_HEADER_INDEX]
-        self._exponent[version, slot] = np.where(
-            before == 0, exponents, np.maximum(exponents, self._exponent[version, slot])
-        )
+        max_exponents = np.maximum(exponents, self._exponent[version, slot])
+        self._exponent[version, slot] = np.where(is_first, exponents, max_exponents)
         if rows.shape[1] > HEADER_WORDS:
-            first = before == 0
-            if first.all():
+            # The first two cases are the common ones, and save the copies that masking makes.
+            if is_first.all():
                 self._pool[version, slot] = rows[:, HEADER_WORDS:]
-            elif not first.any():
+            elif not is_first.any():
                 self._pool[version, slot] += rows[:, HEADER_WORDS:]
             else:
-                self._pool[version[first], slot[first]] = rows[first, HEADER_WORDS:]
-                self._pool[version[~first], slot[~first]] += rows[~first, HEADER_WORDS:]
-        done = after == 0
+                self._pool[version[is_first], slot[is_first]] = rows[is_first, HEADER_WORDS:]
+                self._pool[version[~is_first], slot[~is_first]] += rows[~is_first, HEADER_WORDS:]
+
+        done = new_count == 0
         if done.any():
             replies.broadcast_packets.append(self._result_packets(rows[done], version[done], slot[done]))
 
@@ -151,6 +160,7 @@ class SwitchState:
 
 def _group_packets_by_worker(rows: PacketRows, slots: int) -> Iterator[tuple[int, PacketRows]]:
     """Yield (worker, packets) batches in which no two packets use the same summation buffer of the switch."""
+    # NumPy's indexed `+=` applies only one of several updates to the same slot, so those go in separate batches.
     workers = rows[:, WORKER_HEADER_INDEX]
     for worker in np.unique(workers).tolist():
         part = rows[workers == worker]
@@ -170,5 +180,7 @@ def _first_packet_per_slot(rows: PacketRows, slots: int) -> Indices | None:
     sequence = sequence_numbers(rows)
     if first_occurrences(sequence) is None and sequence[-1] - sequence[0] < slots:
         return None
-    first = np.unique(sequence % slots, return_index=True)[1]
-    return None if len(first) == len(rows) else first
+    _, first = np.unique(sequence % slots, return_index=True)
+    if len(first) == len(rows):
+        return None
+    return first

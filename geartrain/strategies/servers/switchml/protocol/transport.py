@@ -7,6 +7,7 @@ of slots is limited so that the windows of all workers fit into the smallest rec
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -48,7 +49,8 @@ Workers wait twice as long for a silent switch.
 """
 _MAX_RETRANSMIT_BACKOFF_FACTOR = 100
 """Ratio of the maximum to the minimum retransmission timeout (our choice)."""
-_STRAGGLER_CHECK_SECONDS = 1.0  # seconds between checks for missing workers (our choice)
+_STRAGGLER_CHECK_SECONDS = 1.0
+"""Seconds between the switch's checks for missing workers (our choice)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,20 +98,23 @@ class LossyDatagramSocket:
     def __init__(self, ctx: Context, config: ProtocolConfig) -> None:
         self._datagrams = ctx.datagrams(config.packet_size)
         self._loss = config.packet_loss
-        self._random = ctx.rng("packets lost") if config.packet_loss else None
-        fits = self._datagrams.receive_buffer_bytes // (ctx.num_workers * config.packet_size)
-        self.slots = max(1, min(config.slots, fits))
+        self._random: torch.Generator | None = None
+        if config.packet_loss:
+            self._random = ctx.rng("packets lost")
+        # The switch's receive buffer must hold a full window of every worker, or it would drop packets.
+        max_slots = self._datagrams.receive_buffer_bytes // (ctx.num_workers * config.packet_size)
+        self.slots = max(1, min(config.slots, max_slots))
         self.is_lossy = config.packet_loss > 0 or not self._datagrams.reliable
-        self.operation, self.close = self._datagrams.operation, self._datagrams.close
+        self.operation = self._datagrams.operation
+        self.close = self._datagrams.close
 
     def send(self, targets: Sequence[int], rows: PacketRows, burst: int) -> None:
         for begin in range(0, len(rows), burst):
             self._datagrams.send(targets, to_bytes(rows[begin : begin + burst]))
 
     def receive(self, deadline: float | None, enough: int) -> list[PacketRows]:
-        return [
-            self._drop_randomly(bytes_to_packet_rows(packets)) for packets in self._datagrams.receive(deadline, enough)
-        ]
+        batches = self._datagrams.receive(deadline, enough)
+        return [self._drop_randomly(bytes_to_packet_rows(packets)) for packets in batches]
 
     def _drop_randomly(self, rows: PacketRows) -> PacketRows:
         if self._random is None:
@@ -136,7 +141,7 @@ class SwitchAllReduce:
         self._ctx = ctx
         self._config = config
         self._switch = switch
-        self._port = LossyDatagramSocket(ctx, config)
+        self._socket = LossyDatagramSocket(ctx, config)
         self._timer = RetransmissionTimer(config.timeout, _MAX_RETRANSMIT_BACKOFF_FACTOR * config.timeout)
         self.packets = 0
 
@@ -147,7 +152,8 @@ class SwitchAllReduce:
         numel = flat.numel()
         element_size = flat.element_size()
         dtype = dtype_key(flat.dtype)
-        with self._port.operation("all_reduce", flat.nbytes, range(group.size())):
+        with self._socket.operation("all_reduce", flat.nbytes, range(group.size())):
+            # Quantization really runs on the host, in NumPy. A simulation charges what it would cost on the device.
             add_simulated_op_time(quantize_cost(numel, element_size, dtype))
             with uncharged():
                 chunks = split_into_packet_payloads(flat, self._config.values_per_packet)
@@ -158,21 +164,24 @@ class SwitchAllReduce:
 
     def _stream_through_switch(self, chunks: PacketPayloadArray, quantizer: ChunkQuantizer) -> None:
         clock = self._ctx.clock
-        port = self._port
-        stream = SlidingWindowSender(self._ctx.rank, chunks, quantizer, port.slots, self.packets, self._timer)
+        socket = self._socket
+        stream = SlidingWindowSender(self._ctx.rank, chunks, quantizer, socket.slots, self.packets, self._timer)
         self.packets += stream.num_packets
         burst = packets_per_burst(len(chunks), self._config.burst)
         last_progress = clock.now()
         outgoing = stream.start(last_progress)
         while not stream.done:
             for rows in outgoing:
-                port.send([self._switch], rows, burst)
-            received = port.receive(stream.deadline if port.is_lossy else None, enough=burst)
+                socket.send([self._switch], rows, burst)
+            deadline = stream.deadline if socket.is_lossy else None
+            received = socket.receive(deadline, enough=burst)
             now = clock.now()
-            outgoing = [out for rows in received for out in stream.on_packets(rows, now)]
+            outgoing = []
+            for rows in received:
+                outgoing += stream.on_packets(rows, now)
             if received:
                 last_progress = now
-            if port.is_lossy and now >= stream.deadline:
+            if socket.is_lossy and now >= stream.deadline:
                 outgoing += stream.on_timeout(now)
                 self._check_switch_alive(now - last_progress)
 
@@ -185,32 +194,35 @@ class SwitchAllReduce:
             )
 
     def close(self) -> None:
-        self._port.close()
+        self._socket.close()
 
 
 def run_switch(ctx: Context, config: ProtocolConfig) -> None:
     """Run the switch forever. Raise `RunError` if workers wait too long for one that sends nothing."""
-    port = LossyDatagramSocket(ctx, config)
-    state = SwitchState(ctx.num_workers, port.slots, config.values_per_packet)
+    socket = LossyDatagramSocket(ctx, config)
+    state = SwitchState(ctx.num_workers, socket.slots, config.values_per_packet)
     workers = range(ctx.num_workers)
-    last_check = last_progress = ctx.clock.now()
+    last_check = ctx.clock.now()
+    last_progress = last_check
     while True:
         missing = state.missing_workers()
-        received = port.receive(
-            last_check + _STRAGGLER_CHECK_SECONDS if port.is_lossy and missing else None, config.burst * len(workers)
-        )
+        deadline = None
+        if socket.is_lossy and missing:
+            deadline = last_check + _STRAGGLER_CHECK_SECONDS
+        received = socket.receive(deadline, enough=config.burst * len(workers))
         now = ctx.clock.now()
-        if not missing:  # idle time does not count as waiting
-            last_check = last_progress = now
+        if not missing:  # Idle time does not count as waiting.
+            last_check = now
+            last_progress = now
         for rows in received:
             replies = state.on_packets(rows)
             for results in replies.broadcast_packets:
-                port.send(workers, results, config.burst)
+                socket.send(workers, results, config.burst)
                 last_progress = now
             for worker, results in replies.unicast_packets:
-                port.send([worker], results, config.burst)
-        # on a reliable transport, the engine detects the deadlock
-        if port.is_lossy and now >= last_check + _STRAGGLER_CHECK_SECONDS:
+                socket.send([worker], results, config.burst)
+        # On a reliable transport, the engine detects a missing worker as a deadlock.
+        if socket.is_lossy and now >= last_check + _STRAGGLER_CHECK_SECONDS:
             last_check = now
             _raise_if_workers_timed_out(state.missing_workers(), now - last_progress)
 
@@ -230,7 +242,7 @@ def split_into_packet_payloads(flat: Tensor, width: int) -> PacketPayloadArray:
 
     A meta tensor gives a read-only array of zeros that takes no memory.
     """
-    count = -(-flat.numel() // width)
+    count = math.ceil(flat.numel() / width)
     if flat.is_meta:
         return np.broadcast_to(np.zeros((), np.float32), (count, width))
     if flat.dtype not in (torch.float32, torch.float64, torch.int32):
@@ -244,9 +256,11 @@ def split_into_packet_payloads(flat: Tensor, width: int) -> PacketPayloadArray:
 
 def quantize_cost(numel: int, element_size: int, dtype: str) -> OpCost:
     """Return the cost of quantization, which reads the values twice: for exponents and for scaling."""
-    return OpCost("quantise", 2.0 * numel, float(numel * (2 * element_size + 4)), dtype, 2)
+    nbytes = numel * (2 * element_size + 4)
+    return OpCost("quantise", flop=2.0 * numel, nbytes=float(nbytes), dtype=dtype, num_kernels=2)
 
 
 def dequantize_cost(numel: int, element_size: int, dtype: str) -> OpCost:
     """Return the cost of converting the integer sums back to floating point."""
-    return OpCost("restore", float(numel), float(numel * (4 + element_size)), dtype)
+    nbytes = numel * (4 + element_size)
+    return OpCost("restore", flop=float(numel), nbytes=float(nbytes), dtype=dtype)
