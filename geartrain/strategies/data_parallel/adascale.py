@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
+from geartrain.distributed.gradient_exchange.all_reduce import sum_traffic_by_rank
 from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.strategies.data_parallel.ddp import DDP, AllReduceAlgorithm
@@ -134,13 +135,13 @@ class AdaScale(Strategy):
         sync_cost = self.ddp.cost(workload, placement, batch, compute_model)
         if placement.num_workers * self.num_microbatches == 1:
             return sync_cost
-        size = max(workload.element_size, 4)
+        size = max(workload.element_size, 4)  # The squared norm is summed in at least float32.
         seconds, traffic = native_collective_cost(placement, "all_reduce", size, size)
         return Cost(
             compute=sync_cost.compute + self._squared_norm_time(workload, placement, compute_model),
             exposed_communication=sync_cost.exposed_communication + seconds,
             hidden_communication=sync_cost.hidden_communication,
-            sent=tuple(before + more for before, more in zip(sync_cost.sent, traffic, strict=True)),
+            sent=sum_traffic_by_rank([sync_cost.sent, traffic]),
             memory=self._peak_memory(workload, placement, batch),
             notes=sync_cost.notes,
         )
@@ -151,15 +152,18 @@ class AdaScale(Strategy):
         In all but the last accumulation step, gradients are allocated in addition to the buckets. Squares are computed
         one bucket at a time.
         """
-        samples = -(-max(cost_terms.local_batch_sizes(placement, batch)) // self.num_microbatches)
-        size = workload.gradient_bytes
-        squares = min(size, self.bucket_size or size)
+        local_batch_size = max(cost_terms.local_batch_sizes(placement, batch))
+        microbatch_size = math.ceil(local_batch_size / self.num_microbatches)
+        gradient_bytes = workload.gradient_bytes
+        bucket_bytes = min(gradient_bytes, self.bucket_size or gradient_bytes)
+        accumulates = self.num_microbatches > 1
+        added_bytes = gradient_bytes if accumulates else 0
         return cost_terms.worker_memory(
             workload,
-            samples,
-            gradients="kept" if self.overlap or self.num_microbatches > 1 else "moved",
-            post_backward_temporaries=squares,
-            added=size if self.num_microbatches > 1 else 0,
+            microbatch_size,
+            gradients=cost_terms.gradient_storage(self.overlap or accumulates),
+            post_backward_temporaries=bucket_bytes,
+            added=added_bytes,
         )
 
     def _squared_norm_time(self, workload: Workload, placement: Placement, compute_model: ComputeModel) -> float:
@@ -170,8 +174,9 @@ class AdaScale(Strategy):
         numel = (self.num_microbatches + 1) * workload.num_parameters
         # Each gradient is squared, summed and added to the total. The mean is squared in a few large buckets.
         num_kernels = 3 * self.num_microbatches * len(workload.parameters)
-        work = OpCost("squares", 2 * numel, 3 * numel * workload.element_size, workload.dtype, num_kernels)
-        return cost_terms.slowest_op_time(work, placement, compute_model)
+        nbytes = 3 * numel * workload.element_size
+        op_cost = OpCost("squares", flop=2 * numel, nbytes=nbytes, dtype=workload.dtype, num_kernels=num_kernels)
+        return cost_terms.slowest_op_time(op_cost, placement, compute_model)
 
 
 @dataclass
@@ -193,6 +198,7 @@ class GainEstimator:
     progress: float = 0.0
 
     def __post_init__(self) -> None:
+        # Not a field, so that it stays out of checkpoints.
         self._unscaled_lrs: list[Any] = []
 
     def update(self, squares: float, mean_square: float, batches: int, scale: float) -> None:
@@ -211,6 +217,7 @@ class GainEstimator:
         variance = scale / batches * squares / (batches - 1) - scale / (batches - 1) * mean_square
         self.steps += 1
         decay = self._moving_average_decay(scale)
+        # Both estimates are differences, which noise can make negative. The positive floor keeps the gain defined.
         self.variance = decay * self.variance + (1 - decay) * max(variance, 1e-6)
         self.square = decay * self.square + (1 - decay) * max(mean_square - variance / scale, 0.0)
         if self.steps > 1:
@@ -219,6 +226,7 @@ class GainEstimator:
     def _moving_average_decay(self, scale: float) -> float:
         """Return the decay factor for the moving averages of the gradient's variance and squared norm."""
         theta = max(1 - scale / 1000, 0.0)
+        # A decay of 1 - 1/t gives the plain mean of t steps, so the initial zeros do not bias the averages.
         return min(theta, 1 - 1 / self.steps)
 
     def scale_learning_rates(self, optimizer: Optimizer) -> None:
@@ -273,43 +281,51 @@ class _AdaScaleGainMeter:
             raise StrategyError(
                 f"{strategy} needs two gradients per step to estimate their variance; add workers or micro-batches"
             )
-        self._squares = _SquaredNormTracker(parameters) if self.batches > 1 else None
-        self._total: Tensor | None = None
+        self._tracker: _SquaredNormTracker | None = None
+        if self.batches > 1:
+            self._tracker = _SquaredNormTracker(parameters)
+        self._squared_norm_sum: Tensor | None = None
         self._work: dist.Work | None = None
 
     def record_squared_grad_norm(self, factor: float) -> None:
         """Record the squared gradient norm of the finished backward pass, scaled by `factor`."""
-        if self._squares:
-            squares = self._squares.pop_squared_norm_sum(factor)
-            self._total = squares if self._total is None else self._total + squares
+        if self._tracker is None:
+            return
+        squared_norm = self._tracker.pop_squared_norm_sum(factor)
+        if self._squared_norm_sum is None:
+            self._squared_norm_sum = squared_norm
+        else:
+            self._squared_norm_sum = self._squared_norm_sum + squared_norm
 
     def rescale(self, factor: float) -> None:
         """Multiply this step's recorded squared gradient norms by `factor`, after micro-batches are reweighted."""
-        if self._total is not None:
-            self._total *= factor
+        if self._squared_norm_sum is not None:
+            self._squared_norm_sum *= factor
 
     def start(self) -> None:
         """Start all-reducing the squared norms, after the last backward pass of the step."""
-        if self._total is not None and self._ctx.num_workers > 1:
-            self._work = dist.all_reduce(self._total, group=self._ctx.workers, async_op=True)
+        if self._squared_norm_sum is not None and self._ctx.num_workers > 1:
+            self._work = dist.all_reduce(self._squared_norm_sum, group=self._ctx.workers, async_op=True)
 
     def finish(self, means: Sequence[Tensor]) -> None:
         """Wait for the all-reduce of the squared gradient norms, and update AdaScale's learning rate multiplier.
 
         `means` holds the gradients averaged over all workers.
         """
-        if self._total is None:
+        if self._squared_norm_sum is None:
             return
-        square = torch.stack([mean.to(self._total.dtype).square().sum() for mean in means]).sum()
+        dtype = self._squared_norm_sum.dtype
+        mean_square = torch.stack([mean.to(dtype).square().sum() for mean in means]).sum()
         if self._work is not None:
             self._work.wait()
         if not self._ctx.uses_meta_tensors:
-            self.gain.update(self._total.item(), square.item(), self.batches, self._scale)
-        self._total = self._work = None
+            self.gain.update(self._squared_norm_sum.item(), mean_square.item(), self.batches, self._scale)
+        self._squared_norm_sum = None
+        self._work = None
 
     def close(self) -> None:
-        if self._squares:
-            self._squares.close()
+        if self._tracker is not None:
+            self._tracker.close()
 
 
 class _AdaScaleHooks(GradientSyncHooks):
@@ -319,11 +335,9 @@ class _AdaScaleHooks(GradientSyncHooks):
         parameters = trainable_parameters(loop.model)
         self._meter = _AdaScaleGainMeter(strategy, ctx, parameters, loop.num_microbatches)
         layouts = bucket_layouts(parameters, strategy.bucket_size)
-        exchange = (
-            make_grad_reducer(ctx, strategy.exchange, overlap=strategy.overlap)
-            if ctx.num_workers > 1
-            else BucketExchange()
-        )
+        exchange = BucketExchange()
+        if ctx.num_workers > 1:
+            exchange = make_grad_reducer(ctx, strategy.exchange, overlap=strategy.overlap)
         super().__init__(loop, layouts, exchange, ctx.workers, overlap=strategy.overlap)
         self._loop = loop
         self._num_microbatches = loop.num_microbatches
@@ -338,14 +352,21 @@ class _AdaScaleHooks(GradientSyncHooks):
         return self._meter.gain.progress
 
     def after_microbatch(self, weight: float) -> None:
-        self._meter.record_squared_grad_norm(self._meter.batches / (weight or 1))  # backward has applied `weight`
+        """Record the gradient norm of a task's micro-batch, whose loss was multiplied by `weight`."""
+        # The tracker has measured weight^2 |g|^2, but the estimate needs n weight |g|^2 for n base batches.
+        self._meter.record_squared_grad_norm(self._meter.batches / (weight or 1))
 
     def on_gradients_rescaled(self, factor: float) -> None:
         self._meter.rescale(factor)
 
     def after_backward(self) -> None:
         if not isinstance(self._loop, TaskLoop):
-            self._meter.record_squared_grad_norm(self._num_microbatches**2 if self._loss_is_averaged else 1)
+            # A user's loop does not report its micro-batches, so their norms are recorded together.
+            factor = 1
+            if self._loss_is_averaged:  # Each gradient was divided by the number of micro-batches.
+                factor = self._num_microbatches**2
+            self._meter.record_squared_grad_norm(factor)
+        # Start the small all-reduce of the norms before waiting, so that it overlaps with those of the buckets.
         self.start_all()
         self._meter.start()
         self.wait_for_all()
@@ -378,7 +399,7 @@ class _ManuallyScheduledStep(OptimizerStep):
     """An `OptimizerStep` whose learning rate schedule advances only on request."""
 
     def advance_lr_schedule(self) -> None:
-        """Leave this to the next step: the last update overshoots the schedule's end, where `OneCycleLR` raises."""
+        """Do nothing. The last update may overshoot the end of the schedule, where `OneCycleLR` would raise."""
 
     def step_scheduler(self) -> None:
         super().advance_lr_schedule()
@@ -400,6 +421,7 @@ class _AdaScaleWorker(TaskWorker):
         self._scheduler_steps = 0
 
     def step(self, batches: Batches) -> StepResult:
+        # The schedule catches up before an update rather than after it, so it never advances past its end.
         while self._scheduler_steps < math.floor(self.step_hooks.progress):
             self._optimizer.step_scheduler()
             self._scheduler_steps += 1
