@@ -47,7 +47,8 @@ def chunk(flat: Tensor, rank: int, size: int) -> Tensor:
 
 def run_case(case: CollectiveCase, ctx: Context) -> Tensor:
     """Run one case and return this rank's result."""
-    function, size = get_collective(case.kind, case.name, case.nodes(ctx.num_workers)), ctx.num_workers
+    function = get_collective(case.kind, case.name, case.nodes(ctx.num_workers))
+    size = ctx.num_workers
     flat = make_input(case, ctx.rank)
     if case.kind == "reduce_scatter":
         output = torch.empty_like(chunk(flat, ctx.rank, size))

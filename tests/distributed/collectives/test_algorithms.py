@@ -26,7 +26,8 @@ def run(program, workers, engine=None):
 
 def expected(case, rank, size):
     inputs = [make_input(case, other) for other in range(size)]
-    total, cuts = sum(inputs, torch.zeros(case.numel)), list(pairwise(even_split_offsets(case.numel, size)))
+    total = sum(inputs, torch.zeros(case.numel))
+    cuts = list(pairwise(even_split_offsets(case.numel, size)))
     match case.kind:
         case "reduce_scatter":
             return total[slice(*cuts[rank])]
@@ -104,8 +105,11 @@ def test_hierarchical_all_reduce_sends_less_between_nodes():
     # Two nodes of two ranks, 8 elements: 4 to the neighbour, 2 and 2 to the other node, 4 to the neighbour.
     assert p2p_traffic("all_reduce", "hierarchical", 8, 4, (0, 0, 1, 1)) == (Traffic(nbytes=48, messages=4),) * 4
     # Three and one: ranks 1 and 2 hand 8 elements to rank 0 and get them back; rings of one rank in each node.
-    handing = (Traffic(nbytes=64 + 32, messages=2 + 2), *[Traffic(nbytes=32, messages=1)] * 2)
-    assert p2p_traffic("all_reduce", "hierarchical", 8, 4, (0, 0, 0, 1)) == (*handing, Traffic(nbytes=32, messages=2))
+    node_traffic = (Traffic(nbytes=64 + 32, messages=2 + 2), *[Traffic(nbytes=32, messages=1)] * 2)
+    assert p2p_traffic("all_reduce", "hierarchical", 8, 4, (0, 0, 0, 1)) == (
+        *node_traffic,
+        Traffic(nbytes=32, messages=2),
+    )
     # One rank in each node: a ring, and nothing else.
     assert p2p_traffic("all_reduce", "hierarchical", 10, 4, range(4)) == p2p_traffic(
         "all_reduce", "ring", 10, 4, range(4)
@@ -129,8 +133,9 @@ def test_real_and_simulated_results_and_traffic_match(size):
     from geartrain.engines.real.engine import RealEngine
 
     cases = every_case(size, (1, 10, 1001))
-    real, simulated = run(CollectiveProgram(cases), size, RealEngine()), run(CollectiveProgram(cases), size)
-    for mine, theirs in zip(real.results, simulated.results, strict=True):
-        for case, a, b in zip(cases, mine, theirs, strict=True):
+    real = run(CollectiveProgram(cases), size, RealEngine())
+    simulated = run(CollectiveProgram(cases), size)
+    for real_results, simulated_results in zip(real.results, simulated.results, strict=True):
+        for case, a, b in zip(cases, real_results, simulated_results, strict=True):
             assert torch.equal(a, b), case
     assert recorded_traffic(real, cases) == recorded_traffic(simulated, cases) == predicted_traffic(cases, size)

@@ -30,13 +30,13 @@ def total(workers, numel):
 def test_background_all_reduces_run_in_order_without_blocking(name):
     def main(ctx):
         function = get_collective("all_reduce", name, ctx.nodes)
-        lane = BackgroundCollectives(ctx, ctx.group(range(ctx.num_workers)), function)
+        collectives = BackgroundCollectives(ctx, ctx.group(range(ctx.num_workers)), function)
         flats = [numbers(ctx.rank, numel) for numel in (5, 300_000, 2)]
         for flat in flats:
-            lane.start(flat)
+            collectives.start(flat)
         started = ctx.clock.now()
-        lane.wait()
-        lane.close()
+        collectives.wait()
+        collectives.close()
         sums = all(torch.equal(flat, total(3, len(flat))) for flat in flats)
         return sums, started, ctx.clock.now()
 
@@ -46,11 +46,14 @@ def test_background_all_reduces_run_in_order_without_blocking(name):
 
 def test_background_collective_accepts_output_tensor():
     def main(ctx):
-        lane = BackgroundCollectives(ctx, ctx.group(range(2)), get_collective("reduce_scatter", "ring"), "scatter")
-        output, flat = torch.empty(4), numbers(ctx.rank, 8)
-        lane.start(output, flat)
-        lane.wait()
-        lane.close()
+        collectives = BackgroundCollectives(
+            ctx, ctx.group(range(2)), get_collective("reduce_scatter", "ring"), "scatter"
+        )
+        output = torch.empty(4)
+        flat = numbers(ctx.rank, 8)
+        collectives.start(output, flat)
+        collectives.wait()
+        collectives.close()
         return output
 
     results = run(main, 2)

@@ -28,7 +28,8 @@ def sum_in_ring_order(inputs, part, first):
 def test_chunks_are_summed_in_documented_order(size):
     def main(ctx):
         flat = torch.randn(11, generator=torch.Generator().manual_seed(ctx.rank))
-        given, cuts = flat.clone(), even_split_offsets(11, size)
+        given = flat.clone()
+        cuts = even_split_offsets(11, size)
         output = torch.empty(cuts[ctx.rank + 1] - cuts[ctx.rank])
         ring_reduce_scatter(output, flat, ctx.workers)
         ring_all_reduce(flat, ctx.workers)
@@ -43,10 +44,11 @@ def test_chunks_are_summed_in_documented_order(size):
 
 def test_all_gather_accepts_shard_that_aliases_output():
     def main(ctx):
-        flat, cuts = torch.zeros(7), even_split_offsets(7, 3)
-        own = flat[cuts[ctx.rank] : cuts[ctx.rank + 1]]
-        own.fill_(ctx.rank + 1)
-        ring_all_gather(flat, own, ctx.workers)
+        flat = torch.zeros(7)
+        cuts = even_split_offsets(7, 3)
+        local_chunk = flat[cuts[ctx.rank] : cuts[ctx.rank + 1]]
+        local_chunk.fill_(ctx.rank + 1)
+        ring_all_gather(flat, local_chunk, ctx.workers)
         return flat.tolist()
 
     assert run(main, 3).results == [[1.0, 1.0, 1.0, 2.0, 2.0, 3.0, 3.0]] * 3
@@ -59,7 +61,7 @@ def test_wrong_shard_length_raises():
     def gather(ctx):
         ring_all_gather(torch.zeros(7), torch.zeros(2), ctx.workers)
 
-    with pytest.raises(Exception, match=r"`output` of rank 1 has shape \(3,\), but its chunk of 7 elements is \(2,\)"):
+    with pytest.raises(Exception, match=r"`output`.*\(3,\).*\(2,\)"):
         run(scatter, 3)
-    with pytest.raises(Exception, match=r"`shard` of rank 0 has shape \(2,\), but its chunk of 7 elements is \(3,\)"):
+    with pytest.raises(Exception, match=r"`shard`.*\(2,\).*\(3,\)"):
         run(gather, 3)

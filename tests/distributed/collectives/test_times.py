@@ -16,7 +16,8 @@ from geartrain.training.core.buckets import even_split_offsets
 from tests.distributed.collectives.test_algorithms import PLANNED
 
 STAR = load_cluster("ethernet-10g")
-ALPHA, RATE = 50e-6, 1.25e9
+ALPHA = 50e-6
+RATE = 1.25e9
 GAMMA = 3 / 900e9  # adding reads two numbers and writes one; from the device of the cluster
 
 
@@ -63,7 +64,8 @@ def make_cluster(per_node):
 @pytest.mark.parametrize(("per_node", "nodes"), [(2, 2), (2, 3), (4, 2), (4, 4)])
 def test_hierarchical_time_matches_formula(per_node, nodes):
     numel = 1 << 12
-    nbytes, width = 4 * numel, per_node
+    nbytes = 4 * numel
+    width = per_node
     inside = 2 * (width - 1) * (ALPHA / 10 + nbytes / width / (10 * RATE))
     between = 2 * (nodes - 1) * (ALPHA + nbytes / nodes / RATE)
     taken = simulated_seconds("all_reduce", "hierarchical", numel, per_node * nodes, make_cluster(per_node))
@@ -72,11 +74,13 @@ def test_hierarchical_time_matches_formula(per_node, nodes):
 
 @pytest.mark.parametrize("workers", [5, 6, 7])
 def test_time_on_uneven_nodes_is_bounded_by_sum_of_stages(workers):
-    numel, cluster = 1 << 20, make_cluster(4)
+    numel = 1 << 20
+    cluster = make_cluster(4)
     place = Placement(cluster, workers)
     total = 0.0
     for stage in p2p_phases("all_reduce", "hierarchical", numel, 4, place.nodes):
-        loads, longest = {}, 0.0
+        loads = {}
+        longest = 0.0
         for source, target, nbytes in stage.messages:
             for link in place.route(source, target).links:
                 loads[link] = loads.get(link, 0) + nbytes

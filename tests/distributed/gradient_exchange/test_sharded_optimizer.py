@@ -23,5 +23,5 @@ def test_summation_order_is_independent_of_destination(into):
 @given(st.lists(st.integers(0, 50), min_size=1), st.integers(1, 8))
 def test_shards_cover_each_element_once(numels, count):
     assert sum(shard_sizes(numels, count, "even")) == sum(shard_sizes(numels, count, "tensors")) == sum(numels)
-    dealt = assign_tensors_to_shards(len(numels), count)
-    assert sorted(index for shard in dealt for index in shard) == list(range(len(numels)))
+    assignment = assign_tensors_to_shards(len(numels), count)
+    assert sorted(index for shard in assignment for index in shard) == list(range(len(numels)))

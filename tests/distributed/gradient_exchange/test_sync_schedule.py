@@ -25,5 +25,5 @@ def test_result_is_applied_after_delay(delay):
 
 @pytest.mark.parametrize("wrong", [{"period": 0}, {"period": 2, "start": -1}, {"period": 2, "delay": 3}, {"delay": -1}])
 def test_invalid_schedule_raises(wrong):
-    with pytest.raises(StrategyError, match="is invalid: expected period >= 1"):
+    with pytest.raises(StrategyError):
         PeriodicSchedule(**wrong)

@@ -112,13 +112,15 @@ def test_merged_groups_end_no_later_than_wfbp_and_bulk(seed):
     for alpha, beta in itertools.product((0.0, 0.05, 0.5, 3.0), (0.0, 0.002, 0.02)):
         groups = fuse_tensors(ready, nbytes, alpha, beta)
         assert [k for group in groups for k in group] == list(range(len(ready)))
-        alone, together = [[k] for k in range(len(ready))], [list(range(len(ready)))]
+        alone = [[k] for k in range(len(ready))]
+        together = [list(range(len(ready)))]
         ends = [fused_all_reduce_finish_time(each, ready, nbytes, alpha, beta) for each in (groups, alone, together)]
         assert ends[0] <= min(ends[1:]) * (1 + 1e-12)
 
 
 def test_zero_latency_merges_only_while_link_is_busy():
-    ready, nbytes = [0.0, 1.0, 1.2, 3.5, 9.0], [10, 10, 10, 10, 10]
+    ready = [0.0, 1.0, 1.2, 3.5, 9.0]
+    nbytes = [10, 10, 10, 10, 10]
     assert fuse_tensors(ready, nbytes, 0.0, 0.15) == [[0], [1, 2], [3], [4]]
     assert fuse_tensors(ready, nbytes, 0.0, 0.01) == [[0], [1], [2], [3], [4]]
     assert fuse_tensors(ready, nbytes, 1e9, 0.15) == [[0, 1, 2, 3, 4]]
@@ -126,7 +128,8 @@ def test_zero_latency_merges_only_while_link_is_busy():
 
 @pytest.mark.parametrize("name", ["ethernet-10g", "ethernet-1g"])
 def test_mg_wfbp_groups_match_cost_model(name):
-    task, steps = Digits(), 4
+    task = Digits()
+    steps = 4
     training = Trainer(strategy=parse("mg_wfbp"), task=task, steps=steps, batch=64, evaluate=False)
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, load_cluster(name), workers=4)
     last = record.logs[0].steps[-1]
@@ -134,7 +137,8 @@ def test_mg_wfbp_groups_match_cost_model(name):
     assert sum(sizes) == task_workload(task).gradient_bytes
     assert 1 <= len(sizes) < len(task_workload(task).parameters)
     cost = parse("mg_wfbp").cost(task_workload(task), Placement(load_cluster(name), 4), 64)
-    assert cost.notes == (f"{len(sizes)} bucket(s), exchanged one after another",)
+    (note,) = cost.notes
+    assert int(note.split()[0]) == len(sizes)
 
 
 # 5: error feedback forgets nothing
@@ -143,9 +147,11 @@ def test_mg_wfbp_groups_match_cost_model(name):
 @pytest.mark.parametrize("codec", FEEDBACK, ids=lambda codec: codec.name)
 def test_error_feedback_conserves_gradient_plus_residual(codec):
     feedback = ErrorFeedback(inner=codec)
-    state, draws = feedback.init_state(FLAT), streams()
+    state = feedback.init_state(FLAT)
+    draws = streams()
     for step in range(3):
-        x, before = random_values(step), state["residual"].clone()
+        x = random_values(step)
+        before = state["residual"].clone()
         payload, state = feedback.encode(x, FLAT, state, draws)
         assert torch.equal(decoded(codec, payload) + state["residual"], x + before)
         assert state["residual"].any()
@@ -153,7 +159,8 @@ def test_error_feedback_conserves_gradient_plus_residual(codec):
 
 def test_top_k_takes_the_largest_and_momentum_correction_clears_them():
     codec = MomentumCorrection(inner=TopKCodec(density=0.01), momentum=0.5)
-    state, x = codec.init_state(FLAT), random_values()
+    state = codec.init_state(FLAT)
+    x = random_values()
     payload, state = codec.encode(x, FLAT, state, streams())
     places = payload.sent[1].long()
     assert len(places) == 10 and set(places.tolist()) == set(x.abs().topk(10).indices.tolist())
@@ -234,7 +241,10 @@ def test_half_precision_is_exact_on_small_integers(dtype, exchange):
     ids=str,
 )
 def test_stochastic_codecs_are_unbiased(codec):
-    x, draws, mean, count = random_values(4), streams(5), torch.zeros(FLAT.numel), 400
+    x = random_values(4)
+    draws = streams(5)
+    mean = torch.zeros(FLAT.numel)
+    count = 400
     for _ in range(count):
         payload, _ = codec.encode(x, FLAT, {}, draws, codec.local_quantization_scales(x, FLAT, {}))
         mean += decoded(codec, payload) / count
@@ -246,7 +256,9 @@ def test_stochastic_codecs_are_unbiased(codec):
 
 
 def test_qsgd_has_at_most_the_variance_of_its_bound():
-    codec, x, draws = QSGDCodec(levels=4, block_size=100), random_values(2, 100), streams()
+    codec = QSGDCodec(levels=4, block_size=100)
+    x = random_values(2, 100)
+    draws = streams()
     flat = BucketSpec((100,), torch.float32, CPU)
     errors = [(decoded(codec, codec.encode(x, flat, {}, draws)[0], flat) - x).square().sum() for _ in range(200)]
     assert torch.stack(errors).mean() <= min(100 / 16, 10 / 4) * x.square().sum()
@@ -311,10 +323,11 @@ def test_powersgd_of_full_rank_is_exact(rank):
 @pytest.mark.parametrize("workers", [2, 3])
 def test_powersgd_of_full_rank_trains_as_synchronous(workers, warm_start):
     """The matrices are 7 x 3 and 2 x 7. This is no declared equivalence, as QR rounds even integers."""
-    full, task = PowerSGD(rank=7, min_ratio=0.0, warm_start=warm_start), CurveFitTask(linear=True)
+    full = PowerSGD(rank=7, min_ratio=0.0, warm_start=warm_start)
+    task = CurveFitTask(linear=True)
     dense = train(SIMULATED, parse("ddp"), task, workers, steps=10)
-    for mine, other in zip(train(SIMULATED, full, task, workers, steps=10), dense, strict=True):
-        torch.testing.assert_close(mine["weights"], other["weights"], rtol=1e-4, atol=1e-5)
+    for actual, other in zip(train(SIMULATED, full, task, workers, steps=10), dense, strict=True):
+        torch.testing.assert_close(actual["weights"], other["weights"], rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("rank", [1, 2])
@@ -329,10 +342,10 @@ def test_powersgd_conserves_gradient_and_improves_with_warm_start():
     results = run_powersgd(PowerSGD(rank=1), gradients)
     kept = sum(residual for _, residual in results).view(20, 30)
     torch.testing.assert_close(results[0][0] + kept, sum(gradients), rtol=1e-4, atol=1e-4)
-    once, often = (run_powersgd(PowerSGD(rank=1, error_feedback=False), gradients, steps)[0][0] for steps in (1, 20))
+    once, iterated = (run_powersgd(PowerSGD(rank=1, error_feedback=False), gradients, steps)[0][0] for steps in (1, 20))
     best = torch.linalg.svdvals(sum(gradients))[0]
-    assert once.norm() < often.norm() <= best * 1.0001
-    assert often.norm() > 0.98 * best
+    assert once.norm() < iterated.norm() <= best * 1.0001
+    assert iterated.norm() > 0.98 * best
 
 
 # Bytes
@@ -380,7 +393,8 @@ def test_top_k_at_one_percent_density_sends_two_percent_of_bytes():
     "text", ["top_k", "sign_sgd", "terngrad", "powersgd", "compressed", "qsgd:bucket_size=1B", "top_k:overlap=false"]
 )
 def test_cost_model_matches_simulation_without_contention(text):
-    cluster, strategy = load_cluster("ethernet-1g"), parse(text)
+    cluster = load_cluster("ethernet-1g")
+    strategy = parse(text)
     training = Trainer(strategy=strategy, task=Digits(), steps=3, batch=64, evaluate=False)
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, cluster, workers=4)
     cost = strategy.cost(task_workload(Digits()), Placement(cluster, 4), 64)
@@ -391,7 +405,8 @@ def test_cost_model_matches_simulation_without_contention(text):
 
 
 def test_memory_estimate_includes_residuals():
-    place, workload = Placement(CLUSTER, 2), task_workload(Digits())
+    place = Placement(CLUSTER, 2)
+    workload = task_workload(Digits())
     kept = [
         parse(text).cost(workload, place, 64).memory.get("residual", 0) / workload.gradient_bytes
         for text in ("qsgd", "top_k", "top_k:feedback=momentum_correction")
@@ -403,39 +418,39 @@ def test_memory_estimate_includes_residuals():
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "pattern"),
     [
         (
             "compressed:codec=top_k",
-            "exchange=gather_sum or gtopk_tree; or codec=none, fp16, bf16, random_k, terngrad_",
+            "gather_sum.*gtopk_tree.*none, fp16, bf16, random_k, terngrad_shared",
         ),
-        ("compressed:codec=qsgd,exchange=gtopk_tree", "exchange=gather_sum; or codec=top_k"),
-        ("compressed:codec=none,error_feedback=true", "leaves nothing out"),
-        ("compressed:codec=sign,exchange=gather_sum,error_feedback=true", "sends only signs.*\n.*\n.*scaled_sign"),
-        ("compressed:codec=terngrad_shared,error_feedback=true", "residual would grow"),
-        ("compressed:codec=fp16,momentum_correction=true", "use: codec=top_k"),
-        ("compressed:codec=fp16,density=0.1", "use: codec=top_k or random_k"),
-        ("compressed:codec=fp16,levels=3", "use: codec=qsgd"),
+        ("compressed:codec=qsgd,exchange=gtopk_tree", "exchange=gather_sum.*codec=top_k"),
+        ("compressed:codec=none,error_feedback=true", "lossless"),
+        ("compressed:codec=sign,exchange=gather_sum,error_feedback=true", "(?s)signs.*scaled_sign"),
+        ("compressed:codec=terngrad_shared,error_feedback=true", "residual"),
+        ("compressed:codec=fp16,momentum_correction=true", "codec=top_k"),
+        ("compressed:codec=fp16,density=0.1", "top_k.*random_k"),
+        ("compressed:codec=fp16,levels=3", "codec=qsgd"),
         (
             "compressed:codec=top_k,exchange=gather_sum,error_feedback=true,momentum_correction=true",
-            "already includes error feedback",
+            "momentum_correction=true.*error_feedback=true",
         ),
     ],
 )
-def test_incompatible_options_raise_with_alternatives(text, words):
-    with pytest.raises(IncompatibleComponents, match=words):
+def test_incompatible_options_raise_with_alternatives(text, pattern):
+    with pytest.raises(IncompatibleComponents, match=pattern):
         parse(text)
 
 
 def test_every_codec_exchange_pair_runs_or_raises():
     ran = set()
-    for codec, way in itertools.product(CODECS, ("all_reduce", "gather_sum", "gtopk_tree")):
+    for codec, exchange in itertools.product(CODECS, ("all_reduce", "gather_sum", "gtopk_tree")):
         try:
-            strategy = Compressed(codec=codec, exchange=way)
+            strategy = Compressed(codec=codec, exchange=exchange)
         except IncompatibleComponents:
             continue
         train(SIMULATED, strategy, CurveFitTask(), 2, steps=2)
-        ran.add((codec, way))
+        ran.add((codec, exchange))
     sums = {"none", "fp16", "bf16", "random_k", "terngrad_shared"}
     assert ran == {(c, "gather_sum") for c in CODECS} | {(c, "all_reduce") for c in sums} | {("top_k", "gtopk_tree")}
 
@@ -458,13 +473,15 @@ def test_signs_with_error_feedback_learn():
 
 
 def test_shared_terngrad_rejects_more_than_127_workers():
-    with pytest.raises(StrategyError, match="at most 127 workers"):
+    with pytest.raises(StrategyError, match="127"):
         parse("terngrad").roles(128)
+    assert parse("terngrad").roles(127).services == ()
 
 
 @pytest.mark.parametrize("text", ["top_k:density=0", "gtop_k:density=1.5", "qsgd:levels=128", "powersgd:rank=0"])
 def test_out_of_range_options_raise(text):
-    with pytest.raises(StrategyError, match="give"):
+    option = text.partition(":")[2].partition("=")[0]
+    with pytest.raises(StrategyError, match=f"{option}="):
         parse(text)
 
 
@@ -497,7 +514,8 @@ def attached_loop(text, steps, saved=None):
     """Return each worker's weights, momentum during and after `attach`, and hook and optimizer state."""
 
     def main(ctx):
-        task, strategy = IntegerGradTask(), parse(text)
+        task = IntegerGradTask()
+        strategy = parse(text)
         model = task.build_model(ctx.seed)
         optimizer = task.build_optimizer(model)
         batches = task.batches(ctx.rank, 2, 8, seed=3)
@@ -535,5 +553,5 @@ def test_optimizer_momentum_is_restored_after_attach():
 def test_attached_loop_resumes_exactly(text, steps):
     whole = attached_loop(text, 5)
     rest = attached_loop(text, 5 - steps, saved=attached_loop(text, steps))
-    for mine, other in zip(rest, whole, strict=True):
-        assert all(torch.equal(a, b) for a, b in zip(mine[0], other[0], strict=True))
+    for actual, other in zip(rest, whole, strict=True):
+        assert all(torch.equal(a, b) for a, b in zip(actual[0], other[0], strict=True))

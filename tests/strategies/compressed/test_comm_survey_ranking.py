@@ -10,12 +10,14 @@ NETWORKS = {
     "100GbE TCP": ("2.3 GB/s", "30 us", "400 us"),
     "InfiniBand": ("5.6 GB/s", "10 us", "800 us"),
 }
-BULK, PER_TENSOR, MERGED = "ddp:bucket_size=none,overlap=false", "ddp:bucket_size=1B", "mg_wfbp"
+BULK = "ddp:bucket_size=none,overlap=false"
+PER_TENSOR = "ddp:bucket_size=1B"
+MERGED = "mg_wfbp"
 
 
-def samples_per_second(strategy, wire, gpus, workload, share, single_throughput):
+def samples_per_second(strategy, network, gpus, workload, share, single_throughput):
     """Return the predicted throughput of a strategy on one of the survey's networks."""
-    rate, latency, launch = NETWORKS[wire]
+    rate, latency, launch = NETWORKS[network]
     topology = {"link": {"bandwidth": rate, "latency": latency}}
     cluster = {"base": "ethernet-10g", "topology": topology, "collectives": {"launch_overhead": launch}}
     setting = {"cluster": cluster, "workload": workload, "ranks": gpus, "batch": gpus * share}
@@ -23,17 +25,17 @@ def samples_per_second(strategy, wire, gpus, workload, share, single_throughput)
 
 
 @pytest.mark.parametrize("gpus", [16, 32])
-@pytest.mark.parametrize("wire", NETWORKS)
-def test_merging_is_no_slower_than_per_tensor_on_resnet50(wire, gpus):
-    merged, each = (samples_per_second(text, wire, gpus, "resnet50", 64, 253.1) for text in (MERGED, PER_TENSOR))
+@pytest.mark.parametrize("network", NETWORKS)
+def test_merging_is_no_slower_than_per_tensor_on_resnet50(network, gpus):
+    merged, each = (samples_per_second(text, network, gpus, "resnet50", 64, 253.1) for text in (MERGED, PER_TENSOR))
     assert merged >= each
 
 
 @pytest.mark.parametrize("gpus", [16, 32])
-@pytest.mark.parametrize("wire", NETWORKS)
-def test_per_tensor_is_slower_than_one_all_reduce_on_bert_large(wire, gpus):
+@pytest.mark.parametrize("network", NETWORKS)
+def test_per_tensor_is_slower_than_one_all_reduce_on_bert_large(network, gpus):
     each, bulk = (
-        samples_per_second(text, wire, gpus, "bert-large:seq_len=64,dtype=fp32,attention=explicit", 8, 49.0)
+        samples_per_second(text, network, gpus, "bert-large:seq_len=64,dtype=fp32,attention=explicit", 8, 49.0)
         for text in (PER_TENSOR, BULK)
     )
     assert each < bulk

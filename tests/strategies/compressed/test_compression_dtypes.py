@@ -50,14 +50,18 @@ class MixedDtypeModel(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.wide = nn.Parameter(torch.full((3, 4), 0.5, dtype=torch.float64))
+        self.high_precision = nn.Parameter(torch.full((3, 4), 0.5, dtype=torch.float64))
         self.some = nn.Parameter(torch.full((5, 3), 0.25))
-        self.narrow = nn.Parameter(torch.full((3, 3), 0.5, dtype=torch.bfloat16))
+        self.low_precision = nn.Parameter(torch.full((3, 3), 0.5, dtype=torch.bfloat16))
         self.empty = nn.Parameter(torch.empty(0))
         self.last = nn.Parameter(torch.full((3, 7), 0.5))
 
     def forward(self, inputs):
-        total = self.wide.square().sum().float() + self.narrow.float().square().sum() + self.last.square().sum()
+        total = (
+            self.high_precision.square().sum().float()
+            + self.low_precision.float().square().sum()
+            + self.last.square().sum()
+        )
         total = total + self.empty.sum()
         return inputs.mean() * total + (16 * self.some.square().sum() if inputs.mean() > 0.5 else 0)
 
@@ -100,8 +104,8 @@ def test_workers_agree_with_mixed_dtypes_and_unused_parameter(text, workers):
 def test_mixed_dtype_run_resumes_exactly(text):
     whole, saved = (train(SIMULATED, parse(text), MixedDtypeTask(), 3, steps=steps) for steps in (4, 2))
     rest = resume(SIMULATED, parse(text), MixedDtypeTask(), 3, steps=2, saved=saved)
-    for mine, other in zip(rest, whole, strict=True):
-        assert all(torch.equal(a, b) for a, b in zip(mine["weights"], other["weights"], strict=True))
+    for actual, other in zip(rest, whole, strict=True):
+        assert all(torch.equal(a, b) for a, b in zip(actual["weights"], other["weights"], strict=True))
 
 
 @dataclass(frozen=True)
@@ -161,13 +165,12 @@ def test_cast_codec_preserves_half_precision_gradients(dtype, codec):
 )
 def test_stochastic_codecs_are_unbiased_in_half_precision(codec, dtype):
     """With very different magnitudes, small values must not be rounded up too often."""
-    flat, count = BucketSpec((1000,), dtype, torch.device("cpu")), 400
+    flat = BucketSpec((1000,), dtype, torch.device("cpu"))
+    count = 400
     x = (random_values(4, 1000).sign() * torch.logspace(-3, 0, 1000)).to(dtype)
-    draws, mean, out = (
-        CodecRandomGenerators(torch.Generator().manual_seed(1), torch.Generator()),
-        torch.zeros(1000),
-        x.clone(),
-    )
+    draws = CodecRandomGenerators(torch.Generator().manual_seed(1), torch.Generator())
+    mean = torch.zeros(1000)
+    out = x.clone()
     for _ in range(count):
         payload, _ = codec.encode(x, flat, {}, draws, codec.local_quantization_scales(x, flat, {}))
         codec.decode(payload, flat, out)
@@ -215,5 +218,5 @@ def test_half_precision_real_run_matches_simulation(text):
         for engine in (real_engine(), SIMULATED)
     )
     assert all(torch.equal(a, b) for a, b in zip(real[0]["weights"], real[1]["weights"], strict=True))
-    for mine, other in zip(real[0]["weights"], simulated[0]["weights"], strict=True):
-        torch.testing.assert_close(mine, other, rtol=0.02, atol=0.02)
+    for actual, other in zip(real[0]["weights"], simulated[0]["weights"], strict=True):
+        torch.testing.assert_close(actual, other, rtol=0.02, atol=0.02)

@@ -14,7 +14,9 @@ from tests.strategies.data_parallel.test_ps_p2p_ring import LinearStackTask, ste
 
 
 def simulated_and_predicted(settings, cluster, workers):
-    strategy, task, batch = parse(f"ddp:{settings}"), LinearStackTask(), 16_384 * workers
+    strategy = parse(f"ddp:{settings}")
+    task = LinearStackTask()
+    batch = 16_384 * workers
     training = Trainer(strategy=strategy, task=task, steps=2, batch=batch)
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, cluster, workers=workers, meta=True)
     return step_time(record), strategy.cost(task_workload(task), Placement(cluster, workers), batch).step_time
@@ -25,16 +27,16 @@ def simulated_and_predicted(settings, cluster, workers):
 @pytest.mark.parametrize("settings", ["bucket_size=270kB", "overlap=false,bucket_size=none"])
 @pytest.mark.parametrize("workers", [2, 4])
 def test_step_time_matches_cost_model_on_star(exchange, settings, workers):
-    simulated, said = simulated_and_predicted(f"{settings},exchange={exchange}", STAR, workers)
-    assert simulated == pytest.approx(said, rel=1e-2)
+    simulated, predicted = simulated_and_predicted(f"{settings},exchange={exchange}", STAR, workers)
+    assert simulated == pytest.approx(predicted, rel=1e-2)
 
 
 @pytest.mark.parametrize("exchange", ["halving_doubling", "hierarchical"])
 @pytest.mark.parametrize(("per_node", "workers"), [(2, 4), (4, 8)])
 def test_step_time_matches_cost_model_on_multi_device_nodes(exchange, per_node, workers):
     settings = f"overlap=false,bucket_size=270kB,exchange={exchange}"
-    simulated, said = simulated_and_predicted(settings, make_cluster(per_node), workers)
-    assert simulated == pytest.approx(said, rel=1e-2)
+    simulated, predicted = simulated_and_predicted(settings, make_cluster(per_node), workers)
+    assert simulated == pytest.approx(predicted, rel=1e-2)
 
 
 @pytest.mark.extended
@@ -55,5 +57,5 @@ def test_hierarchical_beats_ring_on_multi_device_nodes():
 def test_step_time_matches_cost_model_for_native_algorithms(algorithm, settings, workers):
     """Some algorithms leave a rank's link idle at times, so bytes and latencies alone are not enough."""
     cluster = STAR.model_copy(update={"collectives": CollectivesConfig(all_reduce=algorithm)})
-    simulated, said = simulated_and_predicted(settings, cluster, workers)
-    assert simulated == pytest.approx(said, rel=1e-2)
+    simulated, predicted = simulated_and_predicted(settings, cluster, workers)
+    assert simulated == pytest.approx(predicted, rel=1e-2)

@@ -41,13 +41,15 @@ UNEQUAL_CURVATURES = FullBatchQuadratic(curvatures=(0.5, 4.0))
 
 def run_sasg(text, task, steps):
     """Return the record of a run whose results are the steps in which each worker uploaded."""
-    strategy, workers = parse(text), len(task.weights)
+    strategy = parse(text)
+    workers = len(task.weights)
 
     def main(ctx):
         worker = strategy.bind(ctx, task)
         if ctx.role != "worker":
             return worker.run()
-        batches, sent = task.batches(ctx.rank, workers, workers, 0), []
+        batches = task.batches(ctx.rank, workers, workers, 0)
+        sent = []
         for step in range(steps):
             worker.step(batches)
             if worker.step_hooks.state_dict()["local"]["age"] == 1:
@@ -76,9 +78,12 @@ def test_upload_is_sent_once_and_reply_is_dense(workers):
 
 def test_sparse_stochastic_run_matches_server_that_updates_weights():
     """The reference scales by the learning rate before top-k, and takes its threshold from weight differences."""
-    task, delay = Quadratic(), 4
+    task = Quadratic()
+    delay = 4
     actual = history("sasg:density=0.34,delay=4,slack=4.0", task, 20).x[0]
-    weights, last_upload, skips = [actual[0]], [-delay, -delay], 0
+    weights = [actual[0]]
+    last_upload = [-delay, -delay]
+    skips = 0
     errors, latest = torch.zeros(2, 2, 3, dtype=torch.float64)
     for step in range(20):
         moves = [(after - before).square().sum() for before, after in pairwise(weights)]
@@ -90,7 +95,8 @@ def test_sparse_stochastic_run_matches_server_that_updates_weights():
                 continue
             update = task.rate * (weights[-1] - target(task, rank, step)) + errors[rank]
             latest[rank] = update * (update.abs() == update.abs().max())
-            errors[rank], last_upload[rank] = update - latest[rank], step
+            errors[rank] = update - latest[rank]
+            last_upload[rank] = step
         weights.append(weights[-1] - latest.mean(0))
     assert skips > 0
     torch.testing.assert_close(actual, weights, rtol=1e-12, atol=1e-12)
@@ -98,9 +104,13 @@ def test_sparse_stochastic_run_matches_server_that_updates_weights():
 
 def reference_lag(task, steps, delay=10):
     """LAG-WK with a server that keeps a running sum: a worker compares with the gradient that it has sent last."""
-    x, total = torch.tensor([1.0, -2.0, 3.0], dtype=torch.float64), torch.zeros(3, dtype=torch.float64)
-    workers, moved, seen = len(task.weights), [], [x]
-    last, sent = [None] * workers, [[] for _ in range(workers)]
+    x = torch.tensor([1.0, -2.0, 3.0], dtype=torch.float64)
+    total = torch.zeros(3, dtype=torch.float64)
+    workers = len(task.weights)
+    moved = []
+    seen = [x]
+    last = [None] * workers
+    sent = [[] for _ in range(workers)]
     for step in range(steps):
         allowed = sum(moved[-delay:]) / delay / task.rate**2 / workers**2
         for worker in range(workers):
@@ -117,21 +127,23 @@ def reference_lag(task, steps, delay=10):
 
 
 def test_dense_without_skipping_equals_synchronous():
-    ours, ddp = (history(text, Quadratic(), 6) for text in ("sasg:density=1.0,delay=1", "ddp"))
-    assert all(map(torch.equal, ours.x[0], ddp.x[0]))
+    result, ddp = (history(text, Quadratic(), 6) for text in ("sasg:density=1.0,delay=1", "ddp"))
+    assert all(map(torch.equal, result.x[0], ddp.x[0]))
 
 
 def test_dense_full_batch_matches_reference_lag():
     sent, seen = reference_lag(UNEQUAL_CURVATURES, 24)
     assert uploads("sasg:density=1.0,slack=1.0", UNEQUAL_CURVATURES) == sent
     assert len(sent[0]) < 24
-    for mine, theirs in zip(history("sasg:density=1.0,slack=1.0", UNEQUAL_CURVATURES, 24).x[0], seen, strict=True):
-        torch.testing.assert_close(mine, theirs, rtol=1e-12, atol=1e-12)
+    for actual, reference_values in zip(
+        history("sasg:density=1.0,slack=1.0", UNEQUAL_CURVATURES, 24).x[0], seen, strict=True
+    ):
+        torch.testing.assert_close(actual, reference_values, rtol=1e-12, atol=1e-12)
 
 
 def test_no_skipping_equals_top_k_with_error_feedback():
-    ours, top_k = (history(text, Quadratic(), 8) for text in ("sasg:density=0.34,delay=1", "top_k:density=0.34"))
-    assert all(map(torch.equal, ours.x[1], top_k.x[1]))
+    result, top_k = (history(text, Quadratic(), 8) for text in ("sasg:density=0.34,delay=1", "top_k:density=0.34"))
+    assert all(map(torch.equal, result.x[1], top_k.x[1]))
 
 
 def test_workers_upload_in_first_step_and_within_delay():
@@ -155,8 +167,8 @@ def test_excessive_slack_slows_learning():
         UNEQUAL_CURVATURES.curvatures
     )
     runs = [history(f"sasg:density=1.0,slack={slack}", UNEQUAL_CURVATURES, 12).x[0][-1] for slack in (0.0, 1e12)]
-    every, seldom = ((x - optimum).norm() for x in runs)
-    assert every < seldom / 2
+    eager_error, lazy_error = ((x - optimum).norm() for x in runs)
+    assert eager_error < lazy_error / 2
 
 
 def test_flatter_loss_uploads_less_often():

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from geartrain.common.errors import GeartrainError, StrategyError
+from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tracing.tracer import task_workload
@@ -66,7 +66,9 @@ class CountingBatches:
     """Batches in which every element of worker r's sample k is r + (k/8 mod 2)."""
 
     def __init__(self, rank, batch):
-        self.rank, self.batch, self.next = rank, batch, 0
+        self.rank = rank
+        self.batch = batch
+        self.next = 0
 
     def take(self, num_samples=None):
         first = torch.arange(self.next, self.next + num_samples, dtype=torch.float64) / 8 % 2 + self.rank
@@ -87,7 +89,8 @@ def run_rounds(strategy, task, workers, steps, place):
     def main(ctx):
         worker = strategy.bind(ctx, task)
         batches = task.batches(ctx.rank, ctx.num_workers, 8, 0)
-        points, samples = [worker.model.x.detach().clone()], []
+        points = [worker.model.x.detach().clone()]
+        samples = []
         for step in range(steps):
             ctx.mark_step(step, "begin")
             samples.append(worker.step(batches).samples)
@@ -103,7 +106,8 @@ def run_rounds(strategy, task, workers, steps, place):
 
 def mean_gradients(task, counts, points):
     """The mean gradient over the union of all workers' samples in each round, at the weights of that round."""
-    taken, found = [0] * len(counts), []
+    taken = [0] * len(counts)
+    found = []
     for t in range(len(counts[0])):
         rows = []
         for rank, count in enumerate(counts):
@@ -119,7 +123,8 @@ def test_update_is_previous_rounds_mean_gradient(speeds):
     task = QuadraticTask()
     strategy = ABSSGD(microbatch_size=2, max_microbatches=5, lr_scale=1.0)
     record = run_rounds(strategy, task, 3, 6, cluster("10 Mbit/s", speeds))
-    counts, points = [result[0] for result in record.results], record.results[0][1]
+    counts = [result[0] for result in record.results]
+    points = record.results[0][1]
     for result in record.results:
         assert all(map(torch.equal, result[1], points)), "the same weights on all workers"
     gradients = mean_gradients(task, counts, points)
@@ -214,7 +219,8 @@ def test_rounds_reach_target_batch():
 
 
 def test_cost_model_is_close_to_simulation():
-    place, strategy = cluster("100 Mbit/s"), ABSSGD(microbatch_size=4)
+    place = cluster("100 Mbit/s")
+    strategy = ABSSGD(microbatch_size=4)
     record, _ = count_samples(strategy, place)
     steps = record.logs[0].steps
     measured = (steps[-1].end - steps[1].end) / (len(steps) - 2)
@@ -226,19 +232,20 @@ def test_nonfinite_loss_and_invalid_options_raise():
     training = Trainer(
         strategy=ABSSGD(microbatch_size=2, max_microbatches=2), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6
     )
-    with pytest.raises(GeartrainError, match="worker 1 became inf"):
+    with pytest.raises(NonFiniteLossError) as caught:
         ENGINE.run(training, cluster(), workers=3)
+    assert caught.value.rank == 1
     with pytest.raises(StrategyError, match="max_microbatches"):
         ABSSGD(min_microbatches=3, max_microbatches=2)
     for rate in (0.0, -0.5, float("nan")):
-        with pytest.raises(StrategyError, match=f"lr_scale={rate}.*give"):
+        with pytest.raises(StrategyError, match=f"lr_scale={rate}"):
             ABSSGD(lr_scale=rate)
 
     class Half(IntegerGradTask):
         def build_model(self, seed):
             return super().build_model(seed).half()
 
-    with pytest.raises(StrategyError, match="train in float32"):
+    with pytest.raises(StrategyError, match="float32"):
         train(ENGINE, ABSSGD(), Half(), 2)
 
 

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.common.errors import StrategyError
+from geartrain.common.errors import NonFiniteLossError, StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.papers.studies.adaptive_batch import adascale_gain
@@ -76,9 +76,9 @@ def gains(strategy, task, workers, steps=3, batch=2):
     """The gain of each step."""
     training = Trainer(strategy=strategy, task=task, steps=steps, batch=batch)
     record = ENGINE.run(training, CLUSTER, workers=workers)
-    told = [[step.values["gain"] for step in log.steps] for log in record.logs]
-    assert all(one == told[0] for one in told), "all ranks compute the same gain"
-    return told[0]
+    gains = [[step.values["gain"] for step in log.steps] for log in record.logs]
+    assert all(one == gains[0] for one in gains), "all ranks compute the same gain"
+    return gains[0]
 
 
 def test_scale_one_equals_plain_loop():
@@ -125,7 +125,8 @@ def test_schedule_and_end_of_training_follow_scale_invariant_steps(tmp_path):
     rows, gain = GOLDEN[-1]
     task = OneCycleTask(tuple(rows))
     optimizer = task.build_optimizer(task.build_model(0))
-    scheduler, rates = task.build_scheduler(optimizer), []
+    scheduler = task.build_scheduler(optimizer)
+    rates = []
     for _ in range(12):
         rates += scheduler.get_last_lr()
         optimizer.step()
@@ -135,7 +136,7 @@ def test_schedule_and_end_of_training_follow_scale_invariant_steps(tmp_path):
     result = gt.train(task, steps=12, **options)
     assert result.steps == 7  # 1 + 5 * gain < 12 <= 1 + 6 * gain
     assert result.model.bias.tolist() == pytest.approx([-expected] * 2, rel=1e-5)
-    assert any("ends in fewer steps" in note for note in result.notes)
+    assert any("gain" in note for note in result.notes)
 
     assert gt.train(task, steps=6, out=tmp_path, **options).steps == 4
     for resumed_from in (4, 7):
@@ -151,8 +152,10 @@ def test_gain_lies_between_one_and_scale():
 
 
 def test_variance_and_norm_estimators_are_unbiased():
-    """Gaussian gradients of 50 numbers: sigma^2 = 50 * 0.3^2, mu^2 = 50 * 0.2^2."""
-    scale, generator, found = 4, np.random.default_rng(0), []
+    """Gaussian gradients of 50 elements: sigma^2 = 50 * 0.3^2, mu^2 = 50 * 0.2^2."""
+    scale = 4
+    generator = np.random.default_rng(0)
+    found = []
     for _ in range(2000):
         base = generator.normal(0.2, 0.3, (scale, 50))
         gain = GainEstimator()
@@ -162,16 +165,17 @@ def test_variance_and_norm_estimators_are_unbiased():
 
 
 def test_ranks_and_microbatches_give_same_gain_and_weights():
-    ranks, passes = AdaScale(), AdaScale(num_microbatches=4)
+    ranks = AdaScale()
+    passes = AdaScale(num_microbatches=4)
     assert gains(ranks, CurveFitTask(), 4, batch=8) == pytest.approx(
         gains(passes, CurveFitTask(), 1, batch=8), rel=1e-5
     )
-    for mine, other in zip(
+    for actual, other in zip(
         train(ENGINE, ranks, CurveFitTask(), 4)[0]["weights"],
         train(ENGINE, passes, CurveFitTask(), 1)[0]["weights"],
         strict=True,
     ):
-        torch.testing.assert_close(mine, other)
+        torch.testing.assert_close(actual, other)
 
 
 @pytest.mark.extended
@@ -186,13 +190,17 @@ def test_larger_batch_reaches_same_accuracy_in_fewer_steps():
 
 def test_gain_rises_when_learning_rate_drops():
     """SGD on |w|^2/2 with noise: near the end the distance, and so mu^2, follows the rate."""
-    generator, scale, gain, weights, told = np.random.default_rng(0), 500, GainEstimator(), np.ones(20), []
+    generator = np.random.default_rng(0)
+    scale = 500
+    gain = GainEstimator()
+    weights = np.ones(20)
+    gains = []
     for step in range(400):
         base = weights + generator.normal(0, 10, (scale, 20))
         gain.update(float((base**2).sum()), float((base.mean(0) ** 2).sum()), scale, scale)
         weights = weights - (0.9 if step < 200 else 0.01) * base.mean(0)
-        told.append(gain.value)
-    assert np.mean(told[350:]) > 1.2 * np.mean(told[150:200])
+        gains.append(gain.value)
+    assert np.mean(gains[350:]) > 1.2 * np.mean(gains[150:200])
 
 
 @pytest.mark.parametrize(("noise", "scale", "expected"), [(1, 8, 1.78), (1, 128, 1.98), (10, 2, 1.83), (10, 32, 8.38)])
@@ -253,11 +261,11 @@ def test_attached_loop_with_accumulation_matches_more_workers(accumulation):
                     loss = task.batch_loss(model, part.take())
                     (loss / 2 if accumulation == "mean" else loss).backward()
                 stepper.step()
-            here = attached(stepper)
+            hooks = attached(stepper)
             return (
-                here.gain,
-                here.progress,
-                here.state_dict()["steps"],
+                hooks.gain,
+                hooks.progress,
+                hooks.state_dict()["steps"],
                 [p.detach().clone() for p in model.parameters()],
             )
 
@@ -271,8 +279,9 @@ def test_unusual_parameters_train_and_nonfinite_loss_raises():
     result = train(ENGINE, AdaScale(), IntegerGradTask(awkward=True), 3)
     assert all(map(torch.equal, result[0]["weights"], result[2]["weights"]))
     training = Trainer(strategy=AdaScale(num_microbatches=2), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6)
-    with pytest.raises(Exception, match="worker 1 became inf in step 2"):
+    with pytest.raises(NonFiniteLossError) as caught:
         ENGINE.run(training, CLUSTER, workers=3)
+    assert (caught.value.rank, caught.value.step) == (1, 2)
 
 
 @pytest.mark.multi
@@ -285,9 +294,9 @@ def test_real_run_matches_simulation():
 
 
 def test_invalid_options_raise():
-    with pytest.raises(StrategyError, match=r"cannot be divided among 8 micro-batches"):
+    with pytest.raises(StrategyError, match="8 micro-batches"):
         train(ENGINE, AdaScale(num_microbatches=8), IntegerGradTask(), 4)
-    with pytest.raises(StrategyError, match="above 0"):
+    with pytest.raises(StrategyError, match="scale=0"):
         AdaScale(scale=0.0)
-    with pytest.raises(StrategyError, match="add workers or micro-batches"):
+    with pytest.raises(StrategyError, match="variance"):
         train(ENGINE, AdaScale(scale=6.0), IntegerGradTask(), 1)

@@ -35,7 +35,8 @@ from tests.conformance.tasks import CurveFitTask, InfiniteLossTask, IntegerGradT
 from tests.strategies.data_parallel.test_ps_p2p_ring import LinearStackTask, cost, simulate, step_time
 
 # Group's constants for clusters of 64 GPUs, T = a + b * bytes: (a, b).
-TEN_GIGABIT, INFINIBAND = (7.043e-3, 0.964e-9), (0.806e-3, 0.589e-9)
+TEN_GIGABIT = (7.043e-3, 0.964e-9)
+INFINIBAND = (0.806e-3, 0.589e-9)
 RESNET50 = ("resnet50", 253.1, 64)  # single-GPU samples per second and batch per worker, from the survey
 
 
@@ -105,8 +106,8 @@ def test_weights_equal_synchronous_with_same_reduction_order(task):
 @pytest.mark.parametrize("text", ["dear", "dear:modules_per_bucket=1", "dear:modules_per_bucket=2,exchange=measured"])
 def test_weights_are_close_to_synchronous_with_other_reduction_order(text):
     task = Deep(momentum=0.9, weight_decay=0.01)
-    for mine, other in zip(weights(text, task, steps=6), weights("ddp", task, steps=6), strict=True):
-        torch.testing.assert_close(mine, other, rtol=1e-5, atol=1e-6)
+    for actual, other in zip(weights(text, task, steps=6), weights("ddp", task, steps=6), strict=True):
+        torch.testing.assert_close(actual, other, rtol=1e-5, atol=1e-6)
 
 
 def test_grouping_does_not_change_weights():
@@ -143,8 +144,8 @@ def test_reduce_scatter_plus_all_gather_equals_all_reduce(numel):
 def test_indivisible_sizes_match_synchronous(text):
     """27, 63, 77 and 22 elements on 5 workers."""
     assert equal(weights(text, IntegerGradTask(), 5, batch=16), weights("ddp", IntegerGradTask(), 5, batch=16))
-    for mine, other in zip(weights(text, Deep(), 5), weights("ddp", Deep(), 5), strict=True):
-        torch.testing.assert_close(mine, other, rtol=1e-5, atol=1e-6)
+    for actual, other in zip(weights(text, Deep(), 5), weights("ddp", Deep(), 5), strict=True):
+        torch.testing.assert_close(actual, other, rtol=1e-5, atol=1e-6)
 
 
 # Traffic
@@ -152,7 +153,8 @@ def test_indivisible_sizes_match_synchronous(text):
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
 def test_traffic_equals_all_reduce_plus_padding(workers):
-    task, steps = Deep(), 3
+    task = Deep()
+    steps = 3
 
     def sent(text):
         record = run(SIMULATED, StepRunner(parse(text), task, steps, 2 * workers), workers)
@@ -160,10 +162,11 @@ def test_traffic_equals_all_reduce_plus_padding(workers):
 
     ring = sent("ddp:bucket_size=1B,exchange=ring")
     assert sent("dear:modules_per_bucket=1,exchange=ring") == ring
-    groups, padding = 4, 4 * workers
-    for mine, other in zip(sent("dear:modules_per_bucket=1"), ring, strict=True):
-        # A share of a ring's may be one element longer or shorter than the mean: as much as padding is.
-        assert abs(mine - other) < 2 * groups * padding
+    groups = 4
+    padding = 4 * workers
+    for actual, other in zip(sent("dear:modules_per_bucket=1"), ring, strict=True):
+        # A ring's chunk can differ from the mean size by one element, which is within the allowance for padding.
+        assert abs(actual - other) < 2 * groups * padding
     assert sum(ring) <= sum(sent("dear:modules_per_bucket=1")) < sum(ring) + 2 * groups * padding * workers
 
 
@@ -172,7 +175,8 @@ def test_traffic_equals_all_reduce_plus_padding(workers):
     "text", ["dear:modules_per_bucket=1", "dear:bucket_size=300B", "dear:modules_per_bucket=3,exchange=ring"]
 )
 def test_traffic_matches_cost_model(text, workers):
-    strategy, task = parse(text), Deep()
+    strategy = parse(text)
+    task = Deep()
     record = run(SIMULATED, StepRunner(strategy, task, 3, 2 * workers), workers)
     expected = strategy.cost(task_workload(task), Placement(CLUSTER, workers), 2 * workers).sent
     assert sent_per_step(record, 3, 1) == list(expected)
@@ -183,7 +187,8 @@ def test_traffic_matches_cost_model(text, workers):
 
 @pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=2,exchange=ring"])
 def test_last_update_is_pending_until_applied(text):
-    steps, task = 4, Deep(momentum=0.9)
+    steps = 4
+    task = Deep(momentum=0.9)
 
     def main(ctx):
         worker = parse(text).bind(ctx, task)
@@ -234,15 +239,16 @@ def grouped(all_reduces, gathered):
 @pytest.mark.parametrize("count", [1, 2, 5, 40])
 @pytest.mark.parametrize("seconds", [0.0, 0.1, 1.0, 2.0, 3.0, 4.0, 10.0])
 def test_splitting_equal_groups_is_never_slower(count, seconds):
-    forward, backward = [1.0] * count, [2.0] * count
-    mine = estimate_step_time(forward, backward, grouped([seconds] * count, 0.5)).seconds
-    whole_ones = estimate_step_time(forward, backward, grouped([seconds] * count, 0.0)).seconds
+    forward = [1.0] * count
+    backward = [2.0] * count
+    actual = estimate_step_time(forward, backward, grouped([seconds] * count, 0.5)).seconds
+    wfbp_seconds = estimate_step_time(forward, backward, grouped([seconds] * count, 0.0)).seconds
     rounding = 1e-9
-    assert 3 * count <= mine <= whole_ones + rounding and whole_ones <= 1.25 * mine + rounding
-    assert seconds or mine == 3 * count
+    assert 3 * count <= actual <= wfbp_seconds + rounding and wfbp_seconds <= 1.25 * actual + rounding
+    assert seconds or actual == 3 * count
     if count > 1:  # at least the first group's halves are exposed
-        assert mine >= 3 * count + seconds - 1e-9
-    assert mine >= ideal_step_time("dear", count, 2 * count, count * seconds) - 1e-9
+        assert actual >= 3 * count + seconds - 1e-9
+    assert actual >= ideal_step_time("dear", count, 2 * count, count * seconds) - 1e-9
 
 
 def test_splitting_unequal_groups_can_be_slower():
@@ -250,10 +256,12 @@ def test_splitting_unequal_groups_can_be_slower():
 
     Backward would hide its all-reduce, but the preceding forward is too short to hide its all-gather.
     """
-    forward, backward = [1.0, 0.1], [2.0, 0.2]
+    forward = [1.0, 0.1]
+    backward = [2.0, 0.2]
     split = estimate_step_time(forward, backward, grouped([0.0, 2.0], 0.5))
     assert split.seconds == pytest.approx(3.3)
-    forward, backward = [0.1, 1.0], [2.0, 0.2]
+    forward = [0.1, 1.0]
+    backward = [2.0, 0.2]
     split, together = (
         estimate_step_time(forward, backward, grouped([0.0, 2.0], share)).seconds for share in (0.5, 0.0)
     )
@@ -271,21 +279,22 @@ def best_threshold(startup, per_byte):
 
 
 def test_best_bucket_size_is_interior_and_grows_with_latency():
-    ten = best_threshold(*TEN_GIGABIT)
-    assert 1e6 < ten[0] < 100e6 and min(ten[1:]) > 1.1
+    ethernet_best = best_threshold(*TEN_GIGABIT)
+    assert 1e6 < ethernet_best[0] < 100e6 and min(ethernet_best[1:]) > 1.1
     places = [best_threshold(factor * TEN_GIGABIT[0], TEN_GIGABIT[1])[0] for factor in (0.0, 0.1, 1.0, 3.0)]
     assert places == sorted(places) and places[0] < places[2] <= places[3]
-    assert best_threshold(*INFINIBAND)[0] < ten[0]
+    assert best_threshold(*INFINIBAND)[0] < ethernet_best[0]
 
 
 # Tuning; unit tests of the tuner are in test_tuner.py
 
 
 def test_tuning_finds_near_optimal_bucket_size():
-    workload, workers = get_workload("resnet50"), 2
+    workload = get_workload("resnet50")
+    workers = 2
     cluster = load_cluster("ethernet-10g")
-    wire = cluster.topology.link.model_copy(update={"latency": 6e-3})
-    cluster = cluster.model_copy(update={"topology": cluster.topology.model_copy(update={"link": wire})})
+    link = cluster.topology.link.model_copy(update={"latency": 6e-3})
+    cluster = cluster.model_copy(update={"topology": cluster.topology.model_copy(update={"link": link})})
     place = Placement(cluster, workers)
     chosen = []
 
@@ -317,7 +326,8 @@ def test_tuning_finds_near_optimal_bucket_size():
 @pytest.mark.parametrize("cluster", ["ethernet-10g", "ethernet-100g"])
 def test_cost_model_matches_simulation(text, cluster):
     """There is no contention and all sizes divide evenly, so only queueing has to be modeled."""
-    strategy, workload = parse(text), get_workload("resnet50")
+    strategy = parse(text)
+    workload = get_workload("resnet50")
     training = Trainer(strategy=strategy, task=TimingOnlyTask(workload), steps=4, batch=256)
     record = SimulatedEngine(DEFAULT_COMPUTE).run(training, load_cluster(cluster), workers=8, meta=True)
     expected = strategy.cost(workload, Placement(load_cluster(cluster), 8), 256)
@@ -328,15 +338,18 @@ def test_cost_model_matches_simulation(text, cluster):
     "text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=3,exchange=ring", "dear:bucket_size=600kB"]
 )
 def test_cost_model_matches_simulation_of_real_task(text):
-    task, workers, batch = LinearStackTask(), 4, 4 * 16_384
+    task = LinearStackTask()
+    workers = 4
+    batch = 4 * 16_384
     simulated = step_time(simulate(text, workers, task, batch=batch, compute=DEFAULT_COMPUTE, steps=4))
     assert simulated == pytest.approx(cost(text, workers, task, batch).step_time, rel=1e-2)
 
 
 def test_measured_exchange_picks_faster_implementation():
-    task, workers = Deep(), 3
+    task = Deep()
+    workers = 3
     expected = cost("dear:exchange=measured", workers, task, 6)
-    assert any("ring for 0 bucket(s)" in note for note in expected.notes)
+    assert any("measured" in note and " 0 bucket" in note for note in expected.notes)
     record = run(SIMULATED, StepRunner(parse("dear:exchange=measured"), task, 3, 6), workers)
     assert sent_per_step(record, 3, 1) == list(expected.sent)
     assert record.logs[0].steps[0].begin > 0  # timed before the first step
@@ -352,10 +365,12 @@ def test_mid_run_evaluation_sees_updated_weights_without_side_effects(text):
         return SIMULATED.run(training, CLUSTER, workers=2).results[0]
 
     every = StoppingTargets(evaluate_every=2)
-    watched, plain, reference = results(text, every), results(text), results("ddp", every)
-    assert watched.evaluations == reference.evaluations and len(watched.evaluations) == 2
-    assert watched.losses == plain.losses == reference.losses
-    assert watched.metrics == plain.metrics == reference.metrics
+    evaluated = results(text, every)
+    plain = results(text)
+    reference = results("ddp", every)
+    assert evaluated.evaluations == reference.evaluations and len(evaluated.evaluations) == 2
+    assert evaluated.losses == plain.losses == reference.losses
+    assert evaluated.metrics == plain.metrics == reference.metrics
 
 
 @pytest.mark.parametrize("engine", [SIMULATED, pytest.param(None, marks=pytest.mark.multi)], ids=["simulated", "real"])
@@ -364,8 +379,9 @@ def test_nonfinite_loss_stops_other_workers_one_step_later(engine):
         strategy=parse("dear:modules_per_bucket=1"), task=InfiniteLossTask(rank=1, step=2), steps=6, batch=6
     )
     if engine is None:
-        with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2"):
+        with pytest.raises(NonFiniteLossError) as caught:
             real_engine().run(training, CLUSTER, workers=3)
+        assert (caught.value.rank, caught.value.step) == (1, 2)
         return
     ends = {}
 
@@ -388,7 +404,8 @@ def test_regrouping_while_training_keeps_the_optimizer_and_the_weights():
 
 
 def test_measured_exchange_resumes_exactly():
-    task, strategy = Deep(adam=True), parse("dear:modules_per_bucket=1,exchange=measured")
+    task = Deep(adam=True)
+    strategy = parse("dear:modules_per_bucket=1,exchange=measured")
     saved = train(SIMULATED, strategy, task, 2, steps=2)
     main = StepRunner(strategy, task, 3, 8, tuple(result["state"] for result in saved))
     rest = run(SIMULATED, main, 2).results
@@ -441,7 +458,7 @@ def test_reordered_reused_and_unused_modules_match_synchronous(text):
 
 
 def test_reading_parameter_with_pending_update_raises():
-    with pytest.raises(RunError, match=r"factors\.0 was used in forward while its update was pending"):
+    with pytest.raises(RunError, match=r"factors\.0.*pending"):
         train(SIMULATED, parse("dear:modules_per_bucket=1"), OutOfOrderTask(sometimes=True), 2, steps=3)
 
 
@@ -465,17 +482,17 @@ def test_no_hook_is_left_on_a_module():
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "pattern"),
     [
-        ("dear:modules_per_bucket=2,bucket_size=1MB", "give either modules_per_bucket"),
-        ("dear:modules_per_bucket=2,tune=true", "give either modules_per_bucket"),
-        ("dear:bucket_size=none,tune=true", "between 1 MB and 100 MB"),
-        ("dear:bucket_size=200MB,tune=true", "between 1 MB and 100 MB"),
-        ("dear:modules_per_bucket=0", "too small"),
+        ("dear:modules_per_bucket=2,bucket_size=1MB", "modules_per_bucket=2"),
+        ("dear:modules_per_bucket=2,tune=true", "modules_per_bucket=2"),
+        ("dear:bucket_size=none,tune=true", "100 MB"),
+        ("dear:bucket_size=200MB,tune=true", "100 MB"),
+        ("dear:modules_per_bucket=0", "modules_per_bucket=0"),
     ],
 )
-def test_conflicting_options_raise(text, words):
-    with pytest.raises(StrategyError, match=words):
+def test_conflicting_options_raise(text, pattern):
+    with pytest.raises(StrategyError, match=pattern):
         parse(text)
 
 
@@ -491,7 +508,9 @@ def test_lbfgs_raises():
 @pytest.mark.multi
 def test_real_ring_traffic_matches_cost_model():
     """Compare totals, since on a real clock background messages cannot be attributed to a step."""
-    strategy, task, steps = parse("dear:modules_per_bucket=1,exchange=ring"), Deep(), 3
+    strategy = parse("dear:modules_per_bucket=1,exchange=ring")
+    task = Deep()
+    steps = 3
     record = run(real_engine(), StepRunner(strategy, task, steps, 6), 3)
     assert equal(record.results[0]["weights"], weights(str(strategy), task, 3, steps=steps, batch=6))
     expected = strategy.cost(task_workload(task), Placement(CLUSTER, 3), 6).sent

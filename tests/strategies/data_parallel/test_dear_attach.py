@@ -38,11 +38,12 @@ def results(train, workers=2):
 )
 def test_attached_loop_matches_synchronous(text, settings):
     """Also with schedulers, which step between a step and the update that belongs to it."""
-    mine, other = results(UserLoop(text, **settings)), results(UserLoop("ddp", **settings))
+    actual = results(UserLoop(text, **settings))
+    other = results(UserLoop("ddp", **settings))
     for rank in range(2):
-        assert equal(mine[rank]["weights"], other[rank]["weights"])
-        assert mine[rank]["rates"] == other[rank]["rates"] and mine[rank]["names"]
-        assert mine[rank]["hooks"] == other[rank]["hooks"] and not mine[rank]["same"]
+        assert equal(actual[rank]["weights"], other[rank]["weights"])
+        assert actual[rank]["rates"] == other[rank]["rates"] and actual[rank]["names"]
+        assert actual[rank]["hooks"] == other[rank]["hooks"] and not actual[rank]["same"]
 
 
 def test_single_worker_loop_is_unchanged():
@@ -86,16 +87,18 @@ class InspectingLoop:
 
 
 def test_applying_pending_update_between_steps_has_no_side_effects():
-    mine, other = (
+    actual, other = (
         SimulatedEngine().run(InspectingLoop(text), CLUSTER, workers=2).results for text in (GROUPS[0], "ddp")
     )
-    assert torch.equal(mine[0]["settled"], other[0]["settled"]) and torch.equal(other[0]["before"], other[0]["settled"])
-    assert not torch.equal(mine[0]["before"], mine[0]["settled"])
-    assert torch.equal(mine[0]["current"], other[0]["current"])
-    assert not torch.equal(mine[0]["behind"], mine[0]["current"])
-    assert equal(mine[0]["weights"], other[0]["weights"]) and equal(mine[0]["weights"], mine[1]["weights"])
-    assert mine[0]["gradients"] == [0] * 4  # partly reduced gradients are not exposed
-    assert mine[0]["state"] == {}
+    assert torch.equal(actual[0]["settled"], other[0]["settled"]) and torch.equal(
+        other[0]["before"], other[0]["settled"]
+    )
+    assert not torch.equal(actual[0]["before"], actual[0]["settled"])
+    assert torch.equal(actual[0]["current"], other[0]["current"])
+    assert not torch.equal(actual[0]["behind"], actual[0]["current"])
+    assert equal(actual[0]["weights"], other[0]["weights"]) and equal(actual[0]["weights"], actual[1]["weights"])
+    assert actual[0]["gradients"] == [0] * 4  # partly reduced gradients are not exposed
+    assert actual[0]["state"] == {}
 
 
 def test_tuner_state_is_saved_and_restored():
@@ -123,5 +126,5 @@ def test_tuner_state_is_saved_and_restored():
 @pytest.mark.multi
 def test_real_attached_loop_matches_simulation():
     train = UserLoop("dear:modules_per_bucket=1", uses_optional_layer=uneven)
-    mine = real_engine().run(train, CLUSTER, workers=2).results
-    assert equal(mine[0]["weights"], results(train)[0]["weights"])
+    actual = real_engine().run(train, CLUSTER, workers=2).results
+    assert equal(actual[0]["weights"], results(train)[0]["weights"])

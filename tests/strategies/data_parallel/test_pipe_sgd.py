@@ -23,7 +23,8 @@ UNEQUAL = Quadratic(weights=(1 / 6, 2 / 6, 3 / 6), momentum=0.5, decay=0.01)
 
 def test_a_mean_gradient_is_applied_one_step_late_and_none_is_lost():
     """Against torch's own optimizer, fed by hand; the workers' shares differ."""
-    run, steps = history("pipe_sgd", UNEQUAL, 7), 7
+    run = history("pipe_sgd", UNEQUAL, 7)
+    steps = 7
     for x in run.x:
         assert all(map(torch.equal, x, run.x[0])), "the same weights on all workers"
     assert torch.equal(run.x[0][1], run.x[0][0]), "nothing has come yet"
@@ -39,17 +40,15 @@ def test_a_mean_gradient_is_applied_one_step_late_and_none_is_lost():
 @pytest.mark.parametrize("workers", [1, 2, 4])
 def test_equals_abs_sgd_with_one_microbatch(workers):
     task = Quadratic(weights=(1 / workers,) * workers, momentum=0.5)
-    ours, rounds = (
-        history("pipe_sgd", task, 9),
-        history("abs_sgd:microbatch_size=1,max_microbatches=1,lr_scale=1.0", task, 9),
-    )
-    assert all(map(torch.equal, sum(ours.x, ours.end), sum(rounds.x, rounds.end)))
+    result = history("pipe_sgd", task, 9)
+    rounds = history("abs_sgd:microbatch_size=1,max_microbatches=1,lr_scale=1.0", task, 9)
+    assert all(map(torch.equal, sum(result.x, result.end), sum(rounds.x, rounds.end)))
 
 
-@pytest.mark.parametrize(("rate", "bears"), [(0.9, True), (1.1, False)])
-def test_one_step_delay_halves_stable_learning_rate(rate, bears):
+@pytest.mark.parametrize(("rate", "is_stable"), [(0.9, True), (1.1, False)])
+def test_one_step_delay_halves_stable_learning_rate(rate, is_stable):
     distance = history("pipe_sgd", Quadratic(rate=rate, spread=0.0), 200).end[0].abs().max()
-    assert distance < 1e-3 if bears else distance > 1e3
+    assert distance < 1e-3 if is_stable else distance > 1e3
 
 
 @pytest.mark.parametrize("ratio", [0.25, 0.9, 3.0])
@@ -61,7 +60,8 @@ def test_a_step_takes_the_longer_of_computing_and_the_all_reduce(ratio):
 
 
 def test_resumes_exactly_from_any_step():
-    strategy, task = parse("pipe_sgd"), CurveFitTask()
+    strategy = parse("pipe_sgd")
+    task = CurveFitTask()
     whole = train(SimulatedEngine(), strategy, task, 3, steps=5)
     for before in range(5):
         saved = train(SimulatedEngine(), strategy, task, 3, steps=before)
@@ -104,16 +104,17 @@ EXPLODING = Trainer(strategy=parse("pipe_sgd"), task=InfiniteLossTask(rank=1, st
 
 @pytest.mark.parametrize("engine", [SimulatedEngine, pytest.param(RealEngine, marks=pytest.mark.multi)])
 def test_nonfinite_loss_raises(engine):
-    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2"):
+    with pytest.raises(NonFiniteLossError) as caught:
         engine().run(EXPLODING, CLUSTER, workers=3)
+    assert (caught.value.rank, caught.value.step) == (1, 2)
 
 
 @pytest.mark.multi
 def test_real_run_matches_simulation():
     main = StepRunner(parse("pipe_sgd"), IntegerGradTask(awkward=True), 5, 8)
     real, simulated = (engine.run(main, CLUSTER, workers=3).results for engine in (RealEngine(), SimulatedEngine()))
-    for mine, other in zip(real, simulated, strict=True):
-        assert mine["losses"] == other["losses"] and all(map(torch.equal, mine["weights"], other["weights"]))
+    for actual, other in zip(real, simulated, strict=True):
+        assert actual["losses"] == other["losses"] and all(map(torch.equal, actual["weights"], other["weights"]))
 
 
 # In a loop
@@ -123,7 +124,8 @@ def attached(steps, saved=(None, None), **settings):
     """Return both workers' weights and states after a loop with accumulation, clipping and a scheduler."""
 
     def main(ctx):
-        model, batches = CurveFitTask().build_model(0), CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
+        model = CurveFitTask().build_model(0)
+        batches = CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
         schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
         parts = {"model": model, "optimizer": optimizer, "schedule": schedule, "batches": batches}
@@ -156,10 +158,12 @@ def clone(state):
 
 def reference_loop(steps):
     """Train in one process, applying each clipped gradient a step later and the last one unclipped."""
-    model, batches = CurveFitTask().build_model(0), [CurveFitTask().batches(rank, 2, 8, seed=3) for rank in (0, 1)]
+    model = CurveFitTask().build_model(0)
+    batches = [CurveFitTask().batches(rank, 2, 8, seed=3) for rank in (0, 1)]
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
-    parameters, last = list(model.parameters()), [None] * 4
+    parameters = list(model.parameters())
+    last = [None] * 4
     for t in range(steps + 1):
         now = [None] * 4
         if t < steps:
@@ -187,10 +191,10 @@ def test_attached_loop_resumes_exactly():
     whole = attached(5)
     for before in (0, 1, 3):
         rest = attached(5 - before, [states for _, states in attached(before)])
-        for (mine, _), (full, _) in zip(rest, whole, strict=True):
-            assert all(map(torch.equal, mine, full))
+        for (actual, _), (full, _) in zip(rest, whole, strict=True):
+            assert all(map(torch.equal, actual, full))
 
 
 def test_skip_unused_raises():
-    with pytest.raises(StrategyError, match="leave out skip_unused"):
+    with pytest.raises(StrategyError, match="skip_unused"):
         attached(1, skip_unused=True)

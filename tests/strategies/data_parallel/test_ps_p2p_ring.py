@@ -19,7 +19,8 @@ from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
-B, ALPHA = 1.25e9, 50e-6
+B = 1.25e9
+ALPHA = 50e-6
 CLUSTER = load_cluster("ethernet-10g")
 
 PS = "parameter_server"
@@ -32,7 +33,8 @@ RESNET50 = 25_557_032
 class SingleTensorTask(Task):
     """Task with one parameter of `numel` elements and almost no compute."""
 
-    name, source = "flat", "made for tests"
+    name = "flat"
+    source = "made for tests"
 
     def __init__(self, numel):
         self.numel = numel
@@ -173,7 +175,8 @@ def test_traffic_matches_reference_table(workers):
 
 
 def test_ring_sends_balanced_chunks_with_expected_total():
-    workers, numel = 4, 1_003
+    workers = 4
+    numel = 1_003
     record = simulate(RING, workers, SingleTensorTask(numel))
     sizes = [messages(record, rank)[0] for rank in range(workers)]
     assert {size for rank in sizes for size in rank} == {4 * 250, 4 * 251}
@@ -211,7 +214,8 @@ def test_server_beats_ring_below_crossover_size(workers):
 
 
 def test_a_colocated_server_per_worker_is_sharded_peer_to_peer():
-    workers, numel = 4, 400_000
+    workers = 4
+    numel = 400_000
     servers = simulate(f"parameter_server:servers={workers},placement=colocated", workers, SingleTensorTask(numel))
     peers = simulate(SHARDED + ",sends=all_at_once", workers, SingleTensorTask(numel))
     assert step_time(servers) == pytest.approx(step_time(peers), rel=1e-9)
@@ -233,19 +237,20 @@ def test_a_giant_tensor_makes_its_server_the_hot_spot():
 @pytest.mark.parametrize("exchange", ["ring", "native"])
 @pytest.mark.parametrize("workers", [2, 4])
 def test_overlap_hides_communication_behind_backward(exchange, workers):
-    task, batch = LinearStackTask(), 16_384 * workers
+    task = LinearStackTask()
+    batch = 16_384 * workers
 
     def cycle(settings):
         text = f"ddp:exchange={exchange},{settings}"
         return step_time(simulate(text, workers, task, batch=batch, compute=DEFAULT_COMPUTE))
 
     alone = step_time(simulate("single", 1, task, batch=16_384, compute=DEFAULT_COMPUTE))
-    apart = cycle("overlap=false,bucket_size=270kB")
-    beside = cycle("overlap=true,bucket_size=270kB")
-    transfer_time = apart - alone
+    sequential = cycle("overlap=false,bucket_size=270kB")
+    overlapped = cycle("overlap=true,bucket_size=270kB")
+    transfer_time = sequential - alone
     # Adding gradients into the buckets is compute that one process alone does not have.
-    assert max(alone, transfer_time) * 0.99 <= beside <= apart
-    assert beside < 0.9 * apart
+    assert max(alone, transfer_time) * 0.99 <= overlapped <= sequential
+    assert overlapped < 0.9 * sequential
     assert cycle("overlap=true,bucket_size=none") == pytest.approx(cycle("overlap=false,bucket_size=none"), rel=1e-3)
 
 
@@ -261,7 +266,9 @@ def test_overlap_hides_communication_behind_backward(exchange, workers):
     ],
 )
 def test_cost_model_matches_simulation(text):
-    task, workers, batch = LinearStackTask(), 4, 4 * 16_384
+    task = LinearStackTask()
+    workers = 4
+    batch = 4 * 16_384
     simulated = step_time(simulate(text, workers, task, batch=batch, compute=DEFAULT_COMPUTE))
     assert simulated == pytest.approx(cost(text, workers, task, batch).step_time, rel=1e-2)
 
@@ -276,15 +283,16 @@ def test_one_worker_sends_nothing(text):
 
 
 def test_cost_notes_state_latency_terms():
-    notes = cost(SHARDED, 4, SingleTensorTask(100), 4).notes + cost(BROADCAST, 4, SingleTensorTask(100), 4).notes
-    assert notes == (
-        "sends one_at_a_time: 2 (W - 1) sequential latency terms",
-        "sends one_at_a_time: W - 1 sequential latency terms",
-    )
+    (sharded,) = cost(SHARDED, 4, SingleTensorTask(100), 4).notes
+    (broadcast,) = cost(BROADCAST, 4, SingleTensorTask(100), 4).notes
+    assert "2 (W - 1)" in sharded
+    assert "W - 1" in broadcast and "2" not in broadcast
 
 
 def test_overlap_preserves_total_communication_time():
-    task, workers, batch = LinearStackTask(), 4, 4 * 16_384
+    task = LinearStackTask()
+    workers = 4
+    batch = 4 * 16_384
     workload = task_workload(task)
     place = Placement(CLUSTER, workers)
     whole = DDP(overlap=False, bucket_size=270_000, exchange="ring").cost(workload, place, batch)

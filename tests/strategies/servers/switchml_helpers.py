@@ -19,7 +19,9 @@ class LossyNetwork:
 
     def __init__(self, seed, loss=0.0, copies=0.0, late=1):
         self.random = np.random.default_rng(seed)
-        self.loss, self.copies, self.late = loss, copies, late
+        self.loss = loss
+        self.copies = copies
+        self.late = late
         self.waiting = []  # a heap of (when it comes, order, receiver, row)
         self.sent = self.now = self.order = 0
 
@@ -40,7 +42,7 @@ class LossyNetwork:
         return heapq.heappop(self.waiting)[2:]
 
 
-def aggregate(tensors, numbers, *, network, slots, width, switch=None, rounds=1, patience=20_000, look=None):
+def aggregate(tensors, quantizer, *, network, slots, width, switch=None, rounds=1, patience=20_000, on_iteration=None):
     """Aggregate `rounds` tensors. Return each worker's sums, the packets sent and the largest window.
 
     Workers begin a tensor as soon as they have the one before, whatever the others do. Raises TimeoutError when it
@@ -49,12 +51,13 @@ def aggregate(tensors, numbers, *, network, slots, width, switch=None, rounds=1,
     n = len(tensors)
     switch = switch or SwitchState(n, slots, width)
     timers = [RetransmissionTimer(50.0, 400.0) for _ in range(n)]
-    streams, results = [None] * n, [[] for _ in range(n)]
+    streams = [None] * n
+    results = [[] for _ in range(n)]
     packets = [0] * n
 
     def begin(worker):
         chunks = padded(tensors[worker], width)
-        stream = SlidingWindowSender(worker, chunks, numbers, slots, packets[worker], timers[worker])
+        stream = SlidingWindowSender(worker, chunks, quantizer, slots, packets[worker], timers[worker])
         packets[worker] += stream.num_packets
         streams[worker] = (stream, chunks)
         for rows in stream.start(network.now):
@@ -91,8 +94,8 @@ def aggregate(tensors, numbers, *, network, slots, width, switch=None, rounds=1,
             for rows in stream.on_timeout(network.now):
                 network.send("switch", rows)
             assert (stream._issued & ~stream._received).sum() <= slots
-        if look is not None:
-            look(streams, switch)
+        if on_iteration is not None:
+            on_iteration(streams, switch)
     raise TimeoutError(f"not done after {patience} events, or nothing on its way: {[len(found) for found in results]}")
 
 

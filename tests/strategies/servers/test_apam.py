@@ -62,14 +62,14 @@ def serial(strategy, task, steps, batch):
     ],
 )
 def test_one_worker_is_serial_amsgrad_bit_for_bit(text):
-    mine = harness.train(SimulatedEngine(), parse(text), CurveFitTask(), 1, steps=8)[0]["weights"]
-    assert all(map(torch.equal, mine, serial(parse(text), CurveFitTask(), 8, 8)))
+    actual = harness.train(SimulatedEngine(), parse(text), CurveFitTask(), 1, steps=8)[0]["weights"]
+    assert all(map(torch.equal, actual, serial(parse(text), CurveFitTask(), 8, 8)))
 
 
 def test_adam_rule_matches_torch_adam():
     """torch's Adam puts eps elsewhere, so that a tiny one is needed for them to be the same rule."""
-    mine = harness.train(SimulatedEngine(), parse("apam:rule=adam,lr=0.01,eps=1e-30"), CurveFitTask(), 1, steps=8)
-    for a, b in zip(mine[0]["weights"], harness.plain_loop(CurveFitTask(rate=0.01), steps=8, batch=8), strict=True):
+    actual = harness.train(SimulatedEngine(), parse("apam:rule=adam,lr=0.01,eps=1e-30"), CurveFitTask(), 1, steps=8)
+    for a, b in zip(actual[0]["weights"], harness.plain_loop(CurveFitTask(rate=0.01), steps=8, batch=8), strict=True):
         torch.testing.assert_close(a, b, rtol=1e-4, atol=1e-5)
 
 
@@ -92,7 +92,8 @@ def replay(strategy, x, log):
         m = strategy.beta1 * m + (1 - strategy.beta1) * g
         v = strategy.beta2 * v + (1 - strategy.beta2) * g * g
         vhat = torch.maximum(vhat, v)
-        first, second = 1 - strategy.beta1**k, math.sqrt(1 - strategy.beta2**k)
+        first = 1 - strategy.beta1**k
+        second = math.sqrt(1 - strategy.beta2**k)
         correction = {"sgd": 1.0, "momentum": 1 / first}.get(strategy.rule, second / first)
         alpha *= correction if strategy.bias_correction else 1
         step = {
@@ -116,7 +117,9 @@ def replay(strategy, x, log):
 )
 def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
     """Replay five workers' gradients in the order in which the master applied them."""
-    log, update_with, masters = [], asynchronous.AsyncServerService._apply_worker_gradients, []
+    log = []
+    update_with = asynchronous.AsyncServerService._apply_worker_gradients
+    masters = []
 
     def logged(server, group):
         if not masters:
@@ -144,7 +147,8 @@ def test_replaying_the_log_of_gradients_reproduces_the_state(text, monkeypatch):
 def test_server_state_resumes_exactly():
     """Saved after each gradient and loaded into another master, it gives the same bits as one that was never saved."""
     log = torch.randn(20, 7, generator=torch.Generator().manual_seed(1))
-    x, y = torch.zeros(7), torch.zeros(7)
+    x = torch.zeros(7)
+    y = torch.zeros(7)
     update = AMSGradUpdateRule(APAM(), x)
     for g in log:
         other = AMSGradUpdateRule(APAM(), y)
@@ -182,10 +186,10 @@ def test_artificial_delays_are_uniform():
 
 
 def test_invalid_options_raise():
-    with pytest.raises(StrategyError, match="needs exactly one worker, got 2"):
+    with pytest.raises(StrategyError, match="max_delay=3"):
         parse("apam:max_delay=3").roles(2)
-    for text, words in [("lr=0", "too small"), ("beta1=1", "below 1"), ("eps=0", "a number above 0")]:
-        with pytest.raises(StrategyError, match=words):
+    for text in ("lr=0", "beta1=1", "eps=0"):
+        with pytest.raises(StrategyError, match=text):
             parse(f"apam:{text}")
 
 

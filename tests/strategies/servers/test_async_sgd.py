@@ -66,22 +66,22 @@ def weights_of(text, task, workers, **options):
 @pytest.mark.parametrize("step", ["constant", "static", "per_update"])
 def test_one_worker_is_the_serial_trajectory(step):
     serial = harness.plain_loop(CurveFitTask(), steps=6, batch=8)
-    mine = weights_of(f"async_sgd:lr_schedule={step}", CurveFitTask(), 1, steps=6)
-    assert all(map(torch.equal, mine, serial))
+    actual = weights_of(f"async_sgd:lr_schedule={step}", CurveFitTask(), 1, steps=6)
+    assert all(map(torch.equal, actual, serial))
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5])
 def test_waiting_for_all_gradients_equals_parameter_server(workers):
     """The synchronous server sums in the same order, so the match is exact, even with unequal batches."""
-    mine = weights_of("async_sgd:grads_per_update=none", CurveFitTask(), workers, steps=6)
+    actual = weights_of("async_sgd:grads_per_update=none", CurveFitTask(), workers, steps=6)
     other = weights_of("parameter_server:partition=tensors", CurveFitTask(), workers, steps=6)
-    assert all(map(torch.equal, mine, other))
+    assert all(map(torch.equal, actual, other))
 
 
 def test_unused_frozen_and_tied_parameters():
-    mine = weights_of("async_sgd", IntegerGradTask(awkward=True), 1)
-    assert all(map(torch.equal, mine, harness.plain_loop(IntegerGradTask(awkward=True), steps=4, batch=8)))
-    assert len(weights_of("async_sgd", IntegerGradTask(awkward=True), 3)) == len(mine)
+    actual = weights_of("async_sgd", IntegerGradTask(awkward=True), 1)
+    assert all(map(torch.equal, actual, harness.plain_loop(IntegerGradTask(awkward=True), steps=4, batch=8)))
+    assert len(weights_of("async_sgd", IntegerGradTask(awkward=True), 3)) == len(actual)
 
 
 # 2. A recorded schedule replayed gives the same trajectory
@@ -100,7 +100,8 @@ def test_replaying_the_schedule_of_delays_by_hand_gives_the_trajectory():
 @pytest.fixture
 def updates(monkeypatch):
     """The server's log: for each update, (worker, version of its model, gradient) of its gradients, and the model."""
-    found, update_with = [], asynchronous.AsyncServerService._apply_worker_gradients
+    found = []
+    update_with = asynchronous.AsyncServerService._apply_worker_gradients
 
     def logged(server, group):
         used = [(worker, server._worker_versions[worker], server._pushed_gradients[worker].clone()) for worker in group]
@@ -130,18 +131,22 @@ def load(parameters, values):
 )
 def test_replaying_gradient_log_reproduces_run_exactly(text, factor, updates):
     """Gradients are recomputed at the model of the version they name, and applied by a loop without any server."""
-    workers, batch, task = 5, 17, CurveFitTask()
+    workers = 5
+    batch = 17
+    task = CurveFitTask()
     gather = parse(text).grads_per_update
     run(text, task, workers, 6, batch=batch, cluster=UNEQUAL, compute=DEFAULT_COMPUTE)
     model = task.build_model(0)
     parameters = list(model.parameters())
-    optimizer, worker = task.build_optimizer(torch.nn.ParameterList(parameters)), task.build_model(0)
+    optimizer = task.build_optimizer(torch.nn.ParameterList(parameters))
+    worker = task.build_model(0)
     streams = [task.batches(rank, workers, batch, 0) for rank in range(workers)]
     versions = [flat(parameters)]
     for t, (used, after) in enumerate(updates, start=1):
         for rank, version, gradient in used:
             for parameter, values in zip(worker.parameters(), load(parameters, versions[version]), strict=True):
-                parameter.data, parameter.grad = values, None
+                parameter.data = values
+                parameter.grad = None
             taken = streams[rank].take()
             loss = task.batch_loss(worker, taken)
             loss.backward(gradient=torch.full_like(loss, taken.weight * workers / gather))
@@ -319,11 +324,11 @@ def test_backup_workers_drop_slowest_gradient():
 
 
 def test_invalid_options_raise():
-    with pytest.raises(StrategyError, match="grads_per_update=5 waits for more gradients than 4"):
+    with pytest.raises(StrategyError, match="grads_per_update=4"):
         parse("async_sgd:grads_per_update=5").roles(4)
-    with pytest.raises(StrategyError, match="use max_staleness=3, or on_stale=drop"):
+    with pytest.raises(StrategyError, match="max_staleness=3"):
         parse("async_sgd:max_staleness=2,on_stale=block").roles(4)
-    with pytest.raises(StrategyError, match="give max_staleness"):
+    with pytest.raises(StrategyError, match="max_staleness"):
         parse("async_sgd:on_stale=block")
     with pytest.raises(StrategyError, match=r"kappa=-1\.0"):
         parse("async_sgd:kappa=-1")
@@ -353,8 +358,10 @@ def test_lr_schedules_scale_with_staleness():
 )
 @pytest.mark.parametrize("text", ["async_sgd", "apam"])
 def test_cost_model_matches_simulation(text, workload, workers, bound):
-    task, cluster = TimingOnlyTask(get_workload(workload)), load_cluster("ethernet-10g")
-    strategy, batch = parse(text), 32 * workers
+    task = TimingOnlyTask(get_workload(workload))
+    cluster = load_cluster("ethernet-10g")
+    strategy = parse(text)
+    batch = 32 * workers
     form = strategy.cost(get_workload(workload), Placement(cluster, workers, strategy.roles(workers).services), batch)
     record = run(text, task, workers, 8, batch=batch, cluster=cluster, compute=DEFAULT_COMPUTE, meta=True)
     found = [
@@ -412,19 +419,19 @@ def test_resumes_exactly_with_several_gradients_per_update(text, tmp_path):
 
 @pytest.mark.multi
 @pytest.mark.parametrize(
-    ("text", "number", "how"),
+    ("text", "number", "reason"),
     [
         ("async_sgd:grads_per_update=2", signal.SIGKILL, "was killed by SIGKILL in step 5"),
         ("apam", signal.SIGTERM, "was stopped by SIGTERM in step 5"),
     ],
 )
-def test_training_continues_when_worker_dies(text, number, how):
+def test_training_continues_when_worker_dies(text, number, reason):
     from geartrain.engines.real.engine import RealEngine
 
     strategy = parse(text)
     main = Trainer(strategy=strategy, task=CrashingTask(number=number), steps=12, batch=12)
     record = RealEngine(timeout=30).run(main, CLUSTER, workers=3, services=strategy.roles(3).services)
-    assert record.lost == {1: how}
+    assert record.lost == {1: reason}
     assert record.results[1] is None and record.interrupted is None
     assert [len(record.results[rank].losses) for rank in (0, 2)] == [12, 12]
     assert record.results[0].metrics

@@ -24,17 +24,17 @@ FOUR = (1 / 4,) * 4
 
 def test_one_worker_per_machine_equals_async_sgd():
     task = Quadratic(weights=FOUR)
-    ours, server = (history(text, task, 6) for text in ("dpsgd_hybrid:period=1", "async_sgd:lr_schedule=static"))
-    for mine, other in zip(ours.end, server.end, strict=True):
-        torch.testing.assert_close(mine, other, **EXACT)
+    result, server = (history(text, task, 6) for text in ("dpsgd_hybrid:period=1", "async_sgd:lr_schedule=static"))
+    for actual, other in zip(result.end, server.end, strict=True):
+        torch.testing.assert_close(actual, other, **EXACT)
 
 
 def test_server_has_no_effect_on_one_machine():
     """The period then only determines when workers wait for each other."""
-    often, never = (
+    synced, unsynced = (
         history(f"dpsgd_hybrid:period={n}", Quadratic(weights=FOUR), 6, ONE_NODE, DEFAULT_COMPUTE) for n in (1, 100)
     )
-    torch.testing.assert_close(often.end[0], never.end[0], **EXACT)
+    torch.testing.assert_close(synced.end[0], unsynced.end[0], **EXACT)
 
 
 @dataclass(frozen=True)
@@ -103,14 +103,16 @@ def test_longer_periods_send_less():
 
 @pytest.mark.parametrize(("machines", "period"), [(PAIRS, 4), (ONE_NODE, 1)], ids=["pairs", "one"])
 def test_round_time_matches_cost_model(machines, period):
-    strategy, workload, steps = parse(f"dpsgd_hybrid:period={period}"), get_workload("alexnet"), 2 * period + 1
-    question = RunSpec(workload=workload, cluster=machines, strategy=strategy, ranks=4, batch=512)
-    marks = run_on_meta_tensors(question, steps).logs[0].steps
-    cost = strategy.cost(workload, question.placement(), 512, question.framework_compute_model)
+    strategy = parse(f"dpsgd_hybrid:period={period}")
+    workload = get_workload("alexnet")
+    steps = 2 * period + 1
+    spec = RunSpec(workload=workload, cluster=machines, strategy=strategy, ranks=4, batch=512)
+    marks = run_on_meta_tensors(spec, steps).logs[0].steps
+    cost = strategy.cost(workload, spec.placement(), 512, spec.framework_compute_model)
     assert cost.step_time == pytest.approx((marks[2 * period].begin - marks[period].begin) / period, rel=0.01)
     assert (
         sum(sent.nbytes for sent in cost.sent[:4])
-        == len({*question.placement().nodes[:4]}) * workload.gradient_bytes / period
+        == len({*spec.placement().nodes[:4]}) * workload.gradient_bytes / period
     )
 
 
@@ -121,5 +123,5 @@ def test_real_processes_share_the_memory_of_their_machine():
         real_engine(), StepRunner(parse("dpsgd_hybrid:period=2"), CurveFitTask(), steps=5, batch=8), 4, cluster=PAIRS
     )
     first, *others = (result["weights"] for result in record.results[:4])
-    assert all(torch.equal(mine, other) for weights in others for mine, other in zip(first, weights, strict=True))
+    assert all(torch.equal(actual, other) for weights in others for actual, other in zip(first, weights, strict=True))
     assert not torch.equal(first[0], next(CurveFitTask().build_model(0).parameters()))

@@ -38,12 +38,14 @@ def test_partition_is_complete_and_balanced(numels, racks):
     parts = ServerPartition.from_numels(numels, 4, 3 * racks, "even", 64, True, racks)
     owned = [parts.owned_chunks(server) for server in range(3 * racks)]
     assert sorted(itertools.chain(*owned)) == [part for part, size in enumerate(parts.sizes) if size]
-    load = [sum(parts.sizes[part] for part in some) for some in owned]
+    load = [sum(parts.sizes[part] for part in chunks) for chunks in owned]
     assert sum(load) == sum(numels) and 4 * (max(load) - min(load)) <= 64
     for rack in range(racks):  # each part goes through one server of each rack
-        mine = range(3 * rack, 3 * rack + 3)
-        through = [part for server in mine for part in (*owned[server], *parts.chunks_relayed_between_racks(server))]
-        assert sorted(through) == sorted(itertools.chain(*owned))
+        rack_servers = range(3 * rack, 3 * rack + 3)
+        routed = [
+            part for server in rack_servers for part in (*owned[server], *parts.chunks_relayed_between_racks(server))
+        ]
+        assert sorted(routed) == sorted(itertools.chain(*owned))
 
 
 def test_traffic_of_four_placements_matches_formulas():
@@ -79,24 +81,28 @@ def test_intermediate_chunk_size_is_fastest():
 
 def test_central_server_needs_combined_worker_bandwidth():
     """With it, the server is as fast as one server per worker. With one link, it is W times slower."""
-    fat = {"base": "ethernet-10g", "overrides": {"links": [{"node": 4, "bandwidth": "40 Gbit/s"}]}}
-    central, thin = (step_time(exchange(f"pbox:{EXCHANGED}", cluster)) for cluster in (fat, "ethernet-10g"))
+    fast_server = {"base": "ethernet-10g", "overrides": {"links": [{"node": 4, "bandwidth": "40 Gbit/s"}]}}
+    central, single_link = (
+        step_time(exchange(f"pbox:{EXCHANGED}", cluster)) for cluster in (fast_server, "ethernet-10g")
+    )
     sharded = step_time(exchange("parameter_server:servers=4", "ethernet-10g"))
     assert central == pytest.approx(sharded, rel=0.01)
-    assert thin == pytest.approx(4 * sharded, rel=0.1)  # less the latency, which does not grow
+    assert single_link == pytest.approx(4 * sharded, rel=0.1)  # less the latency, which does not grow
 
 
 @pytest.mark.parametrize("workers", [2, 4, 8])
 def test_inter_rack_traffic_is_independent_of_worker_count(workers):
     """2 (R - 1)/R M leave a rack, however many workers it has; and it is faster for it on a slow core."""
-    wire = {"bandwidth": "10 Gbit/s", "latency": "10 us"}
-    topology = {"kind": "two_level", "link": wire, "nodes_per_switch": 5, "oversubscription": 10.0}
+    link = {"bandwidth": "10 Gbit/s", "latency": "10 us"}
+    topology = {"kind": "two_level", "link": link, "nodes_per_switch": 5, "oversubscription": 10.0}
     cluster = {"base": "ethernet-10g", "topology": topology}
     record = exchange(f"pbox:racks=2,{EXCHANGED}", cluster, workers)
     place = Placement(resolve_cluster(cluster), workers, parse("pbox:racks=2").roles(workers).services)
-    left = [0, 0]
+    inter_rack_bytes = [0, 0]
     for rank, log in enumerate(record.logs):
         rack = place.node(rank) // 5
         sent = [op for op in log.ops if op.kind == "send" and op.nbytes > 4]
-        left[rack] += sum(op.nbytes for op in sent if any(place.node(peer) // 5 != rack for peer in op.peers))
-    assert left == [2 * 4 * MEGABYTE] * 2  # in two steps
+        inter_rack_bytes[rack] += sum(
+            op.nbytes for op in sent if any(place.node(peer) // 5 != rack for peer in op.peers)
+        )
+    assert inter_rack_bytes == [2 * 4 * MEGABYTE] * 2  # in two steps
