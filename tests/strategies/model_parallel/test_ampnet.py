@@ -126,7 +126,7 @@ def test_any_interleaving_gives_autograd_gradients_and_answers_every_message(mak
     loss = task.batch_loss(model, batch)
     loss.backward()
     assert sum(executor.loss.item() for executor in executors) == pytest.approx(loss.item(), rel=1e-5)
-    gradients = {parameter: gradient for node in placement.nodes for parameter, gradient in node.gradients.items()}
+    gradients = {parameter: gradient for node in placement.units for parameter, gradient in node.gradients.items()}
     torch.testing.assert_close([gradients[p] for p in model.parameters()], [p.grad for p in model.parameters()])
 
 

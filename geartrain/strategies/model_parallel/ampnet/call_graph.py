@@ -73,7 +73,8 @@ class _SubmoduleCallTracer(GraphAppendingTracer):
 
     def run_on_fake_tensors(self, call: fx.Node) -> Any:
         """Return the result of a recorded call, computed on fake tensors, which have shapes but no values."""
-        self._fake_mode = self._fake_mode or FakeTensorMode(allow_non_fake_inputs=True)
+        if self._fake_mode is None:
+            self._fake_mode = FakeTensorMode(allow_non_fake_inputs=True)
         self._is_inferring = True
         # Operators that read only real scalars, such as the counter of batch norm, do run in fake mode.
         with (
@@ -84,10 +85,12 @@ class _SubmoduleCallTracer(GraphAppendingTracer):
             torch.no_grad(),
             self._fake_mode,
         ):
+            # A stack instead of recursion, since the chain of a long sequence may exceed the recursion limit.
             pending = [call]
             while pending:
                 current = pending.pop()
-                if missing := [node for node in current.all_input_nodes if node not in self._fake_results]:
+                missing = [node for node in current.all_input_nodes if node not in self._fake_results]
+                if missing:
                     pending += [current, *missing]
                 elif current not in self._fake_results:
                     self._fake_results[current] = run_fx_node(self._model, current, self._fake_results)
@@ -111,12 +114,16 @@ class _SubmoduleCallTracer(GraphAppendingTracer):
 
     def iter(self, obj: Any) -> Iterator[Any]:
         result = self.run_on_fake_tensors(obj.node)
-        return iter(result if isinstance(result, Mapping) else [obj[index] for index in range(len(result))])
+        if isinstance(result, Mapping):
+            return iter(result)  # its keys
+        return iter([obj[index] for index in range(len(result))])
 
     def create_arg(self, a: Any) -> Any:
         if isinstance(a, Tensor) and a.requires_grad:
             raise unsuitable_model_error("it uses a parameter outside the forward of a top-level submodule")
-        return super().create_arg(a) if isinstance(a, fx.Proxy | tuple | list | dict | slice) else a
+        if isinstance(a, fx.Proxy | tuple | list | dict | slice):
+            return super().create_arg(a)
+        return a  # data and other objects stay in the graph as constants
 
 
 def top_level_modules(model: nn.Module, prefix: str = "") -> Iterator[str]:
@@ -145,7 +152,11 @@ def trace_submodule_calls(
         raise
     except (TraceError, TypeError, RuntimeError, ValueError, AttributeError, AssertionError) as error:
         raise unsuitable_model_error(f"torch.fx cannot trace the code between its submodules ({error})") from error
-    loss, num_items = output if isinstance(output, tuple) else (output, batch.num_samples)
+    if isinstance(output, tuple):
+        loss, num_items = output
+    else:
+        loss = output
+        num_items = batch.num_samples
     if not isinstance(loss, fx.Proxy):
         raise unsuitable_model_error("its loss does not come from the forward of a top-level submodule")
     if isinstance(num_items, fx.Proxy):
@@ -176,4 +187,5 @@ def run_fx_node(model: nn.Module, call: fx.Node, inputs: Mapping[fx.Node, Any]) 
         return call.target(*args, **kwargs)
     if call.op == "call_module":
         return model.get_submodule(call.target)(*args, **kwargs)
-    return getattr(args[0], call.target)(*args[1:], **kwargs)
+    target_object, *method_args = args
+    return getattr(target_object, call.target)(*method_args, **kwargs)

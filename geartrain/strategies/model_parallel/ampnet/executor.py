@@ -10,7 +10,7 @@ import heapq
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -25,7 +25,7 @@ from geartrain.strategies.model_parallel.ampnet.call_graph import (
     unsuitable_model_error,
 )
 from geartrain.strategies.model_parallel.ampnet.messages import DataflowMessage, MessageKind
-from geartrain.strategies.model_parallel.ampnet.placement import SubmoduleGroup, SubmodulePlacement
+from geartrain.strategies.model_parallel.ampnet.placement import SubmodulePlacement, UpdateUnit
 
 _CallKey = tuple[int, fx.Node]  # micro-batch and call
 
@@ -39,6 +39,17 @@ class _SavedActivations:
     num_updates: int
 
 
+@dataclass(frozen=True, order=True)
+class _ReadyCall:
+    """A forward or backward call that has all its inputs. The smallest runs first."""
+
+    priority: Any
+    arrival: int
+    kind: int = field(compare=False)
+    microbatch: int = field(compare=False)
+    call: fx.Node = field(compare=False)
+
+
 @dataclass(kw_only=True)
 class DataflowExecutor:
     """One rank's message-driven forward and backward passes over the micro-batches of a step.
@@ -46,12 +57,12 @@ class DataflowExecutor:
     Args:
         graphs: The call graph of each micro-batch, the same on all ranks.
         send: Sends a message to another rank, which passes it to `receive`.
-        on_gradient: Called after a node accumulated a gradient, with whether it was its last of that micro-batch.
+        on_gradient: Called after a unit accumulated a gradient, with whether it was its last of that micro-batch.
         priority: Maps a message kind, micro-batch and ready call to a sort key. Ties go by arrival.
 
     Attributes:
         loss: This rank's contribution to the mean loss of the step.
-        staleness: For each gradient, the number of updates of its node between forward and backward.
+        staleness: For each gradient, the number of updates of its unit between forward and backward.
         saved, peak_saved: The calls that await backward, and their largest number.
     """
 
@@ -61,7 +72,7 @@ class DataflowExecutor:
     device: torch.device
     max_in_flight: int
     send: Callable[[int, DataflowMessage], None]
-    on_gradient: Callable[[SubmoduleGroup, bool], None]
+    on_gradient: Callable[[UpdateUnit, bool], None]
     priority: Callable[[int, int, fx.Node], Any]
 
     def __post_init__(self) -> None:
@@ -70,17 +81,23 @@ class DataflowExecutor:
         self.saved: dict[_CallKey, _SavedActivations] = {}
         self.peak_saved = 0
         self._received: dict[_CallKey, dict[fx.Node, Any]] = defaultdict(dict)
-        self._ready: list[tuple[Any, int, int, _CallKey]] = []
+        self._ready: list[_ReadyCall] = []  # a heap
         self._arrival_order = itertools.count()
         self._num_items = sum(graph.num_items for graph in self.graphs)
+
+        # For each micro-batch: the rank of each call, this rank's outstanding backward calls by unit, and the number
+        # of ranks that have not reported it finished.
         self._ranks = [self.placement.rank_by_fx_node(graph, index) for index, graph in enumerate(self.graphs)]
-        self._calls_left = [
-            Counter(map(self.placement.submodule_group_of, self._fx_nodes_on_this_rank(i)))
-            for i in range(len(self.graphs))
-        ]
+        self._calls_left: list[Counter[UpdateUnit | None]] = []
+        for microbatch in range(len(self.graphs)):
+            calls = self._fx_nodes_on_this_rank(microbatch)
+            self._calls_left.append(Counter(self.placement.unit_of(call) for call in calls))
         self._ranks_left = [len(set(ranks.values())) for ranks in self._ranks]
+
         # Ranks with calls that read only the data start the micro-batches, so they must learn when one finishes.
-        self._entry_ranks = {rank for ranks in self._ranks for call, rank in ranks.items() if not call.all_input_nodes}
+        self._entry_ranks: set[int] = set()
+        for ranks in self._ranks:
+            self._entry_ranks.update(rank for call, rank in ranks.items() if not call.all_input_nodes)
         self._unstarted = iter(range(len(self.graphs)))
         self._start_microbatches(self.max_in_flight)
 
@@ -101,8 +118,11 @@ class DataflowExecutor:
         count = 0
         for microbatch, ranks in enumerate(self._ranks):
             for call in self._fx_nodes_on_this_rank(microbatch):
-                count += sum(ranks[neighbor] != self.rank for neighbor in (*call.all_input_nodes, *call.users))
-            if self.rank in self._entry_ranks:
+                # Each producer sends an activation, and each consumer a gradient.
+                for neighbor in (*call.all_input_nodes, *call.users):
+                    if ranks[neighbor] != self.rank:
+                        count += 1
+            if self.rank in self._entry_ranks:  # each other rank reports that it has finished
                 count += len(set(ranks.values()) - {self.rank})
         return count
 
@@ -117,14 +137,18 @@ class DataflowExecutor:
         call = calls[message.target]
         received = self._received[message.microbatch, call]
         received[calls[message.source]] = message.payload
-        if len(received) == len(call.all_input_nodes if message.kind == MessageKind.FORWARD else call.users):
+        senders = call.all_input_nodes if message.kind == MessageKind.FORWARD else call.users
+        if len(received) == len(senders):
             self._enqueue_ready_node(message.kind, message.microbatch, call)
 
     def run_next_ready_node(self) -> None:
         """Run the highest-priority forward or backward call whose inputs have all arrived."""
-        _, _, kind, key = heapq.heappop(self._ready)
-        run = self._forward if kind == MessageKind.FORWARD else self._backward
-        run(*key, self._received.pop(key, {}))
+        ready = heapq.heappop(self._ready)
+        received = self._received.pop((ready.microbatch, ready.call), {})
+        if ready.kind == MessageKind.FORWARD:
+            self._forward(ready.microbatch, ready.call, received)
+        else:
+            self._backward(ready.microbatch, ready.call, received)
 
     def _fx_nodes_on_this_rank(self, microbatch: int) -> list[fx.Node]:
         return [call for call, rank in self._ranks[microbatch].items() if rank == self.rank]
@@ -136,9 +160,8 @@ class DataflowExecutor:
                     self._enqueue_ready_node(MessageKind.FORWARD, microbatch, call)
 
     def _enqueue_ready_node(self, kind: int, microbatch: int, call: fx.Node) -> None:
-        heapq.heappush(
-            self._ready, (self.priority(kind, microbatch, call), next(self._arrival_order), kind, (microbatch, call))
-        )
+        priority = self.priority(kind, microbatch, call)
+        heapq.heappush(self._ready, _ReadyCall(priority, next(self._arrival_order), kind, microbatch, call))
 
     def _route_message(self, rank: int, message: DataflowMessage) -> None:
         if rank == self.rank:
@@ -153,6 +176,7 @@ class DataflowExecutor:
         self._route_message(self._ranks[microbatch][target], message)
 
     def _forward(self, microbatch: int, call: fx.Node, received: dict[fx.Node, Any]) -> None:
+        # Each call gets an autograd graph of its own, even if its producer ran on this rank.
         leaves = map_tensors(received, lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad))
         with uncharged():  # autograd forbids in-place operators, like ReLU(inplace=True), on leaves
             inputs = map_tensors(leaves, Tensor.clone)
@@ -164,16 +188,16 @@ class DataflowExecutor:
         ):
             output = run_fx_node(self.placement.model, call, inputs)
         _reject_shared_input_mutation(call, inputs, self.graphs[microbatch].loss)
-        node = self.placement.submodule_group_of(call)
+        unit = self.placement.unit_of(call)
         self.saved[microbatch, call] = _SavedActivations(
             inputs={producer: list(tensors_in(value)) for producer, value in leaves.items()},
             outputs=list(tensors_in(output)),
-            num_updates=node.num_updates if node else 0,
+            num_updates=unit.num_updates if unit else 0,
         )
         self.peak_saved = max(self.peak_saved, len(self.saved))
         for consumer in call.users:
             self._send_to_adjacent_node(MessageKind.FORWARD, microbatch, call, consumer, output)
-        if not call.users:
+        if not call.users:  # the loss, or an unused result: no gradient will arrive
             self._enqueue_ready_node(MessageKind.BACKWARD, microbatch, call)
 
     def _backward(self, microbatch: int, call: fx.Node, received: dict[fx.Node, Any]) -> None:
@@ -181,22 +205,24 @@ class DataflowExecutor:
         graph = self.graphs[microbatch]
         replies = [received[consumer] for consumer in call.users]
         if call is graph.loss:
+            # The step's loss is the mean over the items of all micro-batches.
             weight = graph.num_items / self._num_items
             self.loss.add_(saved.outputs[0].detach().reshape(()), alpha=weight)
             replies.append([torch.full_like(saved.outputs[0], weight)])
-        node = self.placement.submodule_group_of(call)
-        parameters = list(node.modules.parameters()) if node else []
+        unit = self.placement.unit_of(call)
+        parameters = list(unit.modules.parameters()) if unit else []
         gradients = _backpropagate(saved.outputs, replies, [*tensors_in(saved.inputs), *parameters])
         for producer, inputs in saved.inputs.items():
-            self._send_to_adjacent_node(
-                MessageKind.BACKWARD, microbatch, call, producer, list(map(gradients.get, inputs))
-            )
+            # A producer waits for an answer from every consumer, so a missing gradient is sent as None.
+            input_gradients = [gradients.get(tensor) for tensor in inputs]
+            self._send_to_adjacent_node(MessageKind.BACKWARD, microbatch, call, producer, input_gradients)
+
         calls_left = self._calls_left[microbatch]
-        calls_left[node] -= 1
-        if node:
-            _accumulate_gradients(node, {p: gradients[p] for p in parameters if p in gradients})
-            self.staleness.append(node.num_updates - saved.num_updates)
-            self.on_gradient(node, not calls_left[node])
+        calls_left[unit] -= 1
+        if unit:
+            _accumulate_gradients(unit, {p: gradients[p] for p in parameters if p in gradients})
+            self.staleness.append(unit.num_updates - saved.num_updates)
+            self.on_gradient(unit, calls_left[unit] == 0)
         if not calls_left.total():
             for rank in sorted(self._entry_ranks):
                 self._route_message(rank, DataflowMessage(MessageKind.FINISHED, microbatch))
@@ -206,24 +232,29 @@ def _backpropagate(
     outputs: Sequence[Tensor], replies: Sequence[Sequence[Tensor | None]], inputs: Sequence[Tensor]
 ) -> dict[Tensor, Tensor]:
     """Backpropagate the output gradients received from all consumers, and return the summed gradients of `inputs`."""
-    pairs: list[tuple[Tensor, Any]] = [pair for reply in replies for pair in zip(outputs, reply, strict=True)]
-    pairs = [(output, gradient) for output, gradient in pairs if gradient is not None and output.requires_grad]
+    roots = []
+    root_gradients = []
+    for reply in replies:
+        for output, gradient in zip(outputs, reply, strict=True):
+            if gradient is not None and output.requires_grad:
+                roots.append(output)
+                root_gradients.append(gradient)
     inputs = [tensor for tensor in inputs if tensor.requires_grad]
-    if not pairs or not inputs:
+    if not roots or not inputs:
         return {}
-    roots, root_gradients = zip(*pairs, strict=True)
     gradients = torch.autograd.grad(roots, inputs, root_gradients, allow_unused=True)
     return {tensor: gradient for tensor, gradient in zip(inputs, gradients, strict=True) if gradient is not None}
 
 
-def _accumulate_gradients(node: SubmoduleGroup, gradients: dict[nn.Parameter, Tensor]) -> None:
-    node.num_gradients += 1
+def _accumulate_gradients(unit: UpdateUnit, gradients: dict[nn.Parameter, Tensor]) -> None:
+    unit.num_gradients += 1
+    num_replicas = len(unit.ranks)
     for parameter, gradient in gradients.items():
         # Averaging the replicas divides their updates by their number. The product is also a copy that is safe to clip.
-        if parameter in node.gradients:
-            node.gradients[parameter].add_(gradient, alpha=len(node.ranks))
+        if parameter in unit.gradients:
+            unit.gradients[parameter].add_(gradient, alpha=num_replicas)
         else:
-            node.gradients[parameter] = gradient * len(node.ranks)
+            unit.gradients[parameter] = gradient * num_replicas
 
 
 def _reject_shared_input_mutation(call: fx.Node, inputs: dict[fx.Node, Any], loss: fx.Node) -> None:

@@ -26,21 +26,28 @@ def verify_gradients_match_autograd(task: Task, num_workers: int, replicas: int)
     batch = task.example_batch(NUM_EXAMPLE_SAMPLES)
     with fork_rng(0), preserved_buffers(model):
         trace_submodule_calls(task, model, placement.module_names, batch.map(torch.clone))  # also check training mode
-    if not placement.nodes:
+    if not placement.units:
         raise unsuitable_model_error("none of its submodules has parameters")
     placement.assign_to_ranks(num_workers, replicas, _CPU)
     model.eval()  # ranks draw dropout masks in another order
     with fork_rng(0), preserved_buffers(model):
         graph = trace_submodule_calls(task, model, placement.module_names, batch.map(torch.clone))
-        _run_all_ranks_in_process(placement, [graph] if graph.num_items else [], num_workers)
+        graphs = [graph] if graph.num_items else []
+        _run_all_ranks_in_process(placement, graphs, num_workers)
     with fork_rng(0):
         task.compute_loss(model, batch).mean.backward()
-    actual = {p: gradient / len(node.ranks) for node in placement.nodes for p, gradient in node.gradients.items()}
+
+    actual = {}
+    for unit in placement.units:
+        for parameter, gradient in unit.gradients.items():
+            actual[parameter] = gradient / len(unit.ranks)  # the executor multiplied it by the number of replicas
     expected = {name: p.grad.to_dense() for name, p in model.named_parameters() if p.grad is not None}
     total_norm = torch.nn.utils.get_total_norm(expected.values())
     for name, gradient in expected.items():
-        tolerance = 0.05 if task.autocast or gradient.itemsize < 4 else 1e-4
-        if (gradient - actual.get(model.get_parameter(name), 0)).norm() > tolerance * total_norm:
+        is_low_precision = task.autocast is not None or gradient.itemsize < 4
+        tolerance = 0.05 if is_low_precision else 1e-4
+        error = gradient - actual.get(model.get_parameter(name), 0)
+        if error.norm() > tolerance * total_norm:
             raise unsuitable_model_error(
                 f"the gradient of {name} is wrong when its submodules share only their arguments and results"
             )
@@ -55,18 +62,21 @@ def _run_all_ranks_in_process(
         serialize_nested_tensors(message.payload, [])  # raises if it cannot be sent
         executors[rank].receive(message)
 
-    executors = [
-        DataflowExecutor(
+    executors: list[DataflowExecutor] = []
+    for rank in range(num_workers):
+        executor = DataflowExecutor(
             placement=placement,
             graphs=graphs,
             rank=rank,
             device=_CPU,
             max_in_flight=1,
             send=send,
-            on_gradient=lambda node, is_last: None,
+            on_gradient=lambda unit, is_last: None,
             priority=lambda kind, microbatch, call: call.meta["index"],
         )
-        for rank in range(num_workers)
-    ]
-    while ready := [executor for executor in executors if executor.has_runnable_node]:
+        executors.append(executor)
+    while True:
+        ready = [executor for executor in executors if executor.has_runnable_node]
+        if not ready:
+            return
         ready[0].run_next_ready_node()

@@ -48,9 +48,11 @@ def serialize_nested_tensors(value: Any, tensor_bytes: list[Tensor]) -> Any:
         tensor_bytes.append(flat.view(torch.uint8))
         return ["tensor", str(value.dtype).removeprefix("torch."), value.requires_grad, *value.shape]
     if type(value) in _SEQUENCE_TYPES.values():
-        return [type(value).__name__, *(serialize_nested_tensors(item, tensor_bytes) for item in value)]
+        items = [serialize_nested_tensors(item, tensor_bytes) for item in value]
+        return [type(value).__name__, *items]
     if type(value) is dict:
-        return ["dict", *(serialize_nested_tensors(item, tensor_bytes) for item in value.items())]
+        items = [serialize_nested_tensors(item, tensor_bytes) for item in value.items()]
+        return ["dict", *items]
     raise unsuitable_model_error(f"a {type(value).__name__} would cross ranks; pass dense tensors, tuples or dicts")
 
 
@@ -65,14 +67,20 @@ class _NestedTensorDeserializer:
         if not isinstance(description, list):
             return description
         type_name, *items = description
-        if type_name != "tensor":
-            return _SEQUENCE_TYPES.get(type_name, dict)([self.decode(item) for item in items])
-        dtype_name, requires_grad, *shape = items
-        dtype = getattr(torch, dtype_name)
+        if type_name == "tensor":
+            dtype_name, requires_grad, *shape = items
+            return self._read_tensor(getattr(torch, dtype_name), shape).requires_grad_(requires_grad)
+        values = [self.decode(item) for item in items]
+        if type_name == "dict":
+            return dict(values)
+        return _SEQUENCE_TYPES[type_name](values)
+
+    def _read_tensor(self, dtype: torch.dtype, shape: list[int]) -> Tensor:
         size = math.prod(shape) * dtype.itemsize
         data = self._unread[:size]
         self._unread = self._unread[size:]
-        return data.to(self._device, copy=True).view(dtype).view(shape).requires_grad_(requires_grad)
+        # The slice may start at any byte, and a view as a wider dtype needs the alignment of a fresh copy.
+        return data.to(self._device, copy=True).view(dtype).view(shape)
 
 
 class MessageTransport:
@@ -80,6 +88,7 @@ class MessageTransport:
 
     def __init__(self, ctx: Context) -> None:
         self._ctx = ctx
+        # A group of its own keeps the background receives apart from the collectives of the main thread.
         self._group = ctx.group(range(ctx.num_workers)) or ctx.workers
         self._sends: list[dist.Work] = []
         self._expected_counts = ctx.queue()
@@ -91,9 +100,12 @@ class MessageTransport:
     def send(self, rank: int, message: DataflowMessage) -> None:
         """Start sending a header with the message's size, and then the message."""
         tensor_bytes: list[Tensor] = []
-        text = json.dumps(serialize_nested_tensors(tuple(message), tensor_bytes), separators=(",", ":"))
-        body = torch.cat([torch.frombuffer(bytearray(text, "ascii"), dtype=torch.uint8), *tensor_bytes])
-        self._sends += post_send(torch.tensor([len(text), len(body)]), rank, self._group, _HEADER_TAG)
+        description = serialize_nested_tensors(tuple(message), tensor_bytes)
+        text = json.dumps(description, separators=(",", ":"))
+        text_bytes = torch.frombuffer(bytearray(text, "ascii"), dtype=torch.uint8)
+        body = torch.cat([text_bytes, *tensor_bytes])
+        header = torch.tensor([len(text), len(body)])
+        self._sends += post_send(header, rank, self._group, _HEADER_TAG)
         self._sends += post_send(body, rank, self._group, _BODY_TAG)
 
     def wait_for_sends(self) -> None:
@@ -119,4 +131,5 @@ class MessageTransport:
         body = torch.empty(body_size, dtype=torch.uint8)
         dist.recv(body, group=self._group, group_src=source, tag=_BODY_TAG)
         description = json.loads(bytes(body[:text_size].tolist()))
-        return DataflowMessage(*_NestedTensorDeserializer(body[text_size:], self._ctx.device).decode(description))
+        deserializer = _NestedTensorDeserializer(body[text_size:], self._ctx.device)
+        return DataflowMessage(*deserializer.decode(description))

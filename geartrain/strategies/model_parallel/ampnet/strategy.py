@@ -69,7 +69,7 @@ class AMPNet(AMPNetOptions, Strategy):
         return Roles()
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        return 0, 1
+        return 0, 1  # every rank needs the whole batch to trace the routes
 
     @property
     def optimizer_split_granularity(self) -> OptimizerScope:

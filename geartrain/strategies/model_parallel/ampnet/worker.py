@@ -17,7 +17,7 @@ from geartrain.strategies.model_parallel.ampnet.call_graph import (
 )
 from geartrain.strategies.model_parallel.ampnet.executor import DataflowExecutor
 from geartrain.strategies.model_parallel.ampnet.messages import MessageKind, MessageTransport
-from geartrain.strategies.model_parallel.ampnet.placement import SubmoduleGroup, SubmodulePlacement
+from geartrain.strategies.model_parallel.ampnet.placement import SubmodulePlacement, UpdateUnit
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.strategy_api import Batch, Batches, Context, Count, StepResult, Task, Worker
 from geartrain.training.task.batch import shard_range
@@ -46,7 +46,10 @@ class AMPNetWorker(Worker):
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._placement = SubmodulePlacement(task, self.model)
         self._placement.assign_to_ranks(ctx.num_workers, options.replicas, ctx.device)
-        self._replica_groups = {node: ctx.group(node.ranks) for node in self._placement.nodes if len(node.ranks) > 1}
+        self._replica_groups = {}
+        for unit in self._placement.units:
+            if len(unit.ranks) > 1:
+                self._replica_groups[unit] = ctx.group(unit.ranks)
         self._optimizer = OptimizerStep(task, self.model)
         self._transport = MessageTransport(ctx)
         self.notes = (self._placement.describe(ctx.num_workers),)
@@ -57,29 +60,32 @@ class AMPNetWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx
-        nodes = self._placement.nodes
+        units = self._placement.units
         batch = batches.take().to(ctx.device)
-        for node in nodes:
-            node.num_updates = 0
-        executor = self._run_forward_and_backward(self._trace_microbatches(batch))
-        for node in nodes:
-            self._step_submodule_optimizer(node)
+        for unit in units:
+            unit.num_updates = 0
+        graphs = self._trace_microbatches(batch)
+        executor = self._run_forward_and_backward(graphs)
+        for unit in units:  # apply the gradients that are left over
+            self._step_submodule_optimizer(unit)
         self._optimizer.advance_lr_schedule()
         self._average_replicas()
         dist.all_reduce(executor.loss, group=ctx.workers)  # also keeps the messages of different steps apart
+        staleness = fmean(executor.staleness) if executor.staleness else None
         return StepResult(
             loss=executor.loss.item(),
+            # Every rank loads the whole batch. Each reports a share of it, so that the shares add up.
             samples=len(shard_range(batch.num_samples, ctx.num_workers, ctx.rank)),
-            updates=max(node.num_updates for node in nodes),
-            staleness=fmean(executor.staleness) if executor.staleness else None,
+            updates=max(unit.num_updates for unit in units),
+            staleness=staleness,
             values={"max_staleness": max(executor.staleness, default=0), "peak_saved_calls": executor.peak_saved},
         )
 
     def _trace_microbatches(self, batch: Batch) -> list[SubmoduleCallGraph]:
         microbatches = batch.split(min(self._options.num_microbatches, batch.num_samples))
-        graphs = [
-            trace_submodule_calls(self._task, self.model, self._placement.module_names, part) for part in microbatches
-        ]
+        graphs = []
+        for microbatch in microbatches:
+            graphs.append(trace_submodule_calls(self._task, self.model, self._placement.module_names, microbatch))
         # All ranks traced with the same random numbers, but their dropout masks must be independent.
         seed_rng(draw_seed() + self._ctx.rank)
         return [graph for graph in graphs if graph.num_items]
@@ -99,6 +105,7 @@ class AMPNetWorker(Worker):
         self._transport.start_receiving(executor.count_incoming_messages())
         inbox = self._transport.inbox
         while not executor.has_finished_step:
+            # Arrived messages come first, since they may make a call of higher priority ready.
             if not executor.has_runnable_node or inbox.ready():
                 executor.receive(inbox.get())
             else:
@@ -107,19 +114,25 @@ class AMPNetWorker(Worker):
         return executor
 
     def _scheduling_priority(self, kind: int, microbatch: int, call: torch.fx.Node) -> tuple[int, ...]:
+        if not self._options.backward_first:
+            return ()
         # By arrival alone, a rank would run one call for all micro-batches before it passes any of them on.
-        return (kind == MessageKind.FORWARD, microbatch) if self._options.backward_first else ()
+        pass_order = 1 if kind == MessageKind.FORWARD else 0
+        return (pass_order, microbatch)
 
-    def _step_optimizer_if_due(self, node: SubmoduleGroup, finished_microbatch: bool) -> None:
-        threshold = self._options.grads_per_update
-        is_due = finished_microbatch if threshold is None else node.num_gradients >= threshold
+    def _step_optimizer_if_due(self, unit: UpdateUnit, finished_microbatch: bool) -> None:
+        if self._options.grads_per_update is None:
+            is_due = finished_microbatch
+        else:
+            is_due = unit.num_gradients >= self._options.grads_per_update
         if is_due:
-            self._step_submodule_optimizer(node)
+            self._step_submodule_optimizer(unit)
 
-    def _step_submodule_optimizer(self, node: SubmoduleGroup) -> None:
-        gradients = node.gradients
-        node.gradients = {}
-        node.num_gradients = 0
+    def _step_submodule_optimizer(self, unit: UpdateUnit) -> None:
+        """Update one unit. The optimizer holds the whole model, but it skips the parameters without a gradient."""
+        gradients = unit.gradients
+        unit.gradients = {}
+        unit.num_gradients = 0
         if not gradients:
             return
         for parameter, gradient in gradients.items():
@@ -127,30 +140,38 @@ class AMPNetWorker(Worker):
         self._optimizer.clip()
         self._optimizer.update()
         self._optimizer.zero_grad()
-        node.num_updates += 1
+        unit.num_updates += 1
 
     @torch.no_grad()
     def _average_replicas(self) -> None:
-        for node, group in self._replica_groups.items():
-            for tensor in node.parameters_and_buffers() if group else ():
-                if not tensor.is_floating_point():
+        for unit, group in self._replica_groups.items():
+            if not group:  # this rank holds no replica of the unit
+                continue
+            for tensor in unit.parameters_and_buffers():
+                is_frozen = isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
+                if not tensor.is_floating_point():  # such as the counter of batch norm
                     dist.broadcast(tensor, group=group, group_src=0)
-                elif tensor.requires_grad or not isinstance(tensor, torch.nn.Parameter):
+                elif not is_frozen:
                     dist.all_reduce(tensor, group=group)
-                    tensor /= len(node.ranks)
+                    tensor /= len(unit.ranks)
 
     def gather_full_model(self) -> None:
-        for node in self._placement.nodes:
-            for tensor in node.parameters_and_buffers():
-                dist.broadcast(tensor.detach(), group=self._ctx.workers, group_src=node.ranks[0])
+        for unit in self._placement.units:
+            for tensor in unit.parameters_and_buffers():
+                dist.broadcast(tensor.detach(), group=self._ctx.workers, group_src=unit.ranks[0])
 
     def model_state_dict(self) -> dict[str, Any]:
-        remote_nodes = [node for node in self._placement.nodes if self._ctx.rank not in node.ranks]
-        remote_ids = {id(tensor) for node in remote_nodes for tensor in node.parameters_and_buffers()}
+        # This rank's copies of the other ranks' submodules are out of date, so they are left out.
+        remote_ids: set[int] = set()
+        for unit in self._placement.units:
+            if self._ctx.rank not in unit.ranks:
+                remote_ids.update(id(tensor) for tensor in unit.parameters_and_buffers())
         live_values = self.model.state_dict(keep_vars=True)
-        return {
-            name: value for name, value in self.model.state_dict().items() if id(live_values[name]) not in remote_ids
-        }
+        state = {}
+        for name, value in self.model.state_dict().items():
+            if id(live_values[name]) not in remote_ids:
+                state[name] = value
+        return state
 
     def state_dict(self) -> dict[str, Any]:
         return {"model": self.model_state_dict(), "node_optimizer": self._optimizer.state_dict()}

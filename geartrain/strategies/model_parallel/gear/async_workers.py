@@ -98,6 +98,7 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
         self._max_in_flight = max_in_flight
         self._optimizer = self._optimizers[ctx.rank]
         self._peer = 1 - ctx.rank
+        # Each direction has its own group for headers, so that a pending receive never blocks a send.
         groups_by_sender = [ctx.group(range(2)) or ctx.workers for _ in range(2)]
         self._send_group = groups_by_sender[ctx.rank]
         header = torch.empty(len(_MessageHeader._fields), dtype=torch.int64, device=ctx.device)
@@ -107,10 +108,12 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
         self._replay_buffer: deque[tuple[PipelineStepExecutor, int]] = deque(maxlen=max_in_flight)
         self._inbox: list[_MessageHeader] = []
         self._statistics = _StepStatistics(0)
-        self._num_trained = self._newest_version = 0
+        self._num_trained = 0  # position within a global batch, counting replayed micro-batches too
+        self._newest_version = 0
 
     def _send_header(self, header: _MessageHeader) -> None:
         self._header_sends += post_send(torch.tensor(header, device=self._ctx.device), self._peer, self._send_group)
+        # A send to the peer may be answered late, but the oldest beyond `max_in_flight` has been received.
         if len(self._header_sends) > self._max_in_flight:
             self._header_sends.popleft().wait()
 
@@ -146,12 +149,17 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
     def state_dict(self) -> dict[str, Any]:
         self.pause()
         self._replay_buffer.clear()  # it is not saved, and this run must continue like a resumed one
-        counters = (self._num_trained, self._newest_version)
-        return {**super().state_dict(), "counters": counters, "replay_rng": self._ctx.rng("replay").get_state()}
+        return {
+            **super().state_dict(),
+            "num_trained": self._num_trained,
+            "newest_version": self._newest_version,
+            "replay_rng": self._ctx.rng("replay").get_state(),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
-        self._num_trained, self._newest_version = state["counters"]
+        self._num_trained = state["num_trained"]
+        self._newest_version = state["newest_version"]
         self._ctx.rng("replay").set_state(state["replay_rng"])
 
 
@@ -159,7 +167,7 @@ class AsyncFirstStageWorker(AsyncPipelineStageWorker):
     """Trains the first model chunk: sends activations, and applies the gradients as they come back."""
 
     def step(self, batches: Batches) -> StepResult:
-        if not self._statistics.diverged:
+        if not self._statistics.diverged:  # a nonfinite loss that `pause` received has yet to be reported
             self._statistics = _StepStatistics(self._num_updates)
         step = self._begin_step(batches, self._schedule.num_microbatches)
         for microbatch in range(len(step.microbatches)):
@@ -178,14 +186,17 @@ class AsyncFirstStageWorker(AsyncPipelineStageWorker):
 
     def _process_returned_gradients(self, max_unanswered: int) -> None:
         """Apply the gradients that have arrived, and wait for more while too many micro-batches are in flight."""
-        while not self._statistics.diverged and (len(self._unfinished) > max_unanswered or self._headers.ready()):
+        while not self._statistics.diverged:
+            must_wait = len(self._unfinished) > max_unanswered
+            if not must_wait and not self._headers.ready():
+                break
             self._backward_or_discard_microbatch(self._receive_header())
 
     def _backward_or_discard_microbatch(self, header: _MessageHeader) -> None:
         step = self._unfinished[header.key]
         microbatch = header.microbatch
         if header.discarded:
-            with self._optimizer.use_stashed_weights(header.key):
+            with self._optimizer.use_stashed_weights(header.key):  # only to release them
                 step.skip_microbatch(0, microbatch)
             self._statistics.discarded += 1
         else:
@@ -205,8 +216,11 @@ class AsyncLastStageWorker(AsyncPipelineStageWorker):
         self._statistics = _StepStatistics(self._num_updates)
         if not self._unfinished:
             self._load_batch(batches)
-        for _ in next(iter(self._unfinished.values())).microbatches:
+        # A step handles as many micro-batches as a batch has, though they may belong to later batches.
+        oldest_batch = next(iter(self._unfinished.values()))
+        for _ in range(len(oldest_batch.microbatches)):
             header = self._wait_for_newest_activations()
+            # The first stage may be ahead, and this stage needs the labels of its batch.
             while header.batch_number > self._num_batches:
                 self._load_batch(batches)
             self._train_or_discard_if_stale(header)
@@ -217,9 +231,11 @@ class AsyncLastStageWorker(AsyncPipelineStageWorker):
 
     def _load_batch(self, batches: Batches) -> None:
         step = self._begin_step(batches, self._schedule.num_microbatches)
-        self._unfinished |= {(self._num_batches, microbatch): step for microbatch in range(len(step.microbatches))}
+        for microbatch in range(len(step.microbatches)):
+            self._unfinished[self._num_batches, microbatch] = step
 
     def _wait_for_newest_activations(self) -> _MessageHeader:
+        """Replay stored activations while nothing has arrived, and then return the header that arrived last."""
         for _ in range(self._schedule.replay):
             if self._inbox or self._headers.ready() or not self._may_retrain_on_cached_activations():
                 break
@@ -231,15 +247,18 @@ class AsyncLastStageWorker(AsyncPipelineStageWorker):
 
     def _may_retrain_on_cached_activations(self) -> bool:
         """Return whether this pipeline stage may retrain on stored activations, within twice its target update rate."""
+        if not self._replay_buffer:
+            return False
+        # (updates + 1) / the first stage's updates <= 2 * last_speed / first_speed, without dividing by zero
         first_speed, last_speed = self._schedule.speeds
-        within_ratio = (self._num_updates + 1) * first_speed <= 2 * last_speed * max(1, self._newest_version)
-        return within_ratio and bool(self._replay_buffer)
+        return (self._num_updates + 1) * first_speed <= 2 * last_speed * max(1, self._newest_version)
 
     def _retrain_on_random_cached_microbatch(self) -> None:
         generator = self._ctx.rng("replay")
         index = torch.randint(len(self._replay_buffer), (), generator=generator, device=generator.device)
         step, microbatch = self._replay_buffer[int(index)]
-        self._step_optimizer_if_due(step, microbatch, step.rerun_last_chunk(microbatch))
+        sums = step.rerun_last_chunk(microbatch)
+        self._step_optimizer_if_due(step, microbatch, sums)
         self._statistics.replays += 1
 
     def _train_or_discard_if_stale(self, header: _MessageHeader) -> None:

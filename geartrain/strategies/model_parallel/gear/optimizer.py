@@ -37,7 +37,8 @@ class MultiratePipelineOptimizer:
         self._stashed_weights: dict[Hashable, list[Tensor]] = {}
         self._sums = LossSums()
         self._batch_size = 1
-        self.num_updates = self.num_samples = 0
+        self.num_updates = 0
+        self.num_samples = 0
         self.overflowed = False
 
     def count_accumulated_microbatch(self, step: PipelineStepExecutor, microbatch: int, sums: LossSums) -> None:
@@ -50,7 +51,8 @@ class MultiratePipelineOptimizer:
         """All-reduce, average, clip and apply the accumulated gradients. Return their loss over all replicas."""
         sums = self._replicas.all_reduce_gradients(self._sums)
         if self.parameters:
-            self._apply_gradients(sums.gradient_divisor(self.num_samples / self._batch_size), loss_scale)
+            batch_fraction = self.num_samples / self._batch_size
+            self._apply_gradients(sums.gradient_divisor(batch_fraction), loss_scale)
         self._sums = LossSums()
         self.num_samples = 0
         return sums
@@ -60,8 +62,10 @@ class MultiratePipelineOptimizer:
         if optimizer.scaler:
             optimizer.scaler.scale = loss_scale  # all gears share one scale, which changes only between steps
         optimizer.normalize_gradients(divisor)
-        self.overflowed |= bool(optimizer.scaler and optimizer.scaler.overflowed)
-        if self._stashed_weights:  # leave the old storage to the micro-batches in flight
+        if optimizer.scaler and optimizer.scaler.overflowed:
+            self.overflowed = True
+        if self._stashed_weights:
+            # The optimizer updates in place, so it gets a copy, and the micro-batches in flight keep the old storage.
             self._set_weights([parameter.data.clone() for parameter in self.parameters])
         optimizer.clip()
         optimizer.update()
@@ -104,14 +108,18 @@ class MultiratePipelineOptimizer:
     def state_dict(self) -> dict[str, Any]:
         return {
             "optimizer": self._optimizer.state_dict(),
-            "counters": (self.num_updates, self.num_samples, self._batch_size),
+            "num_updates": self.num_updates,
+            "num_samples": self.num_samples,
+            "batch_size": self._batch_size,
             "loss_sums": astuple(self._sums),
             "gradients": [parameter.grad for parameter in self.parameters],
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._optimizer.load_state_dict(state["optimizer"])
-        self.num_updates, self.num_samples, self._batch_size = state["counters"]
+        self.num_updates = state["num_updates"]
+        self.num_samples = state["num_samples"]
+        self._batch_size = state["batch_size"]
         self._sums = LossSums(*state["loss_sums"])
         for parameter, gradient in zip(self.parameters, state["gradients"], strict=True):
             parameter.grad = None if gradient is None else gradient.to(parameter.device)

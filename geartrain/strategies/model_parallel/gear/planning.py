@@ -45,14 +45,19 @@ def list_model_splits(workload: Workload, num_gears: int) -> list[tuple[range, .
 def list_rank_assignments(num_workers: int, num_gears: int) -> list[tuple[Ranks, ...]]:
     """Return candidate assignments of consecutive ranks to pipeline stages, with at least one rank each."""
     partitions = _list_contiguous_splits(num_workers, range(1, num_workers), num_gears, _MAX_WORKER_SPLITS)
-    return [tuple(map(tuple, partition)) for partition in partitions]
+    assignments = []
+    for partition in partitions:
+        assignments.append(tuple(tuple(ranks) for ranks in partition))
+    return assignments
 
 
 def list_stage_update_rates(ranks: Sequence[Ranks], batch: int) -> list[tuple[int, ...]]:
     """Return candidate optimizer steps per batch for each pipeline stage: several for the last, one for the others."""
-    max_ratio = batch // (_MIN_SHARD_SIZE * max(map(len, ranks)))
-    ratios = [1, *(ratio for ratio in _SPEED_RATIOS if ratio <= max_ratio)]
-    return [(1,) * (len(ranks) - 1) + (ratio,) for ratio in ratios]
+    max_replicas = max(len(replicas) for replicas in ranks)
+    max_ratio = batch // (_MIN_SHARD_SIZE * max_replicas)
+    ratios = [1] + [ratio for ratio in _SPEED_RATIOS if ratio <= max_ratio]
+    earlier_speeds = (1,) * (len(ranks) - 1)
+    return [(*earlier_speeds, ratio) for ratio in ratios]
 
 
 def _list_contiguous_splits(length: int, cuts: Sequence[int], num_parts: int, limit: int) -> list[tuple[range, ...]]:
@@ -60,14 +65,17 @@ def _list_contiguous_splits(length: int, cuts: Sequence[int], num_parts: int, li
 
     If there are more, only evenly spaced cuts are used. They include the last, which gives a small final part.
     """
-    count = num_parts - 1
-    while count < len(cuts) and math.comb(count + 1, num_parts - 1) <= limit:
-        count += 1
-    spaced = [cuts[(index + 1) * len(cuts) // count - 1] for index in range(count)]
-    return [
-        tuple(range(start, stop) for start, stop in pairwise((0, *chosen, length)))
-        for chosen in combinations(spaced, num_parts - 1)
-    ]
+    cuts_per_split = num_parts - 1
+    num_candidates = cuts_per_split
+    while num_candidates < len(cuts) and math.comb(num_candidates + 1, cuts_per_split) <= limit:
+        num_candidates += 1
+    candidates = [cuts[(index + 1) * len(cuts) // num_candidates - 1] for index in range(num_candidates)]
+
+    splits = []
+    for chosen in combinations(candidates, cuts_per_split):
+        bounds = (0, *chosen, length)
+        splits.append(tuple(range(start, stop) for start, stop in pairwise(bounds)))
+    return splits
 
 
 def choose_pipeline_plan(
@@ -83,18 +91,18 @@ def choose_pipeline_plan(
     """
     if len(plans) == 1:
         return plans[0]
-    counts = {plan.schedule.num_microbatches for plan in plans}
-    costs = {
-        n: WorkloadStageCostModel(workload, placement, batch, min(n, batch), compute_model) for n in sorted(counts)
-    }
+    costs = {}  # by the number of micro-batches
+    for count in sorted({plan.schedule.num_microbatches for plan in plans}):
+        costs[count] = WorkloadStageCostModel(workload, placement, batch, min(count, batch), compute_model)
+
     excess = [_bytes_over_memory_limit(costs[plan.schedule.num_microbatches], plan) for plan in plans]
     min_excess = min(excess)
     feasible = [plan for plan, nbytes in zip(plans, excess, strict=True) if nbytes == min_excess]
     step_times: dict[MultiratePipelinePlan, float] = {}
     for count, stage_costs in costs.items():
-        step_times |= _predict_step_times_of_top_plans(
-            stage_costs, (p for p in feasible if p.schedule.num_microbatches == count)
-        )
+        candidates = [plan for plan in feasible if plan.schedule.num_microbatches == count]
+        step_times.update(_predict_step_times_of_top_plans(stage_costs, candidates))
+
     limit = _STEP_TIME_TOLERANCE * min(step_times.values())
     fastest = [plan for plan, seconds in step_times.items() if seconds <= limit]
     return min(fastest, key=lambda plan: (-plan.schedule.num_microbatches, step_times[plan]))
@@ -102,10 +110,11 @@ def choose_pipeline_plan(
 
 def _bytes_over_memory_limit(costs: WorkloadStageCostModel, plan: MultiratePipelinePlan) -> float:
     """Return the largest number of bytes by which a worker exceeds its device's memory, or 0 if all fit."""
-    return max(
-        costs.excess_memory(estimate_stage_memory(costs, plan.chunks, plan.schedule, ranks), ranks)
-        for ranks in plan.schedule.ranks
-    )
+    excess = []
+    for ranks in plan.schedule.ranks:
+        memory = estimate_stage_memory(costs, plan.chunks, plan.schedule, ranks)
+        excess.append(costs.excess_memory(memory, ranks))
+    return max(excess)
 
 
 def _predict_step_times_of_top_plans(
@@ -120,19 +129,24 @@ def _estimate_step_time(costs: WorkloadStageCostModel, plan: MultiratePipelinePl
     """Estimate a step's seconds from the busiest stage or link, plus the time to fill and drain the pipeline."""
     count = costs.num_microbatches
     schedule = plan.schedule
-    fill_and_drain = longest = final_update = 0.0
+    fill_and_drain = 0.0  # one micro-batch's way to the current gear and back
+    longest = 0.0
+    final_update = 0.0
     for gear, (blocks, ranks) in enumerate(zip(plan.chunks, schedule.ranks, strict=True)):
-        if gear and (senders := schedule.ranks[gear - 1]) != ranks:
-            nbytes = costs.boundary_activation_bytes(blocks.start) * max(
-                costs.max_samples_per_replica(senders), costs.max_samples_per_replica(ranks)
-            )
+        transfer = 0.0
+        if gear > 0 and schedule.ranks[gear - 1] != ranks:
+            senders = schedule.ranks[gear - 1]
+            num_samples = max(costs.max_samples_per_replica(senders), costs.max_samples_per_replica(ranks))
+            nbytes = costs.boundary_activation_bytes(blocks.start) * num_samples
             transfer = nbytes / costs.placement.bandwidth(senders[0], ranks[0])
             fill_and_drain += 2 * transfer
-        else:
-            transfer = 0.0
         passes = sum(costs.forward_backward_times(blocks, ranks))
-        update = _estimate_update_time(costs, blocks, ranks) if schedule.speeds[gear] else 0.0
-        repeats = max((count - 1) * passes + (schedule.speeds[gear] - 1) * update, (count - 1) * transfer)
+        update = 0.0
+        if schedule.speeds[gear] > 0:
+            update = _estimate_update_time(costs, blocks, ranks)
+        # The other micro-batches follow at the pace of the gear or of its incoming link, whichever is slower.
+        busy = (count - 1) * passes + (schedule.speeds[gear] - 1) * update
+        repeats = max(busy, (count - 1) * transfer)
         fill_and_drain += passes
         longest = max(longest, fill_and_drain + repeats)
         final_update = max(final_update, update)

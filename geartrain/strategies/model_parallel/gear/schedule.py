@@ -44,7 +44,7 @@ class MultiratePipelineSchedule:
 
     def chunk_layout(self, split_points: tuple[str, ...] = ()) -> PipelineChunkPlacement:
         """Return the pipeline layout in which the stages after the first begin at the modules `split_points`."""
-        frozen = frozenset(gear for gear, speed in enumerate(self.speeds) if not speed)
+        frozen = frozenset(gear for gear, speed in enumerate(self.speeds) if speed == 0)
         return PipelineChunkPlacement(split_points, self.ranks, frozen)
 
     def optimizer_step_boundaries(self, gear: int, num_microbatches: int) -> tuple[int, ...]:
@@ -54,29 +54,36 @@ class MultiratePipelineSchedule:
             >>> MultiratePipelineSchedule(ranks=((0,), (1,)), speeds=(3, 8)).optimizer_step_boundaries(0, 8)
             (2, 5, 8)
         """
-        num_updates = min(self.speeds[gear] or 1, num_microbatches)
+        num_updates = min(max(self.speeds[gear], 1), num_microbatches)
         return tuple(update * num_microbatches // num_updates for update in range(1, num_updates + 1))
 
     def training_ops(self, rank: int, num_microbatches: int) -> list[PipelineStageOp]:
         """Return a rank's pipeline operations for one global batch in order, excluding reruns on stored activations."""
         gears = self.chunk_layout().local_chunks(rank)
         ops = []
+        # Between two flushes, a rank runs all forward passes and then all backward passes, as in GPipe.
         for start, stop in pairwise(self._pipeline_flush_boundaries(gears[-1], num_microbatches)):
-            ops += [PipelineStageOp("forward", gear, index) for index in range(start, stop) for gear in gears]
-            for index in range(start, stop):
-                ops += [PipelineStageOp("backward", gear, index) for gear in reversed(gears)]
-                due = [gear for gear in gears if index + 1 in self.optimizer_step_boundaries(gear, num_microbatches)]
-                ops += [PipelineStageOp("update", gear, index) for gear in due]
+            for microbatch in range(start, stop):
+                for gear in gears:
+                    ops.append(PipelineStageOp("forward", gear, microbatch))
+            for microbatch in range(start, stop):
+                for gear in reversed(gears):
+                    ops.append(PipelineStageOp("backward", gear, microbatch))
+                for gear in gears:
+                    if microbatch + 1 in self.optimizer_step_boundaries(gear, num_microbatches):
+                        ops.append(PipelineStageOp("update", gear, microbatch))
         return ops
 
     def cached_activation_training_ops(self, rank: int, num_microbatches: int) -> list[PipelineStageOp]:
         """Return the operations with which the last pipeline stage trains again on a batch's stored activations."""
         gear = len(self.ranks) - 1
+        if rank not in self.ranks[gear]:
+            return []
         ops = []
-        for index in range(num_microbatches if rank in self.ranks[gear] else 0):
-            ops.append(PipelineStageOp("replay", gear, index))
-            if index + 1 in self.optimizer_step_boundaries(gear, num_microbatches):
-                ops.append(PipelineStageOp("update", gear, index))
+        for microbatch in range(num_microbatches):
+            ops.append(PipelineStageOp("replay", gear, microbatch))
+            if microbatch + 1 in self.optimizer_step_boundaries(gear, num_microbatches):
+                ops.append(PipelineStageOp("update", gear, microbatch))
         return ops * self.replay
 
     def stashes_weights(self, gear: int) -> bool:
@@ -85,15 +92,18 @@ class MultiratePipelineSchedule:
 
     def max_in_flight(self, gear: int, num_microbatches: int) -> int:
         """Return the largest number of micro-batches whose activations a pipeline stage stores at once."""
-        return max(stop - start for start, stop in pairwise(self._pipeline_flush_boundaries(gear, num_microbatches)))
+        boundaries = self._pipeline_flush_boundaries(gear, num_microbatches)
+        return max(stop - start for start, stop in pairwise(boundaries))
 
     def _pipeline_flush_boundaries(self, gear: int, num_microbatches: int) -> list[int]:
         """Return the micro-batch counts at which a pipeline stage finishes all backwards before its next forward."""
-        if self.ranks[gear] == self.ranks[-1]:
+        if self.ranks[gear] == self.ranks[-1]:  # it computes the loss, so each backward can follow its forward
             return list(range(num_microbatches + 1))
         if self.stash:
             return [0, num_microbatches]
-        updates = {
-            point for earlier in range(gear + 1) for point in self.optimizer_step_boundaries(earlier, num_microbatches)
-        }
+        # Without stashing, nothing may be in flight when this gear updates. An earlier gear that holds micro-batches
+        # back for its own update needs their gradients first, so this gear must flush there too.
+        updates: set[int] = set()
+        for earlier in range(gear + 1):
+            updates.update(self.optimizer_step_boundaries(earlier, num_microbatches))
         return [0, *sorted(updates)]

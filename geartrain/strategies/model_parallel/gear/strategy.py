@@ -122,21 +122,26 @@ class Gear(UnevenPipelineStrategy):
 
     @property
     def _split_point_names(self) -> tuple[str, ...]:
-        return tuple(self.split_points.split("+")) if self.split_points else ()
+        if not self.split_points:
+            return ()
+        return tuple(self.split_points.split("+"))
 
     def _parse_per_stage_option(self, option: Literal["speeds", "workers"]) -> tuple[int, ...]:
         """Parse an option like `1-4` into one integer per pipeline stage. An unset option gives 1 for every stage."""
         text = getattr(self, option)
-        values = ["1"] * self.gears if text is None else text.split("-")
+        if text is None:
+            return (1,) * self.gears
+        values = text.split("-")
         if len(values) != self.gears or not all(value.isdecimal() for value in values):
             raise StrategyError(
                 f"gear: {option}={text!r} is invalid; give an integer for each of the {self.gears} gears in forward "
                 f"order, like {'1-' * (self.gears - 1)}4, or change gears="
             )
-        return tuple(map(int, values))
+        return tuple(int(value) for value in values)
 
     def roles(self, num_workers: int) -> Roles:
-        if self.workers and (total := sum(self._parse_per_stage_option("workers"))) != num_workers:
+        total = sum(self._parse_per_stage_option("workers"))
+        if self.workers and total != num_workers:
             raise StrategyError(f"gear: workers={self.workers} adds up to {total}, but there are {num_workers} workers")
         if self.mode == "free" and num_workers > 2:
             raise StrategyError(
@@ -149,12 +154,12 @@ class Gear(UnevenPipelineStrategy):
 
         Unset update rates and worker counts are equal for all stages.
         """
-        self.roles(num_workers)
+        self.roles(num_workers)  # raises if the options do not fit the number of workers
         ranks: list[Ranks]
         if self.workers:
             bounds = accumulate(self._parse_per_stage_option("workers"), initial=0)
             ranks = [tuple(range(start, stop)) for start, stop in pairwise(bounds)]
-        elif num_workers < self.gears:
+        elif num_workers < self.gears:  # adjacent gears share a worker
             ranks = [(gear * num_workers // self.gears,) for gear in range(self.gears)]
         else:
             ranks = [tuple(replicas) for replicas in split_sample_ranges(num_workers, self.gears)]
@@ -175,14 +180,22 @@ class Gear(UnevenPipelineStrategy):
         else:
             self._check_splittable(workload, self.gears)
             model_splits = planning.list_model_splits(workload, self.gears)
-        has_fixed_ranks = self.workers or num_workers < self.gears
-        worker_splits = [schedule.ranks] if has_fixed_ranks else planning.list_rank_assignments(num_workers, self.gears)
-        return [
-            planning.MultiratePipelinePlan(chunks, replace(schedule, ranks=ranks, speeds=speeds))
-            for ranks in worker_splits
-            for speeds in ([schedule.speeds] if self.speeds else planning.list_stage_update_rates(ranks, batch))
-            for chunks in model_splits
-        ]
+        if self.workers or num_workers < self.gears:
+            rank_assignments = [schedule.ranks]
+        else:
+            rank_assignments = planning.list_rank_assignments(num_workers, self.gears)
+
+        plans = []
+        for ranks in rank_assignments:
+            if self.speeds:
+                candidate_speeds = [schedule.speeds]
+            else:
+                candidate_speeds = planning.list_stage_update_rates(ranks, batch)
+            for speeds in candidate_speeds:
+                candidate = replace(schedule, ranks=ranks, speeds=speeds)
+                for chunks in model_splits:
+                    plans.append(planning.MultiratePipelinePlan(chunks, candidate))
+        return plans
 
     def resolve_options(
         self,
@@ -198,12 +211,14 @@ class Gear(UnevenPipelineStrategy):
         plan = planning.choose_pipeline_plan(plans, workload, placement, batch, compute_model)
         if self.mode == "free" and any(len(gears) > 1 for gears in chunks_by_parameter(workload, plan.chunks).values()):
             raise StrategyError(TIED_WEIGHTS_ERROR)
-        workers = "-".join(str(len(ranks)) for ranks in plan.schedule.ranks)
+        workers = None  # gears that share workers cannot be written as a count per gear
+        if placement.num_workers >= self.gears:
+            workers = "-".join(str(len(ranks)) for ranks in plan.schedule.ranks)
         return replace(
             self,
             split_points=format_split_points(workload, plan.chunks),
-            speeds="-".join(map(str, plan.schedule.speeds)),
-            workers=workers if placement.num_workers >= self.gears else None,
+            speeds="-".join(str(speed) for speed in plan.schedule.speeds),
+            workers=workers,
         )
 
     def check_task(self, task: Task, num_workers: int) -> None:
@@ -222,7 +237,7 @@ class Gear(UnevenPipelineStrategy):
             return MultiratePipelineWorker(ctx, task, layout, schedule, self.max_scale)
         if ctx.uses_meta_tensors:
             raise StrategyError("mode=free depends on when messages arrive, so it cannot be simulated for timing only")
-        worker_class = AsyncLastStageWorker if ctx.rank else AsyncFirstStageWorker
+        worker_class = AsyncFirstStageWorker if ctx.rank == 0 else AsyncLastStageWorker
         return worker_class(
             ctx, task, layout, schedule, self.max_scale, self.max_staleness, self._max_microbatches_in_flight
         )
@@ -241,8 +256,10 @@ class Gear(UnevenPipelineStrategy):
     ) -> Cost:
         resolved = self.resolve_options(workload, placement, batch, compute_model)
         schedule = resolved._build_schedule(placement.num_workers)
-        costs = WorkloadStageCostModel(workload, placement, batch, min(schedule.num_microbatches, batch), compute_model)
-        model = MultiratePipelineCost(costs, block_indices_by_chunk(workload, resolved._split_point_names), schedule)
+        num_microbatches = min(schedule.num_microbatches, batch)
+        costs = WorkloadStageCostModel(workload, placement, batch, num_microbatches, compute_model)
+        chunks = block_indices_by_chunk(workload, resolved._split_point_names)
+        model = MultiratePipelineCost(costs, chunks, schedule)
         note = f"split at {resolved.split_points}, speeds {resolved.speeds}, workers {resolved.workers or 'shared'}"
         if self.mode == "meshed" or placement.num_workers == 1:
             return replace(model.step_cost(), notes=(note,))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -38,24 +37,26 @@ class MultiratePipelineWorker(StageWorker):
         super().__init__(ctx, task, layout)
         self._schedule = schedule
         if layout.split_points:
-            speeds = "-".join(map(str, schedule.speeds))
+            speeds = "-".join(str(speed) for speed in schedule.speeds)
             workers = "-".join(str(len(ranks)) for ranks in layout.ranks)
             self.notes += (f"split at {'+'.join(layout.split_points)}, speeds {speeds}, workers {workers}",)
         self._scaler = LossScaler.for_task(self._stage.task)
         self._optimizers: dict[int, MultiratePipelineOptimizer] = {}
         self._tied_optimizers: dict[tuple[int, ...], MultiratePipelineOptimizer] = {}
+        # `gears` are those that use the parameters. There are several only for tied weights.
         for gears, parameters in self._stage.parameters_by_chunks().items():
             replicas = ReplicatedParameters(ctx, parameters, layout.ranks_running_chunks(gears))
             if ctx.rank not in replicas.ranks:
                 continue
-            speed = schedule.speeds[gears[0]] if len(gears) == 1 else 1
-            optimizer = MultiratePipelineOptimizer(
-                self._stage, replicas, min(schedule.num_microbatches / (speed or 1), max_lr_scale)
-            )
-            if len(gears) == 1:
-                self._optimizers[gears[0]] = optimizer
-            else:
+            is_tied = len(gears) > 1
+            # Tied weights step once per batch. A frozen gear has speed 0, but its optimizer still reduces the loss.
+            speed = 1 if is_tied else max(schedule.speeds[gears[0]], 1)
+            lr_scale = min(schedule.num_microbatches / speed, max_lr_scale)
+            optimizer = MultiratePipelineOptimizer(self._stage, replicas, lr_scale)
+            if is_tied:
                 self._tied_optimizers[gears] = optimizer
+            else:
+                self._optimizers[gears[0]] = optimizer
         self._all_optimizers = [*self._optimizers.values(), *self._tied_optimizers.values()]
 
     @property
@@ -90,11 +91,14 @@ class MultiratePipelineWorker(StageWorker):
                     self._backward(step, gear, microbatch)
                 else:
                     sums_by_gear[gear] += self._optimizers[gear].update(self._loss_scale)
+        # The updates of any one gear cover the whole batch.
         return sums_by_gear[self._pipeline.chunks[0]]
 
     def _forward(self, step: PipelineStepExecutor, gear: int, microbatch: int) -> None:
-        needs_stash = self._schedule.stashes_weights(gear)
-        with self._optimizers[gear].stash_weights_for_backward(microbatch) if needs_stash else nullcontext():
+        if self._schedule.stashes_weights(gear):
+            with self._optimizers[gear].stash_weights_for_backward(microbatch):
+                step.forward(gear, microbatch)
+        else:
             step.forward(gear, microbatch)
 
     def _backward(self, step: PipelineStepExecutor, gear: int, microbatch: int) -> None:
@@ -103,22 +107,24 @@ class MultiratePipelineWorker(StageWorker):
         self._optimizers[gear].count_accumulated_microbatch(step, microbatch, sums)
         for gears, optimizer in self._tied_optimizers.items():
             # Each rank counts a micro-batch once, and only one of the tied gears contributes its loss.
-            if gear == min(self._optimizers.keys() & gears):
-                optimizer.count_accumulated_microbatch(step, microbatch, sums if gear == gears[0] else LossSums())
+            local_gears = self._optimizers.keys() & gears
+            if gear == min(local_gears):
+                counted_sums = sums if gear == gears[0] else LossSums()
+                optimizer.count_accumulated_microbatch(step, microbatch, counted_sums)
 
     def _retrain_on_cached_activations(self, step: PipelineStepExecutor) -> None:
         """Retrain the last pipeline stage on this step's activations, leaving tied weights' gradients unchanged."""
-        tied_parameters = [p for optimizer in self._tied_optimizers.values() for p in optimizer.parameters]
+        tied_parameters = []
+        for optimizer in self._tied_optimizers.values():
+            tied_parameters.extend(optimizer.parameters)
         for parameter in tied_parameters:
             parameter.requires_grad_(False)
-        for kind, gear, microbatch in self._schedule.cached_activation_training_ops(
-            self._ctx.rank, len(step.microbatches)
-        ):
+        ops = self._schedule.cached_activation_training_ops(self._ctx.rank, len(step.microbatches))
+        for kind, gear, microbatch in ops:
             with self._ctx.trace.span(kind):
                 if kind == "replay":
-                    self._optimizers[gear].count_accumulated_microbatch(
-                        step, microbatch, step.rerun_last_chunk(microbatch, self._loss_scale)
-                    )
+                    sums = step.rerun_last_chunk(microbatch, self._loss_scale)
+                    self._optimizers[gear].count_accumulated_microbatch(step, microbatch, sums)
                 else:
                     self._optimizers[gear].update(self._loss_scale)
         for parameter in tied_parameters:

@@ -34,10 +34,12 @@ class GraphExecution:
         args, kwargs = fx.map_arg((node.args, node.kwargs), self.values.__getitem__)
         self.values[node] = node.target(*args, **kwargs)
         for source in (*node.all_input_nodes, node):
-            if (users := self._pending_users.get(source)) is not None:
-                users.discard(node)
-                if not users:
-                    self.values.pop(source, None)
+            users = self._pending_users.get(source)
+            if users is None:  # an input or an output of the graph
+                continue
+            users.discard(node)
+            if not users:
+                self.values.pop(source, None)
 
     def outputs(self) -> Any:
         """Return the recorded function's result, once all operators have run."""
@@ -57,13 +59,14 @@ class ThreadedGraphRunner:
     def run(self, execution: GraphExecution, schedule: Sequence[ScheduledKernel]) -> None:
         """Run all operators and wait for them. Re-raises the exception of a failed operator."""
         inboxes = [self._ctx.queue() for _ in range(len(self._jobs) + 1)]
-        run_stream = partial(
-            self._run_stream, execution, schedule, _dependent_streams_by_operator(execution, schedule), inboxes
-        )
+        waiting_streams = _dependent_streams_by_operator(execution, schedule)
+        run_stream = partial(self._run_stream, execution, schedule, waiting_streams, inboxes)
         for stream, jobs in enumerate(self._jobs, start=1):
             jobs.put(partial(run_stream, stream))
         run_stream(0)
-        for error in [self._errors.get() for _ in inboxes]:
+        # Each stream reports once. Collect all reports before raising, so that none is left for the next step.
+        errors = [self._errors.get() for _ in inboxes]
+        for error in errors:
             if error is not None:
                 raise error
 
@@ -77,10 +80,12 @@ class ThreadedGraphRunner:
     ) -> None:
         """Run one stream's operators. Its inbox receives the indices of finished operators, or an exception."""
         finished: set[int] = set()
+        own_operators = [kernel.index for kernel in schedule if kernel.stream == stream]
         try:
-            for index in (kernel.index for kernel in schedule if kernel.stream == stream):
-                while not execution.graph.operators[index].dependencies <= finished:
-                    if isinstance(message := inboxes[stream].get(), Exception):
+            for index in own_operators:
+                while not finished.issuperset(execution.graph.operators[index].dependencies):
+                    message = inboxes[stream].get()
+                    if isinstance(message, Exception):
                         raise message
                     finished.add(message)
                 execution.run_operator(index)
@@ -88,6 +93,7 @@ class ThreadedGraphRunner:
                 for other in waiting_streams[index]:
                     inboxes[other].put(index)
         except Exception as error:
+            # Wake the other streams, which would wait forever for this one's operators.
             for queue in (*inboxes, self._errors):
                 queue.put(error)
         else:
@@ -96,7 +102,8 @@ class ThreadedGraphRunner:
 
 def _worker_thread_loop(jobs: Queue) -> None:
     while True:
-        jobs.get()()
+        job = jobs.get()
+        job()
 
 
 class CudaStreamGraphRunner:
@@ -137,7 +144,8 @@ def _mark_used_on_stream(values: Any, stream: torch.Stream) -> None:
 
 def _dependent_streams_by_operator(execution: GraphExecution, schedule: Sequence[ScheduledKernel]) -> list[set[int]]:
     """Return, for each operator, the other streams that have an operator which depends on it."""
-    waiting = [set[int]() for _ in schedule]
+    waiting: list[set[int]] = [set() for _ in schedule]
+    # In reverse, an operator's set is complete when it is reached, and its own stream can be removed.
     for kernel in reversed(schedule):
         waiting[kernel.index].discard(kernel.stream)
         for earlier in execution.graph.operators[kernel.index].dependencies:

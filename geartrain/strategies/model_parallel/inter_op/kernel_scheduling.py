@@ -55,18 +55,24 @@ def estimate_resource_usage(
     cost: OpCost, numel: int, device: Device, compute_model: ComputeModel
 ) -> KernelResourceUsage:
     """Estimate an operator's time and GPU occupancy. On a device without SMs, it occupies the whole device."""
-    seconds = compute_model.seconds(cost, device) if cost.num_kernels else 0.0
+    if not cost.num_kernels:
+        return KernelResourceUsage(0.0)
+    seconds = compute_model.seconds(cost, device)
     if not seconds:
         return KernelResourceUsage(0.0)
-    peak_flops = device.peak_flops_for_dtype(cost.dtype if cost.dtype in device.flops else "fp32")
+    dtype = cost.dtype if cost.dtype in device.flops else "fp32"
+    peak_flops = device.peak_flops_for_dtype(dtype)
     host_seconds = sum(launch.host for launch in compute_model.launches(cost, device))
     utilization = (
         min(1.0, cost.flop / peak_flops / seconds),
         min(1.0, cost.nbytes / device.memory_bandwidth / seconds),
         min(1.0, max(host_seconds, cost.num_kernels * device.launch_overhead) / seconds),
     )
-    slots = device.multiprocessors * _THREAD_BLOCKS_PER_MULTIPROCESSOR if device.multiprocessors else 1
-    return KernelResourceUsage(seconds, utilization, min(1.0, math.ceil(numel / _ELEMENTS_PER_THREAD_BLOCK) / slots))
+    num_slots = 1
+    if device.multiprocessors:
+        num_slots = device.multiprocessors * _THREAD_BLOCKS_PER_MULTIPROCESSOR
+    num_thread_blocks = math.ceil(numel / _ELEMENTS_PER_THREAD_BLOCK)
+    return KernelResourceUsage(seconds, utilization, occupancy=min(1.0, num_thread_blocks / num_slots))
 
 
 def critical_path_lengths(dependencies: Dependencies, durations: Sequence[float]) -> list[float]:
@@ -98,23 +104,28 @@ def schedule_kernels(
     sorter.prepare()
     free_streams = list(reversed(range(streams)))  # a stack, so that a chain stays on one stream
     started: dict[int, ScheduledKernel] = {}
-    seconds_left: dict[int, float] = {}
+    seconds_left: dict[int, float] = {}  # of the running kernels, at the speed that each has alone
     ready: set[int] = set()
     now = 0.0
     while sorter.is_active():
         ready.update(sorter.get_ready())
         for index in sorted(ready, key=lambda index: (-priority[index], index)):
-            if free_streams and _can_run_concurrently(
-                [demands[other] for other in (*seconds_left, index)], max_workspace
-            ):
+            if not free_streams:
+                break
+            concurrent = [demands[other] for other in (*seconds_left, index)]
+            if _can_run_concurrently(concurrent, max_workspace):
                 started[index] = ScheduledKernel(index, demands[index], free_streams.pop(), now)
                 seconds_left[index] = demands[index].seconds
                 ready.remove(index)
-        finished = min(seconds_left, key=seconds_left.__getitem__)
+
+        # All running kernels are slowed down alike, so the one with the least work left ends first.
+        finished = min(seconds_left, key=lambda index: seconds_left[index])
         slowdown = _resource_contention_slowdown([demands[index] for index in seconds_left])
         progress = seconds_left.pop(finished)
-        seconds_left = {index: seconds - progress for index, seconds in seconds_left.items()}
-        started[finished].end = now = now + progress * slowdown
+        for index in seconds_left:
+            seconds_left[index] -= progress
+        now += progress * slowdown
+        started[finished].end = now
         free_streams.append(started[finished].stream)
         sorter.done(finished)
     return list(started.values())
@@ -126,17 +137,25 @@ def _can_run_concurrently(demands: Sequence[KernelResourceUsage], max_workspace:
 
 
 def _resource_contention_slowdown(running: Sequence[KernelResourceUsage]) -> float:
-    by_resource = zip(*(demand.utilization for demand in running), strict=True)
-    return max(1.0, *map(math.fsum, by_resource))
+    utilizations = [demand.utilization for demand in running]
+    total_by_resource = [math.fsum(fractions) for fractions in zip(*utilizations, strict=True)]
+    return max(1.0, *total_by_resource)
 
 
 def fastest_algorithm_per_kernel(
     candidates: Sequence[Sequence[KernelResourceUsage]], max_workspace: float
 ) -> list[KernelResourceUsage]:
     """Return for each kernel the algorithm that is fastest alone within the workspace, as an autotuner would."""
-    return [
-        min(options, key=lambda demand: (demand.workspace > max_workspace, demand.seconds)) for options in candidates
-    ]
+    chosen = []
+    for options in candidates:
+        # If none fits, `schedule_kernels` reports it.
+        fitting = _within_workspace(options, max_workspace) or options
+        chosen.append(min(fitting, key=lambda demand: demand.seconds))
+    return chosen
+
+
+def _within_workspace(options: Sequence[KernelResourceUsage], max_workspace: float) -> list[KernelResourceUsage]:
+    return [demand for demand in options if demand.workspace <= max_workspace]
 
 
 def select_algorithms_for_concurrency(
@@ -149,7 +168,7 @@ def select_algorithms_for_concurrency(
     """
     chosen = fastest_algorithm_per_kernel(candidates, max_workspace)
     best = schedule_kernels(dependencies, chosen, streams, max_workspace)
-    fitting = [[demand for demand in options if demand.workspace <= max_workspace] for options in candidates]
+    fitting = [_within_workspace(options, max_workspace) for options in candidates]
     for changes in _candidate_algorithm_swaps([kernel.index for kernel in best], fitting):
         trial = [changes.get(index, demand) for index, demand in enumerate(chosen)]
         if trial != chosen:

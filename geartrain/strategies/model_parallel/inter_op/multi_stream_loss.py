@@ -46,32 +46,41 @@ class MultiStreamLoss:
         self._task = task
         self._num_streams = num_streams
         self._steps = LRUCache[_RecordedTrainingStep](_MAX_CACHED_BATCH_SHAPES)
-        self._streams: CudaStreamGraphRunner | ThreadedGraphRunner | None = None
-        if not ctx.control_plane.has_virtual_clock:
-            is_cuda = ctx.device.type == "cuda"
-            self._streams = (
-                CudaStreamGraphRunner(ctx.device, num_streams) if is_cuda else ThreadedGraphRunner(ctx, num_streams)
-            )
+        self._runner: CudaStreamGraphRunner | ThreadedGraphRunner | None
+        if ctx.control_plane.has_virtual_clock:
+            self._runner = None
+        elif ctx.device.type == "cuda":
+            self._runner = CudaStreamGraphRunner(ctx.device, num_streams)
+        else:
+            self._runner = ThreadedGraphRunner(ctx, num_streams)
 
     def __call__(self, model: nn.Module, batch: Batch) -> LossOutput:
-        step = self._steps.get_or_compute(
-            batch_shape_signature(batch), lambda: _RecordedTrainingStep(record_training_step(self._task, model, batch))
-        )
+        def record() -> _RecordedTrainingStep:
+            return _RecordedTrainingStep(record_training_step(self._task, model, batch))
+
+        step = self._steps.get_or_compute(batch_shape_signature(batch), record)
         with uncharged():  # as when recording, the inputs must be dense and must not alias each other
             execution = GraphExecution(step.graph, batch.map(torch.clone).tensors())
-        if self._streams is None:
+        if self._runner is None:
             self._run_with_simulated_timing(step, execution)
         elif step.schedule:
-            self._streams.run(execution, step.schedule)
+            self._runner.run(execution, step.schedule)
         else:
-            self._assign_operators_to_streams(step, self._run_and_time_operators(execution))
+            # The first step of a shape runs in program order, and measures the durations for the schedule.
+            demands = self._run_and_time_operators(execution)
+            self._assign_operators_to_streams(step, demands)
+
+        # The caller will call backward, which then only delivers the gradients, and so fires the hooks of DDP.
         mean, num_items, gradients = execution.outputs()
         attach_gradients: Any = _PrecomputedGradients.apply
         loss: Tensor = attach_gradients(mean, gradients, batch.weight, *trainable_parameters(model))
-        return loss if num_items is None else (loss, num_items)
+        if num_items is None:
+            return loss
+        return loss, num_items
 
     def _assign_operators_to_streams(self, step: _RecordedTrainingStep, demands: list[KernelResourceUsage]) -> None:
-        step.schedule = schedule_kernels([op.dependencies for op in step.graph.operators], demands, self._num_streams)
+        dependencies = [op.dependencies for op in step.graph.operators]
+        step.schedule = schedule_kernels(dependencies, demands, self._num_streams)
 
     def _run_and_time_operators(self, execution: GraphExecution) -> list[KernelResourceUsage]:
         demands = []
@@ -90,16 +99,16 @@ class MultiStreamLoss:
         with uncharged():
             for kernel in step.schedule:
                 execution.run_operator(kernel.index)
-        add_simulated_op_time(
-            OpCost("concurrent operators", flop=0, nbytes=0, fixed_seconds=schedule_makespan(step.schedule))
-        )
+        seconds = schedule_makespan(step.schedule)
+        add_simulated_op_time(OpCost("concurrent operators", flop=0, nbytes=0, fixed_seconds=seconds))
 
 
 def _estimate_simulated_resource_usage(graph: OperatorGraph) -> list[KernelResourceUsage]:
     device_and_model = simulated_device()
     if device_and_model is None:
         return [KernelResourceUsage(0.0)] * len(graph.operators)
-    return [estimate_resource_usage(op.cost, op.numel, *device_and_model) for op in graph.operators]
+    device, compute_model = device_and_model
+    return [estimate_resource_usage(op.cost, op.numel, device, compute_model) for op in graph.operators]
 
 
 class _PrecomputedGradients(torch.autograd.Function):
@@ -108,12 +117,13 @@ class _PrecomputedGradients(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, loss: Tensor, gradients: list[Tensor | None], weight: float, *parameters: Tensor) -> Tensor:
         ctx.gradients = gradients
+        # Rounded like the gradient that backward receives, so that their ratio is exactly 1 in the usual case.
         ctx.weight = torch.tensor(weight, dtype=loss.dtype).item()
         return loss.detach()
 
     @staticmethod
     def backward(ctx: Any, loss_gradient: Tensor) -> tuple[Tensor | None, ...]:
-        # autograd copies gradients that are still referenced
+        # Autograd copies gradients that are still referenced, so drop the reference.
         gradients = ctx.gradients
         ctx.gradients = None
         scale = loss_gradient.item() / ctx.weight

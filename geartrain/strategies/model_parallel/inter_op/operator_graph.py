@@ -84,6 +84,8 @@ class _RejectTensorValueReads(TorchFunctionMode):
 
 
 class _OperatorGraphRecorder(DispatchMode):
+    """Runs each ATen operator, and records it with the earlier operators that it must follow."""
+
     def __init__(self, inputs: Sequence[Tensor]) -> None:
         super().__init__()
         self._graph = fx.Graph()
@@ -107,10 +109,13 @@ class _OperatorGraphRecorder(DispatchMode):
             raise dynamic_graph_error(f"a branch, number or shape depends on a tensor's values ({func})")
         if func is aten.lift_fresh.default:  # each replay needs its own copy of a `torch.tensor(...)`
             func = aten.lift_fresh_copy.default
-        if func is aten.convolution_backward.default and all(args[-1][:2]):
-            # Only the input's gradient is on the critical path, so the weight's gradient becomes its own operator.
-            input_gradient = self._run(func, (*args[:-1], [True, False, False]), {})[0]
-            return input_gradient, *self._run(func, (*args[:-1], [False, *args[-1][1:]]), {})[1:]
+        if func is aten.convolution_backward.default:
+            *other_args, (needs_input_grad, needs_weight_grad, needs_bias_grad) = args
+            if needs_input_grad and needs_weight_grad:
+                # Only the input's gradient is on the critical path, so the weight's gradient becomes its own operator.
+                input_grad, _, _ = self._run(func, (*other_args, [True, False, False]), {})
+                _, weight_grad, bias_grad = self._run(func, (*other_args, [False, True, needs_bias_grad]), {})
+                return input_grad, weight_grad, bias_grad
         return self._run(func, args, kwargs or {})
 
     def _run(self, func: Any, args: Any, kwargs: Any) -> Any:
@@ -121,21 +126,25 @@ class _OperatorGraphRecorder(DispatchMode):
             raise dynamic_graph_error(f"it uses sparse tensors ({func})")
         written: list[object] = [tensor.untyped_storage() for tensor in _mutated_tensors(func, args, kwargs)]
         if torch.Tag.nondeterministic_seeded in func.tags:
-            written.append(_RNG_STATE)
-        conflicts = self._record_storage_accesses([tensor.untyped_storage() for tensor in inputs], written)
-        node = self._graph.call_function(func, *map_tensors((args, kwargs), self.fx_node_for_tensor))
-        numel = max(map(Tensor.numel, inputs[:1] + outputs), default=0)
+            written.append(_RNG_STATE)  # keeps random operators in order, so that each draws the same numbers
+        read = [tensor.untyped_storage() for tensor in inputs]
+        conflicts = self._record_storage_accesses(read, written)
+        node_args, node_kwargs = map_tensors((args, kwargs), self.fx_node_for_tensor)
+        node = self._graph.call_function(func, node_args, node_kwargs)
+        numel = max((tensor.numel() for tensor in inputs[:1] + outputs), default=0)
         self._add_operator(node, result, conflicts, estimate_op_cost(func, args, kwargs, result), numel)
         return result
 
     def _record_storage_accesses(self, read: Sequence[object], written: Sequence[object]) -> set[int]:
         """Note the storages that the next operator accesses, and return the earlier operators that conflict with it."""
+        index = len(self.operators)
+        # Any access follows the last write, and a write also follows all reads since then.
         conflicts = {self._last_writer[storage] for storage in (*read, *written) if storage in self._last_writer}
         for storage in written:
             conflicts |= self._readers.pop(storage, set())
-            self._last_writer[storage] = len(self.operators)
+            self._last_writer[storage] = index
         for storage in read:
-            self._readers[storage].add(len(self.operators))
+            self._readers[storage].add(index)
         return conflicts
 
     def _add_operator(self, node: fx.Node, result: Any, conflicts: Iterable[int], cost: OpCost, numel: int) -> None:
@@ -145,11 +154,11 @@ class _OperatorGraphRecorder(DispatchMode):
         if isinstance(result, Tensor):
             self._nodes[result] = node
         elif isinstance(result, tuple | list):
+            # An fx node has one value, so each of several results gets a node that selects it.
             for position, item in enumerate(result):
                 if item is not None:
-                    self._add_operator(
-                        self._graph.call_function(operator.getitem, (node, position)), item, (), ZERO_COST, 0
-                    )
+                    item_node = self._graph.call_function(operator.getitem, (node, position))
+                    self._add_operator(item_node, item, conflicts=(), cost=ZERO_COST, numel=0)
 
 
 def _is_data_dependent_op(func: Any, args: Any) -> bool:

@@ -23,10 +23,15 @@ _NUM_TRIAL_SAMPLES = 4
 
 
 def _compute_loss_and_gradients(task: Task, model: nn.Module, batch: Batch) -> tuple[Tensor, Any, list[Tensor | None]]:
+    """Return the loss, its item count or None, and the gradients. A tuple, since `torch.fx` maps over it."""
     parameters = trainable_parameters(model)
     with task.autocast_context(parameters[0].device):
         output = task.batch_loss(model, batch)
-    loss, num_items = output if isinstance(output, tuple) else (output, None)
+    loss = output
+    num_items = None
+    if isinstance(output, tuple):
+        loss, num_items = output
+    assert isinstance(loss, Tensor)
     gradients = torch.autograd.grad(loss, parameters, torch.full_like(loss, batch.weight), allow_unused=True)
     return loss, num_items, list(gradients)
 
@@ -55,13 +60,20 @@ def record_training_step(task: Task, model: nn.Module, batch: Batch) -> Operator
 def _snapshot_non_tensor_state(task: Task, model: nn.Module) -> dict[str, object]:
     """Return the non-tensor state that a forward pass might change, keyed by a description for error messages."""
     state: dict[str, object] = {"the random state of Python or NumPy": peek_random_numbers()[1:3]}
-    state |= {f"the tensor object of buffer {name}": id(buffer) for name, buffer in model.named_buffers()}
+    for name, buffer in model.named_buffers():
+        state[f"the tensor object of buffer {name}"] = id(buffer)
+    # Numbers are compared as text, since NaN differs from itself.
     for prefix, module in model.named_modules(prefix="model"):
-        state |= {
-            f"{prefix}.{name}": repr(value) for name, value in vars(module).items() if type(value) in (int, float)
-        }
+        for name, value in vars(module).items():
+            if type(value) in (int, float):
+                state[f"{prefix}.{name}"] = repr(value)
     for name, value in loss_closure_and_globals(task).items():  # such as a step counter for a warm-up
-        items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else [value]
+        if isinstance(value, dict):
+            items = list(value.values())
+        elif isinstance(value, list):
+            items = value
+        else:
+            items = [value]
         state[f"the variable {name}"] = [repr(item) for item in items if type(item) in (int, float)]
     return state
 
@@ -75,7 +87,8 @@ def batch_shape_signature(batch: Batch) -> tuple[float, str]:
     for leaf in batch.leaves():
         if not isinstance(leaf, Tensor | str | bytes | int | float | list | tuple | None):
             raise dynamic_graph_error(f"its batches contain a {type(leaf).__name__}; collate it into tensors")
-    return batch.weight, repr(batch.map(lambda tensor: (tensor.shape, tensor.dtype, tensor.stride())).data)
+    layouts = batch.map(lambda tensor: (tensor.shape, tensor.dtype, tensor.stride()))
+    return batch.weight, repr(layouts.data)
 
 
 def verify_replay_matches_eager(task: Task) -> None:
@@ -91,9 +104,9 @@ def verify_replay_matches_eager(task: Task) -> None:
         graph = record_training_step(task, model, first)
     except RuntimeError as error:
         raise dynamic_graph_error(str(error)) from error
-    for seed, batch in enumerate(
-        [first, second if batch_shape_signature(second) == batch_shape_signature(first) else first]
-    ):
+    if batch_shape_signature(second) != batch_shape_signature(first):
+        second = first  # the graph holds for one shape only
+    for seed, batch in enumerate([first, second]):
         execution = GraphExecution(graph, batch.map(torch.clone).tensors())
         with fork_rng(seed):
             for index in range(len(graph.operators)):

@@ -67,7 +67,10 @@ class InterOp(Strategy):
         verify_replay_matches_eager(task)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
+        # Ordinary data parallelism then trains a copy of the task whose loss function replays the graph.
         scheduled = copy.copy(task)
         # The recorded operators already include the casts of autocast.
         vars(scheduled).update(batch_loss=MultiStreamLoss(ctx, task, self.streams), autocast=None, static_graph=False)
-        return (Single() if ctx.num_workers == 1 else DDP()).bind(ctx, scheduled)
+        if ctx.num_workers == 1:
+            return Single().bind(ctx, scheduled)
+        return DDP().bind(ctx, scheduled)

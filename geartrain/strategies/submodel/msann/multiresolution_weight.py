@@ -24,7 +24,7 @@ class OrthonormalUpsampler(nn.Module):
 
     def __init__(self, size: int, kind: ProlongationKind) -> None:
         super().__init__()
-        self.coarse_size = -(-size // 2)
+        self.coarse_size = math.ceil(size / 2)
         coarse_index = _fine_to_coarse_indices(size, kind)
         self.register_buffer("coarse_index", coarse_index, persistent=False)
         self.register_buffer("num_copies", coarse_index.bincount(), persistent=False)
@@ -39,23 +39,35 @@ class OrthonormalUpsampler(nn.Module):
         return self._normalize(coarse.index_add(dim, self.coarse_index, fine), dim)
 
     def _normalize(self, coarse: Tensor, dim: int) -> Tensor:
+        """Divide each value by the square root of its number of copies, which gives the columns of P unit length."""
         if len(self.coarse_index) % 2 == 0:
             return coarse * math.sqrt(0.5)
-        return (coarse.movedim(dim, -1) * self.num_copies.to(coarse.dtype).rsqrt()).movedim(-1, dim)
+        # With an odd size, one coarse value has a single copy.
+        scale = self.num_copies.to(coarse.dtype).rsqrt()
+        return (coarse.movedim(dim, -1) * scale).movedim(-1, dim)
 
 
 def _fine_to_coarse_indices(size: int, kind: ProlongationKind) -> Tensor:
+    """Return the index of the coarse value that each of `size` fine positions copies."""
     positions = torch.arange(size, device="cpu")
-    side = math.isqrt(size)
     if kind == "path":
         return positions // 2
     if kind == "shuffled":
-        return torch.randperm(size, generator=torch.Generator().manual_seed(size), device="cpu") // 2
-    if side * side != size or side % 2:
-        return positions % -(-size // 2)
+        # The seed is fixed, so that all ranks and resumed runs pair the same positions.
+        generator = torch.Generator().manual_seed(size)
+        return torch.randperm(size, generator=generator, device="cpu") // 2
+
+    side = math.isqrt(size)
+    is_even_square = side * side == size and side % 2 == 0
+    if not is_even_square:
+        return positions % math.ceil(size / 2)
+    # The odd and the even columns form two images of half the side, stored one after the other. Their size is no
+    # square, so the next level pairs positions half the size apart, which are the horizontal neighbors.
     row = positions // side
     column = positions % side
-    return row // 2 * (side // 2) + column // 2 + (column % 2 == 0) * (size // 4)
+    position_in_image = row // 2 * (side // 2) + column // 2
+    image_start = torch.where(column % 2 == 0, size // 4, 0)
+    return image_start + position_in_image
 
 
 class MultiResolutionWeight(nn.Module):
@@ -70,16 +82,19 @@ class MultiResolutionWeight(nn.Module):
     def __init__(self, weight: Tensor, depth: int, kind: ProlongationKind) -> None:
         super().__init__()
         self.corrections = nn.ParameterList()
-        self._maps = list[list[OrthonormalUpsampler]]()
+        # For each level, one upsampler per coarsened dimension. A plain list keeps them out of the model's buffers.
+        self._upsamplers: list[list[OrthonormalUpsampler]] = []
         shape = list(weight.shape)
         for _ in range(depth):
-            self._maps.append([OrthonormalUpsampler(size, kind).to(weight.device) for size in shape[:2]])
-            shape[:2] = [pair_map.coarse_size for pair_map in self._maps[-1]]
+            upsamplers = [OrthonormalUpsampler(size, kind).to(weight.device) for size in shape[:2]]
+            self._upsamplers.append(upsamplers)
+            shape[:2] = [upsampler.coarse_size for upsampler in upsamplers]
             self.corrections.append(nn.Parameter(weight.new_zeros(shape)))
 
     def forward(self, original: Tensor) -> Tensor:
         """Return the effective weight, which has the shape of `original`."""
         levels: list[Tensor] = [original, *self.corrections]
+        # V0 + P (V1 + P (V2 + ...)): starting from the coarsest level needs only one upsampling per level.
         total = levels.pop()
         for level in reversed(range(len(levels))):
             total = levels[level] + self._upsample(total, level)
@@ -90,16 +105,20 @@ class MultiResolutionWeight(nn.Module):
         """Shift as much as possible of a weight's component at one resolution to an adjacent one, keeping their sum."""
         levels: list[Tensor] = [original, *self.corrections]
         fine = min(source, target)
-        moved = self._downsample(levels[fine], fine) if target > source else -levels[source]
+        if target > source:
+            moved = self._downsample(levels[fine], fine)
+        else:
+            moved = -levels[source]  # all of the coarse component fits into the finer level
         levels[fine + 1].add_(moved)
         levels[fine].sub_(self._upsample(moved, fine))
 
     def _upsample(self, tensor: Tensor, fine_level: int) -> Tensor:
-        for dim, pair_map in reversed(list(enumerate(self._maps[fine_level]))):
-            tensor = pair_map.upsample(tensor, dim)
+        upsamplers = self._upsamplers[fine_level]
+        for dim in reversed(range(len(upsamplers))):
+            tensor = upsamplers[dim].upsample(tensor, dim)
         return tensor
 
     def _downsample(self, tensor: Tensor, fine_level: int) -> Tensor:
-        for dim, pair_map in enumerate(self._maps[fine_level]):
-            tensor = pair_map.downsample(tensor, dim)
+        for dim, upsampler in enumerate(self._upsamplers[fine_level]):
+            tensor = upsampler.downsample(tensor, dim)
         return tensor

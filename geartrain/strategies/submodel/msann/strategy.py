@@ -9,6 +9,7 @@ from typing import Annotated
 
 from torch.nn.utils import parametrize
 
+from geartrain.common.options import Option, Placeholder
 from geartrain.common.torch_compat.modules import has_gradient_hooks
 from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -85,10 +86,11 @@ class MsANN(Strategy):
 
     def resolution_level_at_step(self, step: int) -> int:
         """Return the weight resolution (multigrid level, 0 is the finest) that is trained in a zero-based step."""
-        if step <= self.depth:
+        if step <= self.depth:  # the first pass from coarse to fine
             return self.depth - step
         cycle = _multigrid_cycle(0, self.depth, self.coarse_visits)
-        return cycle[(step - self.depth - 1) // self.smoothing_steps % len(cycle)]
+        num_visits = (step - self.depth - 1) // self.smoothing_steps
+        return cycle[num_visits % len(cycle)]
 
     @property
     def steps_per_period(self) -> int:
@@ -101,11 +103,12 @@ class MsANN(Strategy):
     def check_task(self, task: Task, num_workers: int) -> None:
         if isinstance(task, TimingOnlyTask):
             raise StrategyError(
-                "msann reparametrizes a model's layers, which a workload lacks.\n  use compare --task NAME"
+                "msann reparametrizes a model's layers, which a workload lacks.\n  use compare with {}",
+                Option("task", Placeholder("NAME")),
             )
         model = task.build_model(0)
         check_optimizer_shardable(task.build_optimizer(model), "model", self.name)
-        if self.depth and any(map(has_gradient_hooks, model.parameters())):
+        if self.depth > 0 and any(has_gradient_hooks(parameter) for parameter in model.parameters()):
             raise StrategyError("msann cannot apply the parameters' gradient hooks to coarse levels.\n  use ddp")
         for name, module in model.named_modules():
             if parametrize.is_parametrized(module):
@@ -123,5 +126,10 @@ class MsANN(Strategy):
 @cache
 def _multigrid_cycle(level: int, depth: int, coarse_visits: int) -> tuple[int, ...]:
     """Return the weight resolutions that a multigrid cycle starting at `level` trains, in order."""
-    descent = (*_multigrid_cycle(level + 1, depth, coarse_visits), level) if level < depth else ()
-    return (level, *descent * coarse_visits, level)
+    levels = [level]
+    if level < depth:
+        for _ in range(coarse_visits):
+            levels.extend(_multigrid_cycle(level + 1, depth, coarse_visits))
+            levels.append(level)
+    levels.append(level)
+    return tuple(levels)

@@ -25,7 +25,8 @@ class _SingleResolutionOptimizerStep(OptimizerStep):
 
     def __init__(self, task: Task, model: nn.Module, variables: Mapping[str, nn.Parameter]) -> None:
         super().__init__(task, model)
-        self.replace_parameters({model.get_parameter(name): [variable] for name, variable in variables.items()})
+        replacements = {model.get_parameter(name): [variable] for name, variable in variables.items()}
+        self.replace_parameters(replacements)
         self._named_parameters = dict(variables)
 
 
@@ -55,17 +56,25 @@ class MultigridWorker(Worker):
         self._level_of_step = resolution_level_at_step
         self._transfer = transfer
         self._num_steps = 0
-        self._flag = torch.zeros(1, device=ctx.device)
+        self._nonfinite_flag = torch.zeros(1, device=ctx.device)
         self.model = task.build_model(ctx.seed).to(ctx.device)
-        self._multilevel_model = model = task.build_model(ctx.seed).to(ctx.device)
+        model = task.build_model(ctx.seed).to(ctx.device)
+        self._multilevel_model = model
+
+        # Each level maps the name of a parameter to its variable at that resolution.
         self._originals = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._weights = {name: MultiResolutionWeight(p, depth, kind) for name, p in self._originals.items()}
         self._levels = [self._originals]
-        self._levels += [{name: w.corrections[index] for name, w in self._weights.items()} for index in range(depth)]
+        for index in range(depth):
+            self._levels.append({name: weight.corrections[index] for name, weight in self._weights.items()})
+
+        # The optimizers look parameters up by name, and a parametrization renames them, so they are built first.
         self._optimizers = [_SingleResolutionOptimizerStep(task, model, variables) for variables in self._levels]
         self._register_parametrizations()
+
         self._level_workers = []
         for level, optimizer in enumerate(self._optimizers):
+            # DDP puts only trainable parameters in its buckets, so each worker all-reduces a single level.
             self._freeze_other_resolutions(level)
             self._level_workers.append(TaskWorker(ctx, task, DDP().attach, model=model, optimizer=optimizer))
 
@@ -83,7 +92,7 @@ class MultigridWorker(Worker):
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
-        return self._flag
+        return self._nonfinite_flag
 
     def step(self, batches: Batches) -> StepResult:
         level = self._level_of_step(self._num_steps)
@@ -93,10 +102,13 @@ class MultigridWorker(Worker):
                 weight.move_between_resolutions(self._originals[name], previous, level)
         self._freeze_other_resolutions(level)
         result = self._level_workers[level].step(batches)
+        # The learning rate follows the global step, however rarely a level is trained.
         for optimizer in self._optimizers:
             if optimizer is not self._optimizers[level]:
                 optimizer.advance_lr_schedule()
-        self._flag.copy_(first_element(find_nonfinite_flag_param(self._multilevel_model).detach()))
+        # The flag is in a trainable parameter, which is another one on each level.
+        flag_param = find_nonfinite_flag_param(self._multilevel_model)
+        self._nonfinite_flag.copy_(first_element(flag_param.detach()))
         self._num_steps += 1
         return replace(result, values={**result.values, "level": level})
 

@@ -41,15 +41,16 @@ class ChannelTracer(DispatchMode):
 
     def __init__(self, tensors: Mapping[str, Tensor]) -> None:
         super().__init__()
-        self.ids_by_dim = dict[TensorDim, Tensor]()
-        self.input_dims = list[Tensor]()
+        self.ids_by_dim: dict[TensorDim, Tensor] = {}
+        self.input_dims: list[Tensor] = []
+        # Maps a tensor to a list of id tensors: one per dimension for a parameter, and usually one for an activation.
         self._ids: Any = WeakIdKeyDictionary()
+        # The edges between coupled ids, in tensors of shape (2, num_edges). The first only keeps the list non-empty.
         self._links = [torch.zeros(2, 1, dtype=torch.int32)]
-        self._num_ids = 1
+        self._num_ids = FIXED_CHANNEL_ID + 1
         for name, tensor in tensors.items():
-            self._ids[tensor] = [
-                self._allocate_channel_ids(name, tensor, dim) for dim, size in enumerate(tensor.shape) if size > 1
-            ]
+            dims = [dim for dim, size in enumerate(tensor.shape) if size > 1]
+            self._ids[tensor] = [self._allocate_channel_ids(name, tensor, dim) for dim in dims]
 
     def _allocate_channel_ids(self, name: str, tensor: Tensor, dim: int) -> Tensor:
         ids = torch.arange(self._num_ids, self._num_ids + tensor.shape[dim], dtype=torch.int32)
@@ -62,10 +63,13 @@ class ChannelTracer(DispatchMode):
         from scipy.sparse import coo_array, csgraph  # slow to import
 
         sources, targets = torch.cat(self._links, 1).numpy()
-        graph = coo_array((torch.ones(len(sources)).numpy(), (sources, targets)), shape=(self._num_ids,) * 2)
-        return torch.from_numpy(csgraph.connected_components(graph, directed=False)[1])
+        edge_weights = torch.ones(len(sources)).numpy()
+        graph = coo_array((edge_weights, (sources, targets)), shape=(self._num_ids, self._num_ids))
+        _, components = csgraph.connected_components(graph, directed=False)
+        return torch.from_numpy(components)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        is_in_place = func.overloadpacket.__name__.endswith("_")
         name = func.overloadpacket.__name__.removesuffix("_")
         result = func(*args, **(kwargs or {}))
         inputs = list(tensors_in((args, kwargs)))
@@ -74,65 +78,93 @@ class ChannelTracer(DispatchMode):
             return result
         if name in _IDENTITY_OPS:
             self._ids[outputs[0]] = self._ids.get(args[0], [])
-        elif name in _RESHAPE_OPS or (
-            name in _INDEXING_OPS | _SPLIT_OPS and not func.overloadpacket.__name__.endswith("_")
-        ):
-            self._reshape_channel_ids(torch.reshape if name in _RESHAPE_OPS else func, args, outputs)
+        elif name in _RESHAPE_OPS:
+            self._reshape_channel_ids(torch.reshape, args[0], [outputs[0].shape], outputs)
+        elif name in _INDEXING_OPS | _SPLIT_OPS and not is_in_place:
+            self._reshape_channel_ids(func, args[0], args[1:], outputs)
+        elif torch.Tag.pointwise in func.tags or name in _UNTAGGED_POINTWISE_OPS:
+            self._set_channel_ids(outputs[0], self._trace_pointwise_op(inputs, outputs[0]))
         else:
-            is_pointwise = torch.Tag.pointwise in func.tags or name in _UNTAGGED_POINTWISE_OPS
-            ids = (
-                self._trace_pointwise_op(inputs, outputs[0])
-                if is_pointwise
-                else self._trace_operator(name, args, inputs, outputs[0])
-            )
-            self._ids[outputs[0]] = [] if ids is None or not ids.any() else [_undo_broadcast(ids)]
+            self._set_channel_ids(outputs[0], self._trace_operator(name, args, inputs, outputs[0]))
         return result
 
-    def _reshape_channel_ids(self, operator: Any, args: Sequence[Any], outputs: Sequence[Tensor]) -> None:
+    def _set_channel_ids(self, tensor: Tensor, ids: Tensor | None) -> None:
+        if ids is None or not _has_prunable_channels(ids):
+            self._ids[tensor] = []
+        else:
+            self._ids[tensor] = [_undo_broadcast(ids)]
+
+    def _reshape_channel_ids(
+        self, operator: Any, input: Tensor, other_args: Sequence[Any], outputs: Sequence[Tensor]
+    ) -> None:
         """Track prunable channels through a reshape or indexing operator, by applying it to their ids."""
-        options = [outputs[0].shape] if operator is torch.reshape else args[1:]
-        moved = [list(tensors_in(operator(ids.expand(args[0].shape), *options))) for ids in self._ids.get(args[0], [])]
+        results = []
+        for ids in self._ids.get(input, []):
+            result = operator(ids.expand(input.shape), *other_args)
+            results.append(list(tensors_in(result)))
         for index, output in enumerate(outputs):
-            self._ids[output] = [_undo_broadcast(parts[index]) for parts in moved if output.numel()]
+            if output.numel() == 0:
+                self._ids[output] = []
+            else:
+                self._ids[output] = [_undo_broadcast(result[index]) for result in results]
 
     def _trace_operator(self, name: str, args: Any, inputs: Sequence[Tensor], output: Tensor) -> Tensor | None:
         """Record which channels an operator forces to be pruned together, and return any output channel ids."""
-        if name in ("mm", "addmm"):
-            return self._trace_linear(args[-2], args[-1], args[0] if name == "addmm" else None, input_dim=0)
-        if name == "convolution" and args[8] == 1:  # args[6:9] are transposed, output_padding and groups
-            return self._trace_linear(args[0], args[1], args[2], input_dim=0 if args[6] else 1)
-        if "batch_norm" in name or (name == "convolution" and args[8] == args[0].shape[1] == output.shape[1]):
+        if name == "mm":
+            input, weight = args
+            return self._trace_linear(input, weight, None, input_dim=0)
+        if name == "addmm":
+            bias, input, weight = args
+            return self._trace_linear(input, weight, bias, input_dim=0)
+        if name == "convolution":
+            input, weight, bias = args[:3]
+            is_transposed = args[6]
+            num_groups = args[8]
+            if num_groups == 1:
+                input_dim = 0 if is_transposed else 1
+                return self._trace_linear(input, weight, bias, input_dim)
+            if num_groups == input.shape[1] == output.shape[1]:  # depthwise
+                return self._trace_per_channel_op(inputs, 1)
+        if "batch_norm" in name:
             return self._trace_per_channel_op(inputs, 1)
         if name == "native_group_norm":
+            num_groups = args[6]
             ids = self._trace_per_channel_op(inputs, 1)
-            self._couple_channels_along_dims(ids.reshape(args[6], -1), [1])  # args[6] is the number of groups
+            self._couple_channels_along_dims(ids.reshape(num_groups, -1), [1])
             return ids
         if name == "embedding":
-            return _reshape_to_broadcast_along_dim(self._channel_ids_along_dims(args[0], 1)[0], -1, output.dim())
+            (feature_ids,) = self._channel_ids_along_dims(args[0], 1)
+            return _reshape_to_broadcast_along_dim(feature_ids, -1, output.dim())
         if name == "native_layer_norm":
             return self._trace_pointwise_op(inputs, output)
         if name == "bmm" or "scaled_dot_product" in name:
             return self._trace_attention(inputs)
         if name == "cat":
-            return self._trace_concatenation(args[0], args[1] if len(args) > 1 else 0)
+            dim = args[1] if len(args) > 1 else 0
+            return self._trace_concatenation(args[0], dim)
         return self._trace_unary_op(name, args, inputs, output)
 
     def _trace_unary_op(self, name: str, args: Any, inputs: Sequence[Tensor], output: Tensor) -> Tensor | None:
         ids = self._channel_ids_of(inputs[0])
-        if name.startswith("new_"):  # the mask of Dropout2d has the channels of its input
-            return ids if output.dim() == ids.dim() and output.shape[1:] == ids.shape[1:] else None
+        if name.startswith("new_"):
+            # The mask of Dropout2d is made this way, and has the channels of its input.
+            if output.dim() == ids.dim() and output.shape[1:] == ids.shape[1:]:
+                return ids
+            return None
         if "softmax" in name:
             return self._couple_channels_along_dims(ids, [args[1]])
         if "pool" in name or "upsample" in name or "_pad" in name:
-            return self._couple_channels_along_dims(
-                ids, [dim for dim, size in enumerate(output.shape) if size != args[0].shape[dim]]
-            )
+            resized_dims = [dim for dim, size in enumerate(output.shape) if size != args[0].shape[dim]]
+            return self._couple_channels_along_dims(ids, resized_dims)
         if name in ("mean", "sum", "var", "amax") and len(args) > 1 and args[1]:
             dims = [dim % ids.dim() for dim in args[1]]
             if ids.numel() > 1 and all(size == 1 or dim in dims for dim, size in enumerate(ids.shape)):
                 return None  # a statistic of all channels, as in RMSNorm
             ids = self._couple_channels_along_dims(ids, dims)
-            return ids if output.dim() == ids.dim() else ids.squeeze(dims)
+            if output.dim() == ids.dim():  # keepdim=True
+                return ids
+            return ids.squeeze(dims)
+        # An unknown operator might mix its channels in any way.
         for tensor in inputs:
             self._mark_unprunable(self._channel_ids_of(tensor))
         return None
@@ -153,30 +185,37 @@ class ChannelTracer(DispatchMode):
         return _reshape_to_broadcast_along_dim(ids, dim, inputs[0].dim())
 
     def _trace_pointwise_op(self, inputs: Sequence[Tensor], output: Tensor) -> Tensor:
-        operands = [
-            (tensor, self._channel_ids_of(tensor)[(None,) * (output.dim() - tensor.dim())]) for tensor in inputs
-        ]
-        _, result = max(operands, key=lambda operand: (operand[1].numel(), bool(operand[1].any()), operand[0].numel()))
+        """Couple the channels that a broadcasting operator combines, and return the ids of its output."""
+        operands = []
+        for tensor in inputs:
+            leading_dims = (None,) * (output.dim() - tensor.dim())
+            operands.append((tensor, self._channel_ids_of(tensor)[leading_dims]))
+
+        def level_of_detail(operand: tuple[Tensor, Tensor]) -> tuple[int, bool, int]:
+            tensor, ids = operand
+            return ids.numel(), _has_prunable_channels(ids), tensor.numel()
+
+        # The output has the ids of the operand that distinguishes the most channels.
+        _, result = max(operands, key=level_of_detail)
         for tensor, ids in operands:
             is_per_head_statistic = ids.numel() > 1 and ids.shape[-1] == 1
-            if ids.any() and (ids.shape == result.shape or is_per_head_statistic):
+            if _has_prunable_channels(ids) and (ids.shape == result.shape or is_per_head_statistic):
                 self._couple_channels(ids, result)
             else:  # It keeps its shape, as a mask or a rotary embedding does, so its dimensions must stay whole.
                 self._mark_unprunable(ids)
-                self._couple_channels_along_dims(
-                    result, [dim - tensor.dim() for dim, size in enumerate(tensor.shape) if size > 1]
-                )
+                # Broadcasting aligns the last dimensions, so these are counted from the end.
+                whole_dims = [dim - tensor.dim() for dim, size in enumerate(tensor.shape) if size > 1]
+                self._couple_channels_along_dims(result, whole_dims)
         return result
 
     def _trace_attention(self, inputs: Sequence[Tensor]) -> Tensor:
         """Mark all features of an attention head as pruned together, in operands `(..., heads, rows, columns)`."""
-        query_ids, *others = (
-            self._couple_channels_along_dims(self._channel_ids_of(tensor), [-2, -1]) for tensor in inputs
-        )
-        for ids in others[:2]:
+        head_ids = [self._couple_channels_along_dims(self._channel_ids_of(tensor), [-2, -1]) for tensor in inputs]
+        query_ids = head_ids[0]
+        for ids in head_ids[1:3]:  # keys and values, which have fewer heads in grouped-query attention
             queries_per_key = max(1, query_ids.shape[-3] // ids.shape[-3])
             self._couple_channels(query_ids, ids.repeat_interleave(queries_per_key, -3))
-        for mask_ids in others[2:]:
+        for mask_ids in head_ids[3:]:
             self._mark_unprunable(mask_ids)
         return query_ids
 
@@ -184,30 +223,34 @@ class ChannelTracer(DispatchMode):
         parts = [(tensor, self._channel_ids_of(tensor)) for tensor in tensors if tensor.numel()]
         if any(ids.shape[dim] > 1 for _, ids in parts):
             return torch.cat([ids.expand(tensor.shape) for tensor, ids in parts], dim)
-        for _, ids in parts[1:]:  # along the batch or the sequence
-            self._couple_channels(parts[0][1], ids)
-        return parts[0][1]
+        # Along the batch or the sequence, all parts must keep the same channels.
+        _, first_ids = parts[0]
+        for _, ids in parts[1:]:
+            self._couple_channels(first_ids, ids)
+        return first_ids
 
     def _channel_ids_of(self, tensor: Tensor) -> Tensor:
         """Return the integer ids that identify a tensor's channels while tracing which are pruned together.
 
         For a position embedding or similar, only the last dim counts.
         """
-        *others, ids = self._ids.get(tensor) or [torch.full([1] * tensor.dim(), FIXED_CHANNEL_ID, dtype=torch.int32)]
-        for other in others:
-            self._mark_unprunable(other)
-        assert isinstance(ids, Tensor)
-        return ids
+        all_ids: list[Tensor] | None = self._ids.get(tensor)
+        if not all_ids:
+            return torch.full([1] * tensor.dim(), FIXED_CHANNEL_ID, dtype=torch.int32)
+        for ids in all_ids[:-1]:
+            self._mark_unprunable(ids)
+        return all_ids[-1]
 
     def _channel_ids_along_dims(self, tensor: Tensor, *dims: int) -> list[Tensor]:
         """Return a vector of channel ids for each of `dims`, and mark the tensor's other channels as not prunable."""
         vectors = {dim: torch.full([tensor.shape[dim]], FIXED_CHANNEL_ID, dtype=torch.int32) for dim in dims}
         for ids in self._ids.get(tensor, []):
-            dim = next((dim for dim in dims if ids.shape[dim] == ids.numel()), None)
-            if dim is None:
-                self._mark_unprunable(ids)
+            for dim in dims:
+                if ids.shape[dim] == ids.numel():  # the ids vary only along this dimension
+                    vectors[dim] = ids.flatten().expand(tensor.shape[dim])
+                    break
             else:
-                vectors[dim] = ids.flatten().expand(tensor.shape[dim])
+                self._mark_unprunable(ids)
         return list(vectors.values())
 
     def _couple_channels_along_dims(self, ids: Tensor, dims: Iterable[int]) -> Tensor:
@@ -226,9 +269,15 @@ class ChannelTracer(DispatchMode):
         self._couple_channels(ids, torch.full_like(ids, FIXED_CHANNEL_ID))
 
 
+def _has_prunable_channels(ids: Tensor) -> bool:
+    return bool((ids != FIXED_CHANNEL_ID).any())
+
+
 def _reshape_to_broadcast_along_dim(vector: Tensor, dim: int, ndim: int) -> Tensor:
     """Reshape a vector so that it broadcasts along dimension `dim` of a tensor with `ndim` dimensions."""
-    return vector.reshape([-1 if index == dim % ndim else 1 for index in range(ndim)])
+    shape = [1] * ndim
+    shape[dim] = -1
+    return vector.reshape(shape)
 
 
 def _undo_broadcast(tensor: Tensor) -> Tensor:

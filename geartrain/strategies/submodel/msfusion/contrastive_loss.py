@@ -38,28 +38,35 @@ class ModelContrastiveLoss(Stateful):
 
     def compute_losses(self, batch: Batch) -> tuple[BatchLoss, BatchLoss]:
         """Return the task's loss on `batch`, without and with the weighted contrastive term."""
-        anchors = []
-        for frozen in (self.positive, self.negative):
-            with torch.no_grad(), fork_rng():  # all three models get the same dropout masks
-                anchors.append(loss_and_final_features(self._task, frozen, batch.map(torch.clone))[1])
+        # All three models get the same dropout masks, since the random state is restored after each frozen one.
+        with torch.no_grad(), fork_rng():
+            _, positive_features = loss_and_final_features(self._task, self.positive, batch.map(torch.clone))
+        with torch.no_grad(), fork_rng():
+            _, negative_features = loss_and_final_features(self._task, self.negative, batch.map(torch.clone))
         loss, features = loss_and_final_features(self._task, self._model, batch)
-        positive, negative = (F.cosine_similarity(features, anchor, dim=-1) for anchor in anchors)
+
+        positive = F.cosine_similarity(features, positive_features, dim=-1)
+        negative = F.cosine_similarity(features, negative_features, dim=-1)
+        # MOON's cross-entropy over two classes: -log(exp(p) / (exp(p) + exp(n))) = softplus(n - p).
         term = F.softplus((negative - positive) / self._temperature).mean()
         return loss, replace(loss, mean=loss.mean + self._weight * term)
 
 
 def loss_and_final_features(task: Task, model: nn.Module, batch: Batch) -> tuple[BatchLoss, Tensor]:
     """Return the loss and the input of the last linear or convolution layer, shaped `(..., features)`."""
-    last_input = list[Tensor]()
+    last_input: Tensor | None = None
 
     def record(module: nn.Module, args: tuple[Tensor, ...]) -> None:
-        last_input[:] = [args[0] if isinstance(module, nn.Linear) else args[0].movedim(1, -1)]
+        nonlocal last_input
+        last_input = args[0]
+        if not isinstance(module, nn.Linear):
+            last_input = last_input.movedim(1, -1)  # a convolution has its channels in dim 1
 
     with ExitStack() as hooks:
         for module in model.modules():
             if isinstance(module, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d):
                 hooks.enter_context(module.register_forward_pre_hook(record))
         loss = task.compute_loss(model, batch)
-    if not last_input:
+    if last_input is None:
         raise StrategyError("the contrastive term needs a linear or convolution layer; give contrastive_weight=0.0")
-    return loss, last_input[0]
+    return loss, last_input

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -31,14 +30,22 @@ class RollingNeuronWindows:
         self, num_units: int, widths: Sequence[int], layer_index: int, round_index: int
     ) -> list[Tensor]:
         """Return the indices of the `widths[r]` neurons or heads that each worker r trains, out of `num_units`."""
-        final_overlap = max(0.0, 1 - num_units / sum(widths))
-        remaining = max(0.0, 1 - round_index / self.overlap_rounds) if self.overlap_rounds else 0.0
-        overlap = final_overlap + max(0.0, self.initial_overlap - final_overlap) * remaining**2
+        overlap = self._overlap(num_units, widths, round_index)
         start = round_index * self._window_shift_per_round(num_units, layer_index)
-        offsets = [round(sum(widths[:rank]) * (1 - overlap)) for rank in range(len(widths))]
-        return [
-            (start + offset + torch.arange(width)) % num_units for offset, width in zip(offsets, widths, strict=True)
-        ]
+        windows = []
+        for rank, width in enumerate(widths):
+            offset = round(sum(widths[:rank]) * (1 - overlap))
+            windows.append((start + offset + torch.arange(width)) % num_units)
+        return windows
+
+    def _overlap(self, num_units: int, widths: Sequence[int], round_index: int) -> float:
+        """Return the fraction of a window that it shares with the next worker's."""
+        # Windows that together are wider than the layer overlap even when they are spread evenly.
+        final_overlap = max(0.0, 1 - num_units / sum(widths))
+        if round_index >= self.overlap_rounds:
+            return final_overlap
+        remaining = 1 - round_index / self.overlap_rounds
+        return final_overlap + max(0.0, self.initial_overlap - final_overlap) * remaining**2
 
     def _window_shift_per_round(self, num_units: int, layer_index: int) -> int:
         """Return by how many neurons or heads each worker's slice of a layer moves after a model average.
@@ -48,6 +55,10 @@ class RollingNeuronWindows:
         """
         if not self.shift:
             return 0
-        candidates = itertools.count(max(1, round(self.shift * num_units)))
-        coprime = (stride for stride in candidates if math.gcd(stride, num_units) == 1)
-        return next(itertools.islice(coprime, layer_index % _NUM_DISTINCT_STRIDES, None))
+        coprime_strides: list[int] = []
+        stride = max(1, round(self.shift * num_units))
+        while len(coprime_strides) < _NUM_DISTINCT_STRIDES:
+            if math.gcd(stride, num_units) == 1:
+                coprime_strides.append(stride)
+            stride += 1
+        return coprime_strides[layer_index % _NUM_DISTINCT_STRIDES]

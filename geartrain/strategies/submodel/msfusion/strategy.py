@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated
 
+from geartrain.common.options import Option, Placeholder
 from geartrain.common.torch_compat.modules import has_gradient_hooks
 from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -32,8 +33,6 @@ from geartrain.training.strategy_api import (
     Task,
     Worker,
 )
-
-_NEEDS_TASK_MESSAGE = "msfusion slices a model's layers, which a timing-only run lacks.\n  use compare --task NAME"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,8 +96,12 @@ class MSFusion(Strategy):
     rescale: bool = True
 
     def __post_init__(self) -> None:
-        widths = self.width if isinstance(self.width, list | tuple) else [self.width]
-        object.__setattr__(self, "width", "+".join(map(str, widths)))
+        # The option is stored as text, so that 0.5, [0.5] and "0.5" give equal strategies.
+        if isinstance(self.width, list | tuple):
+            text = "+".join(str(width) for width in self.width)
+        else:
+            text = str(self.width)
+        object.__setattr__(self, "width", text)
         super().__post_init__()
         _parse_width_fractions(str(self.width))
 
@@ -118,22 +121,23 @@ class MSFusion(Strategy):
         return 0
 
     def roles(self, num_workers: int) -> Roles:
-        self.width_by_worker(num_workers)
+        self.width_by_worker(num_workers)  # raises if there are more widths than workers
         return Roles()
 
     def check_task(self, task: Task, num_workers: int) -> None:
         if isinstance(task, TimingOnlyTask):
-            raise StrategyError(_NEEDS_TASK_MESSAGE)
+            raise _needs_task_error()
         model = task.build_model(0)
-        if any(map(has_gradient_hooks, model.parameters())):
+        if any(has_gradient_hooks(parameter) for parameter in model.parameters()):
             raise StrategyError("msfusion cannot apply gradient hooks to slices of parameters.\n  use local_sgd")
+        # Both calls raise if the model is unsuitable.
         create_submodel_builder(task, model, self.width_by_worker(num_workers))
         if self.contrastive_weight:
             loss_and_final_features(task, model, task.example_batch(2))
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         if ctx.uses_meta_tensors:
-            raise StrategyError(_NEEDS_TASK_MESSAGE)
+            raise _needs_task_error()
         config = SubmodelTrainingConfig(
             widths=self.width_by_worker(ctx.num_workers),
             windows=RollingNeuronWindows(
@@ -154,6 +158,13 @@ class MSFusion(Strategy):
             Equivalence(full_width, "close", LocalSGD(period=2), num_workers=2),
             Equivalence(every_step, "close", DDP(), num_workers=2, needs_linear_optimizer=True),
         )
+
+
+def _needs_task_error() -> StrategyError:
+    return StrategyError(
+        "msfusion slices a model's layers, which a timing-only run lacks.\n  use compare with {}",
+        Option("task", Placeholder("NAME")),
+    )
 
 
 def _parse_width_fractions(text: str) -> list[float]:

@@ -23,6 +23,7 @@ from geartrain.strategies.submodel.msfusion.channel_tracer import (
 )
 from geartrain.training.task.rng import fork_rng
 
+# Attributes in which modules commonly store a width or a number of heads. A narrower copy needs them changed too.
 _WIDTH_ATTRIBUTE = re.compile(
     r"features|channels|^(groups|dim|width|d_model|n_embd)$|^(embed|embedding|inner|attn|hidden|split|all_head)_(dim|size)$"
 )
@@ -42,7 +43,8 @@ class PrunableChannelGroup:
     @property
     def num_units(self) -> int:
         """The number of neurons, channels or heads."""
-        return len(next(iter(self.indices.values())))
+        any_indices = next(iter(self.indices.values()))
+        return len(any_indices)
 
     @property
     def num_features(self) -> int:
@@ -68,22 +70,29 @@ class SubmodelSlice:
 
     def __init__(self, model: nn.Module, units: Mapping[PrunableChannelGroup, Tensor]) -> None:
         self._shapes = {name: tensor.shape for name, tensor in named_float_tensors(model).items()}
-        masks = dict[TensorDim, Tensor]()
+        masks: dict[TensorDim, Tensor] = {}
         for group, selected in units.items():
             for (name, dim), indices in group.indices.items():
                 mask = masks.setdefault((name, dim), torch.ones(self._shapes[name][dim], dtype=torch.bool))
+                # Several groups may share a dimension, as after a concatenation, so clear only this group's indices.
                 mask[indices] = False
                 mask[indices[selected]] = True
         self.kept = {key: mask.nonzero().flatten() for key, mask in masks.items() if not mask.all()}
 
     def shape(self, name: str) -> torch.Size:
         """Return the shape that the named tensor has in the sub-model."""
-        return torch.Size(len(self.kept.get((name, dim), range(size))) for dim, size in enumerate(self._shapes[name]))
+        sizes = list(self._shapes[name])
+        for dim in range(len(sizes)):
+            if (name, dim) in self.kept:
+                sizes[dim] = len(self.kept[name, dim])
+        return torch.Size(sizes)
 
     def index(self, name: str) -> tuple[Tensor, ...]:
         """Return the index with which `full_tensor[index]` is the sub-model's part of the named tensor."""
         vectors = [self.kept.get((name, dim), torch.arange(size)) for dim, size in enumerate(self._shapes[name])]
-        return torch.meshgrid(*vectors, indexing="ij") if vectors else ()
+        if not vectors:  # a scalar
+            return ()
+        return torch.meshgrid(*vectors, indexing="ij")
 
     @torch.no_grad()
     def copy_to_submodel(self, model: nn.Module, submodel: nn.Module) -> None:
@@ -121,8 +130,8 @@ class SubmodelBuilder:
         self._model = model
         self._run_forward = run_forward
         self._fractions = sorted(set(fractions) - {1.0})
-        self.groups = list[PrunableChannelGroup]()
-        self.rejected = list[str]()
+        self.groups: list[PrunableChannelGroup] = []
+        self.rejected: list[str] = []
         if self._fractions:
             tracer = self._trace_channel_coupling(model)
             self._neuron_ids_by_tensor_dim = _neuron_ids_by_tensor_dim(tracer)
@@ -133,8 +142,10 @@ class SubmodelBuilder:
 
         Groups with equally many features are rounded alike, so that the hidden size stays heads times head size.
         """
-        steps = math.gcd(*(other.num_units for other in self.groups if other.num_features == group.num_features))
-        return max(1, round(fraction * steps)) * group.num_units // steps
+        unit_counts = [other.num_units for other in self.groups if other.num_features == group.num_features]
+        num_parts = math.gcd(*unit_counts)
+        kept_parts = max(1, round(fraction * num_parts))
+        return kept_parts * group.num_units // num_parts
 
     def build_submodel(self, fraction: float, rescale: bool = False) -> nn.Module:
         """Return a narrower copy of the model that keeps the first `fraction` of its neurons, channels and heads.
@@ -143,14 +154,18 @@ class SubmodelBuilder:
             rescale: Scale up the inputs of linear and convolution layers that lost input features, as dropout does.
         """
         selection = self._slice_of_first_channels(fraction)
-        replacements = dict[int, Any]()
+        replacements: dict[int, Any] = {}
         for name, full in named_float_tensors(self._model).items():
             part = full.detach()[selection.index(name)].clone()
-            replacements[id(full)] = nn.Parameter(part, full.requires_grad) if isinstance(full, nn.Parameter) else part
+            if isinstance(full, nn.Parameter):
+                part = nn.Parameter(part, full.requires_grad)
+            replacements[id(full)] = part
+        # With these in its memo, deepcopy uses the slices in place of the full tensors, and tied weights stay tied.
         submodel = copy.deepcopy(self._model, replacements)
         for (name, full_module), module in zip(self._model.named_modules(), submodel.modules(), strict=True):
             _update_size_attributes(module, full_module, self._kept_head_fraction(name, fraction))
-            if rescale and (factor := _fan_in(full_module) / _fan_in(module)) != 1:
+            if rescale and _fan_in(module) != _fan_in(full_module):
+                factor = _fan_in(full_module) / _fan_in(module)
                 module.register_forward_pre_hook(partial(_scale_input, factor))
         return submodel
 
@@ -162,7 +177,8 @@ class SubmodelBuilder:
         """Return the fraction of a module's attention heads or normalization groups that a sub-model keeps."""
         prefix = f"{module_name}." if module_name else ""
         for group in self.groups:
-            if group.num_features > group.num_units and any(name.startswith(prefix) for name, _ in group.indices):
+            has_heads = group.num_features > group.num_units
+            if has_heads and any(name.startswith(prefix) for name, _ in group.indices):
                 return self.num_kept_units(group, fraction) / group.num_units
         return 1.0
 
@@ -174,22 +190,28 @@ class SubmodelBuilder:
         return tracer
 
     def _keep_prunable_groups(self, candidates: list[PrunableChannelGroup]) -> None:
+        """Set `groups` to all candidates if the sub-models work, and otherwise add them one width at a time."""
         self.groups = candidates
         if self._find_submodel_error() is None:
             return
         self.groups = []
         for width in dict.fromkeys(group.num_features for group in candidates):
             added = [group for group in candidates if group.num_features == width]
-            if failure := self._try_pruning_groups(added):
-                self._try_pruning_groups([group for group in added if group.num_units == width])  # without the heads
-                name, _ = next(key for group in added if group not in self.groups for key in group.indices)
-                self.rejected.append(f"the width {width} of {name} is not sliced: {failure}")
+            failure = self._try_pruning_groups(added)
+            if failure is None:
+                continue
+            without_heads = [group for group in added if group.num_units == width]
+            self._try_pruning_groups(without_heads)
+            unsliced = [group for group in added if group not in self.groups]
+            name, _ = next(iter(unsliced[0].indices))
+            self.rejected.append(f"the width {width} of {name} is not sliced: {failure}")
 
     def _try_pruning_groups(self, added: Sequence[PrunableChannelGroup]) -> str | None:
         """Also narrow the hidden dimensions `added` if all sub-models still work; otherwise return why they fail."""
         previous = self.groups
         self.groups = [*previous, *added]
-        if failure := self._find_submodel_error():
+        failure = self._find_submodel_error()
+        if failure is not None:
             self.groups = previous
         return failure
 
@@ -197,13 +219,15 @@ class SubmodelBuilder:
         """Return why one of the narrowed copies of the model does not work, or None if all do."""
         for fraction in self._fractions:
             try:
-                narrow_units = _neuron_ids_by_tensor_dim(self._trace_channel_coupling(self.build_submodel(fraction)))
+                tracer = self._trace_channel_coupling(self.build_submodel(fraction))
+                narrow_units = _neuron_ids_by_tensor_dim(tracer)
             except (RuntimeError, ValueError, IndexError, AssertionError) as error:
                 return f"a narrower model raises {type(error).__name__} ({error})"
             for key, kept in self._slice_of_first_channels(fraction).kept.items():
-                if len(kept) > 1 and not _labels_equal_up_to_renaming(
-                    self._neuron_ids_by_tensor_dim[key][kept], narrow_units[key]
-                ):
+                if len(kept) <= 1:  # a dimension of size 1 has no ids
+                    continue
+                expected_units = self._neuron_ids_by_tensor_dim[key][kept]
+                if not _labels_equal_up_to_renaming(expected_units, narrow_units[key]):
                     return (
                         f"a narrower model groups the features of {key[0]} differently "
                         "(if they are attention heads, keep their number in an attribute named num_heads)"
@@ -220,20 +244,32 @@ def _neuron_ids_by_tensor_dim(tracer: ChannelTracer) -> dict[TensorDim, Tensor]:
 def _find_prunable_channel_groups(tracer: ChannelTracer) -> list[PrunableChannelGroup]:
     """Group the neurons, channels or heads that span the same tensor dimensions and are read by another layer."""
     units = tracer.coupled_channel_groups()
-    hidden = {unit for ids in tracer.input_dims for unit in units[ids].tolist()} - {int(units[FIXED_CHANNEL_ID])}
-    indices_by_unit = defaultdict[int, dict[TensorDim, list[int]]](dict)
+    hidden: set[int] = set()
+    for ids in tracer.input_dims:
+        hidden.update(units[ids].tolist())
+    hidden.discard(int(units[FIXED_CHANNEL_ID]))
+
+    indices_by_unit: dict[int, dict[TensorDim, list[int]]] = defaultdict(dict)
     for key, ids in tracer.ids_by_dim.items():
         for index, unit in enumerate(units[ids].tolist()):
             if unit in hidden:
                 indices_by_unit[unit].setdefault(key, []).append(index)
-    alike = defaultdict[object, list[dict[TensorDim, list[int]]]](list)
+
+    # Units are interchangeable if they have equally many indices in each tensor dimension.
+    units_by_signature: dict[object, list[dict[TensorDim, list[int]]]] = defaultdict(list)
     for indices in indices_by_unit.values():
-        alike[tuple((key, len(values)) for key, values in indices.items())].append(indices)
-    return [
-        PrunableChannelGroup({key: torch.tensor([indices[key] for indices in members]) for key in members[0]})
-        for members in alike.values()
-        if len(members) > 1
-    ]
+        signature = tuple((key, len(values)) for key, values in indices.items())
+        units_by_signature[signature].append(indices)
+
+    groups = []
+    for members in units_by_signature.values():
+        if len(members) == 1:
+            continue
+        group_indices = {}
+        for key in members[0]:
+            group_indices[key] = torch.tensor([indices[key] for indices in members])
+        groups.append(PrunableChannelGroup(group_indices))
+    return groups
 
 
 def _labels_equal_up_to_renaming(left: Tensor, right: Tensor) -> bool:
@@ -244,12 +280,11 @@ def _labels_equal_up_to_renaming(left: Tensor, right: Tensor) -> bool:
 
 def _update_size_attributes(module: Any, full_module: nn.Module, head_fraction: float) -> None:
     """Make attributes like `num_heads` and `normalized_shape` agree with a module's narrowed parameters."""
-    new_sizes = {
-        old: new
-        for full, part in zip(full_module.parameters(), module.parameters(), strict=True)
-        for old, new in zip(full.shape, part.shape, strict=True)
-        if old != new
-    }
+    new_sizes = {}
+    for full, part in zip(full_module.parameters(), module.parameters(), strict=True):
+        for old_size, new_size in zip(full.shape, part.shape, strict=True):
+            if old_size != new_size:
+                new_sizes[old_size] = new_size
     for name, value in vars(module).items():
         if name == "normalized_shape":
             vars(module)[name] = tuple(new_sizes.get(size, size) for size in value)
@@ -269,7 +304,9 @@ def _fan_in(module: Any) -> int:
         return int(module.weight.shape[1 - output_dim(module)])
     if isinstance(module, nn.ConvTranspose1d | nn.ConvTranspose2d | nn.ConvTranspose3d):
         return module.weight.shape[0] // module.groups
-    return module.weight.shape[1] if isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) else 1
+    if isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d):
+        return module.weight.shape[1]
+    return 1
 
 
 def _scale_input(factor: float, module: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -43,23 +43,39 @@ class SubmodelTrainingConfig:
 def create_submodel_builder(task: Task, model: nn.Module, widths: Sequence[float]) -> SubmodelBuilder:
     """Analyze how a task's model can be narrowed to `widths`. Raises `StrategyError` if no layer can."""
     batch = task.example_batch(2)
-    slicer = SubmodelBuilder(model, lambda module: task.compute_loss(module, batch.map(torch.clone)), widths)
-    if min(widths) < 1 and not slicer.groups:
-        reason = "; ".join(slicer.rejected) or "it has no hidden width between linear, convolution or attention layers"
+
+    def run_forward(module: nn.Module) -> object:
+        return task.compute_loss(module, batch.map(torch.clone))
+
+    builder = SubmodelBuilder(model, run_forward, widths)
+    if min(widths) < 1 and not builder.groups:
+        reason = "; ".join(builder.rejected) or "it has no hidden width between linear, convolution or attention layers"
         raise StrategyError(f"msfusion cannot narrow this model: {reason}.\n  use local_sgd, which trains all of it")
-    return slicer
+    return builder
 
 
-def average_overlapping_slices_into(full: Tensor, slices: Sequence[tuple[tuple[Tensor, ...], Tensor, float]]) -> None:
-    """Set each element of `full` to its weighted mean over the `(index, values, weight)` slices that contain it.
+@dataclass(frozen=True)
+class WeightedSlice:
+    """One worker's `values` for `full_tensor[index]`, and their weight in the average."""
+
+    index: tuple[Tensor, ...]
+    values: Tensor
+    weight: float
+
+
+def average_overlapping_slices_into(full: Tensor, slices: Sequence[WeightedSlice]) -> None:
+    """Set each element of `full` to its weighted mean over the slices that contain it.
 
     Elements in no slice are unchanged. A running mean keeps a value on which all slices agree exact.
     """
     total_weight = torch.zeros_like(full, dtype=torch.promote_types(full.dtype, torch.float32))
-    for index, values, weight in slices:
-        total_weight[index] += weight
-        share = torch.full_like(total_weight[index], weight) / total_weight[index]
-        full[index] = torch.where(share == 1, values, full[index].lerp(values, share.to(full.dtype)))
+    for part in slices:
+        index = part.index
+        total_weight[index] += part.weight
+        share = torch.full_like(total_weight[index], part.weight) / total_weight[index]
+        running_mean = full[index].lerp(part.values, share.to(full.dtype))
+        # The first slice that holds an element replaces it, whatever the old value was.
+        full[index] = torch.where(share == 1, part.values, running_mean)
 
 
 class SubmodelWorker(Stateful, Worker):
@@ -84,30 +100,39 @@ class SubmodelWorker(Stateful, Worker):
         self._ctx = ctx
         self._task = task
         self._config = config
-        self._num_steps = self._round_samples = self._local_batch = 0
+        self._num_steps = 0
+        self._round_samples = 0  # samples since the last average
+        self._local_batch = 0
         self.model = task.build_model(ctx.seed)
         check_same_weights(self.model, ctx)
-        self._slicer = create_submodel_builder(task, self.model, config.widths)
-        self._submodel = self._slicer.build_submodel(config.widths[ctx.rank], config.rescale).to(ctx.device)
-        self._worker_slices_for_round(0)[ctx.rank].copy_to_submodel(self.model, self._submodel)
+        self._builder = create_submodel_builder(task, self.model, config.widths)
+        self._submodel = self._builder.build_submodel(config.widths[ctx.rank], config.rescale).to(ctx.device)
+        first_slices = self._worker_slices_for_round(0)
+        first_slices[ctx.rank].copy_to_submodel(self.model, self._submodel)
         self._contrastive = None
         if config.contrastive_weight:
             self._contrastive = ModelContrastiveLoss(
                 task, self._submodel, config.contrastive_weight, config.temperature
             )
         self._submodel_optimizer = OptimizerStep(task, self._submodel)
-        self._initial_optimizer_state = {
-            p: copy.deepcopy(s) for p, s in self._submodel_optimizer.optimizer.state.items()
-        }
+        # Most optimizers start without state, but Adagrad creates its own in the constructor.
+        self._initial_optimizer_state = {}
+        for parameter, state in self._submodel_optimizer.optimizer.state.items():
+            self._initial_optimizer_state[parameter] = copy.deepcopy(state)
         self._backward = TaskBackward(task, self._submodel, scaler=self._submodel_optimizer.scaler)
         # Rescaled inputs enlarge the gradients, which would make the task's SGD learning rate too high.
         self._gradient_scale = config.widths[ctx.rank] if config.rescale else 1.0
         self._trainable = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
-        total = sum(parameter.numel() for parameter in self._trainable.values())
-        shares = dict.fromkeys(
-            f"{sum(self._submodel_parameter_numels(part)) / total:.0%}" for part in self._worker_slices_for_round(0)
-        )
-        self.notes = (f"a worker trains {' or '.join(shares)} of the parameters at a time", *self._slicer.rejected)
+        self.notes = (self._describe_slice_sizes(first_slices), *self._builder.rejected)
+
+    def _describe_slice_sizes(self, slices: Sequence[SubmodelSlice]) -> str:
+        total_numel = sum(parameter.numel() for parameter in self._trainable.values())
+        shares = []
+        for part in slices:
+            share = f"{sum(self._submodel_parameter_numels(part)) / total_numel:.0%}"
+            if share not in shares:
+                shares.append(share)
+        return f"a worker trains {' or '.join(shares)} of the parameters at a time"
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
@@ -119,7 +144,8 @@ class SubmodelWorker(Stateful, Worker):
             if self._contrastive:
                 loss, objective = self._contrastive.compute_losses(batch)
             else:
-                loss = objective = self._task.compute_loss(self._submodel, batch)
+                loss = self._task.compute_loss(self._submodel, batch)
+                objective = loss
             self._backward.count_loss_items(objective, batch)
             self._backward.backward(objective, batch, self._gradient_scale)
         self._backward.check_overflow(loss.mean.detach())
@@ -134,15 +160,19 @@ class SubmodelWorker(Stateful, Worker):
 
     @uncharged()
     def _worker_slices_for_round(self, round_index: int) -> list[SubmodelSlice]:
-        """Return the part of the model that each worker trains between two model averages."""
+        """Return the part of the model that each worker trains between two model averages.
+
+        The slices depend only on the round, so every worker knows those of the others without a message.
+        """
         windows = {}
-        for index, group in enumerate(self._slicer.groups):
-            widths = [self._slicer.num_kept_units(group, fraction) for fraction in self._config.widths]
+        for index, group in enumerate(self._builder.groups):
+            widths = [self._builder.num_kept_units(group, fraction) for fraction in self._config.widths]
             windows[group] = self._config.windows.neuron_indices_by_worker(group.num_units, widths, index, round_index)
-        return [
-            SubmodelSlice(self.model, {group: units[rank] for group, units in windows.items()})
-            for rank in range(self._ctx.num_workers)
-        ]
+        slices = []
+        for rank in range(self._ctx.num_workers):
+            units = {group: units_by_rank[rank] for group, units_by_rank in windows.items()}
+            slices.append(SubmodelSlice(self.model, units))
+        return slices
 
     def _submodel_parameter_numels(self, part: SubmodelSlice) -> list[int]:
         return [part.shape(name).numel() for name in self._trainable]
@@ -152,55 +182,70 @@ class SubmodelWorker(Stateful, Worker):
         """Average all workers' sub-models into the full model, and load this worker's next slice."""
         round_index = (self._num_steps - 1) // self._config.period
         slices = self._worker_slices_for_round(round_index)
+        own_slice = slices[self._ctx.rank]
         next_slice = self._worker_slices_for_round(round_index + 1)[self._ctx.rank]
         messages = self._exchange_submodels(slices)
+
         # The average runs on the host. A simulation charges the copies to and from it.
-        add_simulated_op_time(
-            host_device_copy_cost(sum(message.nbytes for message in messages) + messages[self._ctx.rank].nbytes)
-        )
+        bytes_to_host = sum(message.nbytes for message in messages)
+        bytes_to_device = messages[self._ctx.rank].nbytes
+        add_simulated_op_time(host_device_copy_cost(bytes_to_host + bytes_to_device))
+
         with uncharged():
-            slices[self._ctx.rank].copy_from_submodel(self.model, self._submodel)
+            # Until the average, the full model holds this worker's own weights: the contrastive term's negative.
+            own_slice.copy_from_submodel(self.model, self._submodel)
             if self._contrastive:
                 next_slice.copy_to_submodel(self.model, self._contrastive.negative)
             self._average_submodels(slices, messages)
             next_slice.copy_to_submodel(self.model, self._submodel)
             if self._contrastive:
                 next_slice.copy_to_submodel(self.model, self._contrastive.positive)
-            if any(not kept.equal(next_slice.kept[key]) for key, kept in slices[self._ctx.rank].kept.items()):
+            has_moved = any(not kept.equal(next_slice.kept[key]) for key, kept in own_slice.kept.items())
+            if has_moved:
                 self._reset_optimizer_state()
         self._round_samples = 0
 
     def _exchange_submodels(self, slices: Sequence[SubmodelSlice]) -> list[Tensor]:
         """Return every worker's flattened trainable parameters, each followed by its mean local batch size."""
-        rank = self._ctx.rank
         parts = [parameter.flatten() for parameter in trainable_parameters(self._submodel)]
-        own = torch.cat([*parts, parts[0].new_full([1], self._round_samples / self._config.period)])
-        messages = [
-            own if peer == rank else own.new_empty(sum(self._submodel_parameter_numels(part)) + 1)
-            for peer, part in enumerate(slices)
-        ]
-        peers = [peer for peer in range(len(slices)) if peer != rank]
-        received = [(messages[peer], peer) for peer in peers]
-        wait_all(post_batched_send_recv(received, [(own, peer) for peer in peers], self._ctx.workers))
+        mean_batch_size = parts[0].new_full([1], self._round_samples / self._config.period)
+        own_message = torch.cat([*parts, mean_batch_size])
+
+        # Sub-models may differ in size, so they are sent point to point instead of all-gathered.
+        messages = []
+        receives = []
+        sends = []
+        for peer, part in enumerate(slices):
+            if peer == self._ctx.rank:
+                messages.append(own_message)
+                continue
+            buffer = own_message.new_empty(sum(self._submodel_parameter_numels(part)) + 1)
+            messages.append(buffer)
+            receives.append((buffer, peer))
+            sends.append((own_message, peer))
+        wait_all(post_batched_send_recv(receives, sends, self._ctx.workers))
         return messages
 
     def _average_submodels(self, slices: Sequence[SubmodelSlice], messages: Sequence[Tensor]) -> None:
-        chunks = [
-            torch.split(flat.cpu(), [*self._submodel_parameter_numels(part), 1])
-            for part, flat in zip(slices, messages, strict=True)
-        ]
+        """Average the messages into the full model. All workers add them in rank order, and so round alike."""
+        chunks_by_rank = []
+        for part, message in zip(slices, messages, strict=True):
+            sizes = [*self._submodel_parameter_numels(part), 1]
+            chunks_by_rank.append(torch.split(message.cpu(), sizes))
         for position, (name, full) in enumerate(self._trainable.items()):
-            contributions = [
-                (part.index(name), values[position].view(part.shape(name)).to(full.dtype), float(values[-1]))
-                for part, values in zip(slices, chunks, strict=True)
-            ]
+            contributions = []
+            for part, chunks in zip(slices, chunks_by_rank, strict=True):
+                values = chunks[position].view(part.shape(name)).to(full.dtype)
+                mean_batch_size = float(chunks[-1])
+                contributions.append(WeightedSlice(part.index(name), values, mean_batch_size))
             average_overlapping_slices_into(full, contributions)
 
     def _reset_optimizer_state(self) -> None:
         """Reset momentum and other optimizer state, which belongs to the neurons that this worker trained before."""
         state = self._submodel_optimizer.optimizer.state
         state.clear()
-        state.update({parameter: copy.deepcopy(values) for parameter, values in self._initial_optimizer_state.items()})
+        for parameter, initial_state in self._initial_optimizer_state.items():
+            state[parameter] = copy.deepcopy(initial_state)
 
     def finish(self) -> None:
         if self._round_samples:
@@ -215,8 +260,11 @@ class SubmodelWorker(Stateful, Worker):
     def _recompute_batch_norm_statistics(self) -> None:
         """Estimate the full model's running statistics on all workers' data. Those of sub-models do not apply to it."""
         ctx = self._ctx
-        norms: list[Any] = [m for m in self.model.modules() if m.training and getattr(m, "track_running_stats", False)]
-        if not norms or not self._slicer.groups:
+        norms: list[Any] = []
+        for module in self.model.modules():
+            if module.training and getattr(module, "track_running_stats", False):
+                norms.append(module)
+        if not norms or not self._builder.groups:
             return
         momenta = [norm.momentum for norm in norms]
         for norm in norms:
@@ -226,7 +274,7 @@ class SubmodelWorker(Stateful, Worker):
         batches = self._task.batches(ctx.rank, ctx.num_workers, int(batch_size), ctx.seed)
         for count in range(1, _NUM_BATCH_NORM_CALIBRATION_BATCHES + 1):
             for norm in norms:
-                norm.momentum = 1 / count
+                norm.momentum = 1 / count  # turns the moving average into the plain mean of the batches so far
             with fork_rng(count):
                 self._task.compute_loss(self.model, batches.take())
         for norm, momentum in zip(norms, momenta, strict=True):
