@@ -11,6 +11,7 @@ from typing import Any, Literal
 import torch
 import torch.distributed as dist
 
+from geartrain.common.options import Option
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.elastic_group import ElasticGroup
 from geartrain.distributed.averaging.periodic import AveragingHooks, ModelAveraging, ModelAveragingCost
@@ -92,11 +93,13 @@ class CoCoDSGD(ModelAveraging):
             return TaskWorker(ctx, task, replace(self, sampling="equal").attach)
         if ctx.uses_meta_tensors:
             raise StrategyError(
-                f"{self} measures the speed of the workers, which needs real training.\n"
-                "  use sampling=equal, or a task with data (--task) in place of a workload"
+                "{} measures the speed of the workers, which needs real training.\n"
+                "  use sampling=equal, or a task with data ({}) in place of a workload",
+                str(self),
+                Option("task"),
             )
-        shares = LocalBatchSizeBalancer(ctx)
-        return TaskWorker(ctx, task, partial(_CoCoDHooks, self, shares), shares.take)
+        balancer = LocalBatchSizeBalancer(ctx)
+        return TaskWorker(ctx, task, partial(_CoCoDHooks, self, balancer), balancer.take)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.sampling != "equal":
@@ -104,7 +107,9 @@ class CoCoDSGD(ModelAveraging):
                 f"{self} sets each worker's batch size, but a training loop loads its own data.\n"
                 "  use sampling=equal, and pass each worker's fraction of the batch with attach(..., batch_weight=...)"
             )
-        return NoOpHooks() if ctx.num_workers == 1 else _CoCoDHooks(self, None, ctx, loop)
+        if ctx.num_workers == 1:
+            return NoOpHooks()
+        return _CoCoDHooks(self, None, ctx, loop)
 
     @property
     def steps_overlapping_average(self) -> int:
@@ -123,25 +128,27 @@ class CoCoDSGD(ModelAveraging):
 
 
 class _CoCoDHooks(AveragingHooks):
-    saved = (*AveragingHooks.saved, "_shares")
+    """At the end of each period, applies the average that was started one period ago, and starts the next."""
+
+    saved = (*AveragingHooks.saved, "_balancer")
 
     def __init__(
-        self, strategy: CoCoDSGD, shares: LocalBatchSizeBalancer | None, ctx: Context, loop: TrainingLoop
+        self, strategy: CoCoDSGD, balancer: LocalBatchSizeBalancer | None, ctx: Context, loop: TrainingLoop
     ) -> None:
         super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period, delay=strategy.period), keep_sent=True)
-        self._shares = shares
+        self._balancer = balancer
 
     def after_step(self) -> None:
         super().after_step()
-        if self._shares is not None:
-            self._shares.on_step_end()
+        if self._balancer is not None:
+            self._balancer.on_step_end()
         if not self._schedule.should_start(self._step):
             return
         if self._average.in_flight:
             self._average.wait()
-            self._average.apply_delta()
-        if self._shares is not None and not self._shares.has_measured_speeds:
-            self._shares.rebalance(self._average.members)
+            self._average.apply_delta()  # x <- x_avg + (x - s) keeps the steps taken since s was sent
+        if self._balancer is not None and not self._balancer.has_measured_speeds:
+            self._balancer.rebalance(self._average.members)
         self._average.start()
 
 
@@ -157,9 +164,10 @@ class LocalBatchSizeBalancer:
         self._steps = 0
 
     def take(self, batches: Batches) -> Batch:
+        """Load the next local batch, and start timing the step. Loading is not part of the measured speed."""
         batch = batches.take(self._num_samples)
         self._step_start = self._ctx.clock.now()
-        if self._num_samples is None:
+        if not self.has_measured_speeds:
             self._samples_seen += batch.num_samples
             self._steps += 1
         return batch
@@ -169,26 +177,27 @@ class LocalBatchSizeBalancer:
 
         Before the first model average, this time includes no waiting for other workers.
         """
-        if self._num_samples is None:
+        if not self.has_measured_speeds:
             self._seconds += self._ctx.clock.now() - self._step_start
 
     def rebalance(self, members: ElasticGroup) -> None:
         """Gather all workers' throughput and split the global batch in proportion to it."""
         speed = self._samples_seen / self._seconds if self._seconds > 0 else math.inf
-        local_stats = torch.tensor(
-            [speed, self._samples_seen / self._steps], dtype=torch.float64, device=self._ctx.device
-        )
+        mean_batch_size = self._samples_seen / self._steps
+        local_stats = torch.tensor([speed, mean_batch_size], dtype=torch.float64, device=self._ctx.device)
 
         def gather_stats() -> list[torch.Tensor]:
             all_stats = [torch.empty_like(local_stats) for _ in members.ranks]
             dist.all_gather(all_stats, local_stats, group=members.group)
             return all_stats
 
-        all_stats = members.run_with_retry(gather_stats)
-        speeds, samples = zip(*(stats.tolist() for stats in all_stats), strict=True)
+        all_stats = [stats.tolist() for stats in members.run_with_retry(gather_stats)]
+        speeds = [speed for speed, _ in all_stats]
+        global_batch = round(sum(batch_size for _, batch_size in all_stats))
         if not all(math.isfinite(speed) for speed in speeds):  # zero compute time: assume equal speeds
-            speeds = (1.0,) * len(speeds)
-        self._num_samples = split_proportionally(round(sum(samples)), speeds)[members.ranks.index(self._ctx.rank)]
+            speeds = [1.0] * len(speeds)
+        batch_sizes = split_proportionally(global_batch, speeds)
+        self._num_samples = batch_sizes[members.ranks.index(self._ctx.rank)]
 
     @property
     def has_measured_speeds(self) -> bool:
@@ -200,7 +209,7 @@ class LocalBatchSizeBalancer:
             "workers": self._ctx.num_workers,
             "num_samples": self._num_samples,
             "seconds": self._seconds,
-            "taken": self._samples_seen,
+            "samples_seen": self._samples_seen,
             "steps": self._steps,
         }
 
@@ -209,5 +218,5 @@ class LocalBatchSizeBalancer:
             return  # measure the speeds again
         self._num_samples = state["num_samples"]
         self._seconds = state["seconds"]
-        self._samples_seen = state["taken"]
+        self._samples_seen = state["samples_seen"]
         self._steps = state["steps"]

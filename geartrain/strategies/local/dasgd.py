@@ -105,16 +105,18 @@ class DaSGD(ModelAveraging):
 
 
 class _DaSGDHooks(AveragingHooks):
+    """Starts a model average at the end of each period, and merges it `delay` steps later."""
+
     def __init__(self, strategy: DaSGD, ctx: Context, loop: TrainingLoop) -> None:
         self._local_weight = strategy.local_weight
         self._blends = strategy.merge == "blend"
-        super().__init__(
-            ctx, loop, PeriodicSchedule(period=strategy.period, delay=strategy.delay), keep_sent=not self._blends
-        )
-        self._replaces = strategy.delay == 0 and strategy.local_weight == 0
+        schedule = PeriodicSchedule(period=strategy.period, delay=strategy.delay)
+        super().__init__(ctx, loop, schedule, keep_sent=not self._blends)
+        self._merge_makes_models_equal = strategy.delay == 0 and strategy.local_weight == 0
 
     def after_step(self) -> None:
         super().after_step()
+        # With delay == period, the last average must be merged before the next overwrites its buffer.
         if self._schedule.delay and self._schedule.should_apply(self._step):
             self._merge_delayed_average()
         if self._schedule.should_start(self._step):
@@ -128,4 +130,4 @@ class _DaSGDHooks(AveragingHooks):
             self._average.blend_into_model(self._local_weight)
         else:
             self._average.apply_delta(self._local_weight)
-        self._apart = not self._replaces
+        self._apart = not self._merge_makes_models_equal

@@ -137,7 +137,9 @@ class DASO(Strategy):
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.steps_per_epoch and ctx.uses_meta_tensors:
             raise StrategyError(f"{self} adapts to the loss, which a timing-only run lacks; leave out steps_per_epoch")
-        return NoOpHooks() if ctx.num_workers == 1 else _DASOHooks(self, ctx, loop)
+        if ctx.num_workers == 1:
+            return NoOpHooks()
+        return _DASOHooks(self, ctx, loop)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
@@ -147,43 +149,52 @@ class DASO(Strategy):
         A node's workers take turns in the inter-node all-reduce, so its traffic is averaged over them.
         """
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
-        all_reduces = [intra_node_collective_cost(placement, "all_reduce", numel, workload) for numel in numels]
-        # The part of the intra-node all-reduces that backward does not hide.
-        intra_node_exposed = cost_terms.exposed_comm_time(
-            compute, workload, groups, [seconds for seconds, _ in all_reduces], overlap=True
-        )
-        step = compute.forward_backward + intra_node_exposed + compute.update
         averaging = node_average_cost(placement, workload)
-        inter_node_seconds = averaging.inter_node_time
-        broadcast_seconds = averaging.broadcast_time
+
+        # Within a node: an all-reduce per bucket, of which backward hides a part.
+        groups, numels = cost_terms.plan_buckets(workload, self.bucket_size)
+        bucket_seconds = []
+        bucket_traffic = []
+        for numel in numels:
+            seconds, sent = intra_node_collective_cost(placement, "all_reduce", numel, workload)
+            bucket_seconds.append(seconds)
+            bucket_traffic.append(sent)
+        intra_node_exposed = cost_terms.exposed_comm_time(compute, workload, groups, bucket_seconds, overlap=True)
+        step_seconds = compute.forward_backward + intra_node_exposed + compute.update
+
+        # Between nodes: one all-reduce per period, of which `delay` steps hide a part, and a blocking broadcast.
+        inter_node_exposed = max(0.0, averaging.inter_node_time - self.delay * step_seconds)
+
         reducing_steps = self.period
-        if averaging.num_nodes > 1:
-            reducing_steps = sum(map(self.initial_sync_schedule.should_all_reduce_gradients, range(self.period)))
-        inter_node_exposed = max(0.0, inter_node_seconds - self.delay * step)
-        exposed = (reducing_steps * intra_node_exposed + inter_node_exposed + broadcast_seconds) / self.period
-        intra_node_seconds = reducing_steps * sum(seconds for seconds, _ in all_reduces)
-        seconds = (intra_node_seconds + inter_node_seconds + broadcast_seconds) / self.period
-        gradient_traffic = sum_traffic([sent for _, sent in all_reduces], placement.num_workers)
-        period_traffic = sum_traffic([*[gradient_traffic] * reducing_steps, averaging.sent], placement.num_workers)
         merge_seconds = 0.0
-        if averaging.num_nodes > 1:
-            merge_seconds = (
-                cost_terms.memory_bound_op_time(placement, 7, 2 + len(workload.parameters), workload, compute_model)
-                / self.period
+        if averaging.num_nodes > 1:  # a single node neither skips nor merges
+            schedule = self.initial_sync_schedule
+            reducing_steps = len([step for step in range(self.period) if schedule.should_all_reduce_gradients(step)])
+            num_kernels = 2 + len(workload.parameters)
+            merge_seconds = cost_terms.memory_bound_op_time(placement, 7, num_kernels, workload, compute_model)
+
+        exposed = (reducing_steps * intra_node_exposed + inter_node_exposed + averaging.broadcast_time) / self.period
+        intra_node_seconds = reducing_steps * sum(bucket_seconds)
+        communication = (intra_node_seconds + averaging.inter_node_time + averaging.broadcast_time) / self.period
+        step_traffic = sum_traffic(bucket_traffic, placement.num_workers)
+        gradient_traffic = [step_traffic] * reducing_steps
+        period_traffic = sum_traffic([*gradient_traffic, averaging.sent], placement.num_workers)
+
+        local_batch = compute.max_local_batch_size
+        if placement.num_workers > 1:
+            memory = cost_terms.worker_memory(
+                workload, local_batch, gradients="kept", averaging=workload.gradient_bytes
             )
+        else:
+            memory = cost_terms.worker_memory(workload, local_batch, gradients="fresh", averaging=0)
+        notes = ("between warm-up and cool-down",) if self.warmup or self.cooldown else ()
         return Cost(
-            compute=compute.forward_backward + compute.update + merge_seconds,
+            compute=compute.forward_backward + compute.update + merge_seconds / self.period,
             exposed_communication=exposed,
-            hidden_communication=max(0.0, seconds - exposed),
+            hidden_communication=max(0.0, communication - exposed),
             sent=tuple(traffic.amortized(self.period) for traffic in period_traffic),
-            memory=cost_terms.worker_memory(
-                workload,
-                compute.max_local_batch_size,
-                gradients="kept" if placement.num_workers > 1 else "fresh",
-                averaging=workload.gradient_bytes if placement.num_workers > 1 else 0,
-            ),
-            notes=("between warm-up and cool-down",) if self.warmup or self.cooldown else (),
+            memory=memory,
+            notes=notes,
         )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -227,14 +238,20 @@ class LossAdaptiveSyncSchedule:
             return replace(self, best=loss, num_bad_epochs=0)
         if self.num_bad_epochs < _PLATEAU_PATIENCE_EPOCHS:
             return replace(self, num_bad_epochs=self.num_bad_epochs + 1)
+
+        # The loss has reached a plateau: average more often, and start over once that is every step.
         if self.period > 1:
             period = self.period // 2
             delay = self.delay - 1
             local_skip = self.local_skip // 2
         else:
             period = max_period
-            delay = local_skip = max_period // 4
-        delay = min(max(delay, 1), period) if self.delay else 0
+            delay = max_period // 4
+            local_skip = max_period // 4
+        if self.delay == 0:  # blocking averages stay blocking
+            delay = 0
+        else:
+            delay = min(max(delay, 1), period)
         return LossAdaptiveSyncSchedule(period, delay, max(local_skip, 1), self.best)
 
 
@@ -248,9 +265,14 @@ class _DASOHooks(GradientSyncHooks):
         self._ctx = ctx
         self._loop = loop
         parameters = trainable_parameters(loop.model)
-        self._average = average = NodeAverage(ctx, parameters)
+        average = NodeAverage(ctx, parameters)
+        self._average = average
+
+        def weight_within_node() -> float:
+            return loop.batch_weight() / average.node_weight
+
         super().__init__(
-            replace(loop, batch_weight=lambda: loop.batch_weight() / average.node_weight),
+            replace(loop, batch_weight=weight_within_node),
             bucket_layouts(parameters, strategy.bucket_size),
             AsyncGradReducer(average.local_group),
             average.local_group,
@@ -267,8 +289,10 @@ class _DASOHooks(GradientSyncHooks):
         return self._average.local_group
 
     def observe(self, loss: Tensor) -> None:
-        if self._strategy.steps_per_epoch:
-            self._loss = loss.detach() + (0.0 if self._loss is None else self._loss)
+        if not self._strategy.steps_per_epoch:
+            return
+        earlier_losses = 0.0 if self._loss is None else self._loss
+        self._loss = loss.detach() + earlier_losses
 
     def _start_bucket(self, bucket: Bucket) -> None:
         step = self._step + 1
@@ -282,13 +306,17 @@ class _DASOHooks(GradientSyncHooks):
 
     def _is_blocking_model_average_step(self, step: int) -> bool:
         """Return whether `step`, counted from 1, ends with a blocking average of all models."""
-        return step <= self._strategy.warmup or 0 < self._strategy.cooldown <= step or self._is_epoch_end(step)
+        is_warmup = step <= self._strategy.warmup
+        is_cooldown = 0 < self._strategy.cooldown <= step
+        return is_warmup or is_cooldown or self._is_epoch_end(step)
 
     def after_step(self) -> None:
         self._step += 1
         if self._placement_changed:
+            # Workers that now share a node may hold different models, and averaging gradients would not join them.
             broadcast_initial_state(self._loop, self._ctx)
-            self._placement_changed, self._last_sync_step = False, self._step
+            self._placement_changed = False
+            self._last_sync_step = self._step
         if self._average.num_nodes == 1:
             return
         step = self._step
@@ -298,6 +326,7 @@ class _DASOHooks(GradientSyncHooks):
         if self._is_blocking_model_average_step(step):
             self.finish()
             return
+        # With delay == period, an average is merged in the step in which the next starts, so merging comes first.
         if self._average.in_flight and step == self._average_start_step + delay:
             self._average.merge(local_weight=2 * delay / (2 * delay + self._average.num_nodes))
         if (step - self._last_sync_step) % self._schedule.period == 0:

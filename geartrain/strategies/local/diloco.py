@@ -78,6 +78,8 @@ class DiLoCo(ModelAveraging):
 
 
 class _DiLoCoHooks(AveragingHooks):
+    """Takes an outer step at the end of each period. Every worker keeps the same `theta` and velocity."""
+
     saved = (*AveragingHooks.saved, "_theta", "_velocity")
 
     def __init__(self, strategy: DiLoCo, ctx: Context, loop: TrainingLoop) -> None:
@@ -96,11 +98,13 @@ class _DiLoCoHooks(AveragingHooks):
     def _outer_step(self) -> None:
         self._average.start()
         self._average.wait()
-        for theta, velocity, delta in zip(self._theta, self._velocity, self._average.flats, strict=True):
-            delta.neg_().add_(theta)
-            velocity.mul_(self._momentum).add_(delta)
-            theta.add_(delta.add_(velocity, alpha=self._momentum), alpha=-self._lr)
-            delta.copy_(theta)
+        # The all-reduce buffer holds each intermediate result in turn, which saves further copies of the model.
+        for theta, velocity, buffer in zip(self._theta, self._velocity, self._average.flats, strict=True):
+            outer_gradient = buffer.neg_().add_(theta)
+            velocity.mul_(self._momentum).add_(outer_gradient)
+            nesterov_update = outer_gradient.add_(velocity, alpha=self._momentum)
+            theta.add_(nesterov_update, alpha=-self._lr)
+            buffer.copy_(theta)
         self._average.copy_to_model()
         self._apart = False
 

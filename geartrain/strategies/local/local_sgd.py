@@ -79,17 +79,26 @@ class LocalSGD(ModelAveraging):
 
     def averaging_memory_traffic(self, num_tensors: int, num_workers: int) -> ModelAveragingCost:
         # Pack, scale, and unpack tensor by tensor. Warm-up needs a second buffer for the gradients.
-        copies = 0 if num_workers == 1 else 1 + (self.warmup > 0)
+        if num_workers == 1:
+            copies = 0
+        elif self.warmup:
+            copies = 2
+        else:
+            copies = 1
         return ModelAveragingCost(memory_passes=6, num_kernels=2 + num_tensors, extra_model_copies=copies)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         cost = super().cost(workload, placement, batch, compute_model)
-        return replace(cost, notes=(f"after step {self.warmup}",)) if self.warmup else cost
+        if self.warmup:
+            return replace(cost, notes=(f"after step {self.warmup}",))
+        return cost
 
 
 class _LocalSGDHooks(AveragingHooks):
+    """All-reduces the gradients during warm-up, and afterwards averages the models periodically."""
+
     def __init__(self, strategy: LocalSGD, ctx: Context, loop: TrainingLoop) -> None:
         if strategy.warmup and loop.skip_unused:
             raise StrategyError(
@@ -98,30 +107,38 @@ class _LocalSGDHooks(AveragingHooks):
             )
         super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period, start=strategy.warmup))
         self._warmup = strategy.warmup
-        self._equal_share = 1 / ctx.num_workers if strategy.weights == "equal" else None
-        self._gradients = FlatAllReduce(ctx, trainable_parameters(loop.model)) if strategy.warmup else None
+        self._has_equal_weights = strategy.weights == "equal"
+        self._num_workers = ctx.num_workers
+        self._warmup_gradients: FlatAllReduce | None = None  # released when warm-up ends
+        if strategy.warmup:
+            self._warmup_gradients = FlatAllReduce(ctx, trainable_parameters(loop.model))
 
     def after_backward(self) -> None:
-        share = self._loop.batch_weight() if self._equal_share is None else self._equal_share
-        if self._gradients is None:
-            self._average.record_step(share)
+        if self._has_equal_weights:
+            weight = 1 / self._num_workers
+        else:
+            weight = self._loop.batch_weight()
+        gradients = self._warmup_gradients
+        if gradients is None:
+            self._average.record_step(weight)
             return
-        self._gradients.pack_gradients()
-        self._gradients.start(share, self._gradients.pack_gradients)
-        self._gradients.wait()
-        self._gradients.unpack_gradients()
+        gradients.pack_gradients()
+        gradients.start(weight, gradients.pack_gradients)  # packs again if it must retry without a failed worker
+        gradients.wait()
+        gradients.unpack_gradients()
 
     def after_step(self) -> None:
-        if self._gradients is None:
-            super().after_step()
-            if self._schedule.should_start(self._step):
-                self.finish()
+        if self._warmup_gradients is not None:
+            # The models are still equal, so the base class, which would mark them as different, is skipped.
+            self._step += 1
+            if self._step == self._warmup:
+                self._warmup_gradients = None
             return
-        self._step += 1
-        if self._step == self._warmup:
-            self._gradients = None
+        super().after_step()
+        if self._schedule.should_start(self._step):
+            self.finish()  # a blocking average, like the one that ends training
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
         if self._step >= self._warmup:
-            self._gradients = None
+            self._warmup_gradients = None

@@ -1,6 +1,6 @@
 """SPP: plans a pipeline with replicated stages, a bandwidth-aware device order and list scheduling.
 
-    order = RDO(devices)                                        recursive minimum cuts   min_cut_device_order.py
+    order = RDO(devices)                                        recursive minimum cuts   device_order.py
     for N = 1 .. min(devices, blocks):                          unless `pp` is given
         plan_N = PRM(N, order)     least M C + A                dynamic programming      partitioner.py
         T_N    = PE(plan_N)        furthest action first        event loop               list_scheduling.py
@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import permutations
 from typing import Literal
 
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
@@ -70,6 +71,14 @@ SPPSchedule = Literal["list", "gpipe", "1f1b", "interleaved"]
 DeviceOrder = Literal["min_cut", "given"]
 
 _MAX_BOUNDARY_SHIFT = 3  # blocks
+
+
+@dataclass(frozen=True)
+class _TimedPlan:
+    """A stage plan with its predicted step time, in seconds."""
+
+    plan: StagePlan
+    step_time: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,7 +158,8 @@ class SPP(UnevenPipelineStrategy):
         if self.order is not None and self.schedule != "list":
             raise StrategyError(f"spp: schedule={self.schedule} defines its own order; leave out order={self.order}")
         if self.order is not None:
-            self._check_order_matches_stage_count(len(parse_schedule(self.order, self.num_microbatches).ops_by_stage))
+            schedule = parse_schedule(self.order, self.num_microbatches)
+            self._check_order_matches_stage_count(len(schedule.ops_by_stage))
         if self.plan is not None:
             self._check_stage_plan(parse_stage_plan(self.plan))
         elif self.split_points:
@@ -167,7 +177,9 @@ class SPP(UnevenPipelineStrategy):
             raise StrategyError(f"spp: plan={plan} has replicated stages, but replicate=false")
 
     def _check_order_matches_stage_count(self, ordered: int) -> None:
-        planned = self.pp if self.plan is None else len(parse_stage_plan(self.plan).stages)
+        planned = self.pp
+        if self.plan is not None:
+            planned = len(parse_stage_plan(self.plan).stages)
         if planned not in (None, ordered):
             raise StrategyError(
                 f"spp: order={self.order} covers {ordered} stage(s), but there are {planned}; give one order per stage"
@@ -191,7 +203,10 @@ class SPP(UnevenPipelineStrategy):
         if workload is None:
             return self
         costs = self._cost_model(workload, placement, batch, compute_model)
-        plan = parse_stage_plan(self.plan) if self.plan else self._search_stage_plan(costs)
+        if self.plan:
+            plan = parse_stage_plan(self.plan)
+        else:
+            plan = self._search_stage_plan(costs)
         _check_plan_matches_model_and_cluster(plan, costs.num_blocks, placement.num_workers)
         self._check_microbatch_size(plan, batch)
         split_points = format_split_points(costs.workload, plan.chunks) or None
@@ -202,11 +217,12 @@ class SPP(UnevenPipelineStrategy):
         resolved = replace(self, plan=str(plan), split_points=split_points)
         if self.schedule != "list":
             return resolved
+        # The list schedule depends on predicted times. It is stored as an option, so that workers need no cost model.
         table = self._build_pipeline_schedule(len(plan.stages), SynchronousPipelineCost(costs, plan).times)
         return replace(resolved, order=table.run_length_notation)
 
     def _cost_model(
-        self, workload: Workload, place: Placement, batch: int, model: ComputeModel
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
     ) -> WorkloadStageCostModel:
         self._check_splittable(workload, 2)
         if batch < self.num_microbatches:
@@ -214,7 +230,8 @@ class SPP(UnevenPipelineStrategy):
                 f"a batch of {batch} cannot be split into {self.num_microbatches} micro-batches; "
                 "use fewer micro-batches or a larger batch"
             )
-        return WorkloadStageCostModel(with_sequential_blocks(workload), place, batch, self.num_microbatches, model)
+        sequential = with_sequential_blocks(workload)
+        return WorkloadStageCostModel(sequential, placement, batch, self.num_microbatches, compute_model)
 
     def _check_microbatch_size(self, plan: StagePlan, batch: int) -> None:
         max_replicas = max(len(stage.ranks) for stage in plan.stages)
@@ -228,65 +245,68 @@ class SPP(UnevenPipelineStrategy):
 
     def _search_stage_plan(self, costs: WorkloadStageCostModel) -> StagePlan:
         """Partition the model for each number of stages, and return the plan with the shortest step."""
-        devices = costs.num_devices
-        num_blocks = costs.num_blocks
-        order: Sequence[int] = range(devices)
+        order: Sequence[int] = range(costs.num_devices)
         if self.device_order == "min_cut":
             order = min_cut_order(_bandwidth_matrix(costs.placement))
-        requested = self._requested_num_stages
-        counts = (
-            [requested]
-            if requested
-            else range(1 + (self.virtual_stages > 1), min(devices, num_blocks // self.virtual_stages) + 1)
-        )
-        plans = list[tuple[float, StagePlan]]()
-        reasons = list[str]()
-        for count in counts:
+
+        candidates: list[_TimedPlan] = []
+        last_failure = "The model has too few blocks."
+        for num_stages in self._candidate_stage_counts(costs):
             try:
                 plan, _ = partition_stages(
-                    costs, order, count, self.num_microbatches, replicate=self.replicate, allow_idle=self.allow_idle
+                    costs,
+                    order,
+                    num_stages,
+                    self.num_microbatches,
+                    replicate=self.replicate,
+                    allow_idle=self.allow_idle,
                 )
-                plan = self._interleave_stage_plan(plan, costs) if self.virtual_stages > 1 else plan
-                plans.append((self._plan_cost(costs, plan).step_time, plan))
-            except StrategyError as reason:  # another number of stages may still work
-                reasons.append(str(reason))
-        if not plans:
-            raise StrategyError(f"spp finds no plan. {reasons[-1] if reasons else 'The model has too few blocks.'}")
-        pipelines = [candidate for candidate in plans if len(candidate[1].stages) > 1]
-        if pipelines and self.virtual_stages == 1:
-            plans.append(self._refine_split_points(costs, *min(pipelines, key=lambda candidate: candidate[0])))
-        return min(plans, key=lambda candidate: candidate[0])[1]
+                if self.virtual_stages > 1:
+                    plan = self._interleave_stage_plan(plan, costs)
+                candidates.append(_TimedPlan(plan, self._plan_cost(costs, plan).step_time))
+            except StrategyError as error:  # another number of stages may still work
+                last_failure = str(error)
+        if not candidates:
+            raise StrategyError(f"spp finds no plan. {last_failure}")
 
-    def _refine_split_points(
-        self, costs: WorkloadStageCostModel, seconds: float, plan: StagePlan
-    ) -> tuple[float, StagePlan]:
-        """Move each stage boundary to the nearby block with the shortest step, and return the step time and the plan.
+        pipelines = [candidate for candidate in candidates if len(candidate.plan.stages) > 1]
+        if pipelines and self.virtual_stages == 1:
+            fastest_pipeline = min(pipelines, key=lambda candidate: candidate.step_time)
+            candidates.append(self._refine_split_points(costs, fastest_pipeline))
+        return min(candidates, key=lambda candidate: candidate.step_time).plan
+
+    def _candidate_stage_counts(self, costs: WorkloadStageCostModel) -> Sequence[int]:
+        if self._requested_num_stages:
+            return [self._requested_num_stages]
+        min_stages = 2 if self.virtual_stages > 1 else 1  # one stage has nothing to interleave
+        max_stages = min(costs.num_devices, costs.num_blocks // self.virtual_stages)
+        return range(min_stages, max_stages + 1)
+
+    def _refine_split_points(self, costs: WorkloadStageCostModel, best: _TimedPlan) -> _TimedPlan:
+        """Move each stage boundary to the nearby block with the shortest step.
 
         The partitioner's objective omits the time to fill and drain the pipeline, which matters with few micro-batches.
         """
-        for boundary in range(1, len(plan.stages)):
-            for candidate in _plans_with_shifted_split_point(plan, boundary):
-                fits = all(
-                    costs.stage_fits(blocks, candidate.ranks_of_chunk(i)) for i, blocks in enumerate(candidate.chunks)
-                )
-                if fits and (step_time := self._plan_cost(costs, candidate).step_time) < seconds:
-                    seconds = step_time
-                    plan = candidate
-        return seconds, plan
+        for boundary in range(1, len(best.plan.stages)):
+            for plan in _plans_with_shifted_split_point(best.plan, boundary):
+                if not _fits_in_memory(plan, costs):
+                    continue
+                step_time = self._plan_cost(costs, plan).step_time
+                if step_time < best.step_time:
+                    best = _TimedPlan(plan, step_time)
+        return best
 
     def _interleave_stage_plan(self, plan: StagePlan, costs: WorkloadStageCostModel) -> StagePlan:
         """Return a pipeline plan with the same workers and several balanced model chunks per stage."""
-        stages = len(plan.stages)
-        work = [
-            sum(costs.compute_times(range(block, block + 1), plan.stages[0].ranks)) for block in range(costs.num_blocks)
-        ]
-        sizes = balance_chunks(work, stages * self.virtual_stages)
-        return StagePlan(
-            tuple(
-                StageAssignment(blocks_per_chunk=sizes[n::stages], ranks=stage.ranks)
-                for n, stage in enumerate(plan.stages)
-            )
-        )
+        num_stages = len(plan.stages)
+        block_times = []
+        for block in range(costs.num_blocks):
+            block_times.append(sum(costs.compute_times(range(block, block + 1), plan.stages[0].ranks)))
+        chunk_sizes = balance_chunks(block_times, num_stages * self.virtual_stages)
+        stages = []
+        for index, stage in enumerate(plan.stages):  # the chunks are dealt to the stages in turn
+            stages.append(StageAssignment(blocks_per_chunk=chunk_sizes[index::num_stages], ranks=stage.ranks))
+        return StagePlan(tuple(stages))
 
     def _plan_cost(self, costs: WorkloadStageCostModel, plan: StagePlan) -> Cost:
         model = SynchronousPipelineCost(costs, plan)
@@ -310,8 +330,9 @@ class SPP(UnevenPipelineStrategy):
     def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
         if self.plan is None:  # the model cannot be traced, so there are no costs to plan with
             num_stages = self._requested_num_stages or min(2, num_workers)
-            stages = split_sample_ranges(num_workers if self.replicate else num_stages, num_stages)
-            return PipelineChunkPlacement((), tuple(map(tuple, stages)) * self.virtual_stages)
+            num_used_workers = num_workers if self.replicate else num_stages
+            ranks_by_stage = tuple(tuple(ranks) for ranks in split_sample_ranges(num_used_workers, num_stages))
+            return PipelineChunkPlacement((), ranks_by_stage * self.virtual_stages)
         layout = parse_stage_plan(self.plan).chunk_layout(self.split_points)
         if len(layout.split_points) + 1 != len(layout.ranks):
             raise StrategyError(
@@ -322,14 +343,15 @@ class SPP(UnevenPipelineStrategy):
 
     @property
     def _requested_num_stages(self) -> int | None:
-        return self.pp if self.order is None else len(self.order.split("/"))
+        if self.order is not None:
+            return len(self.order.split("/"))
+        return self.pp
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        self.roles(ctx.num_workers)
+        self.roles(ctx.num_workers)  # raises if there are too few workers
         layout = self.chunk_layout(ctx.num_workers)
-        return SynchronousStageWorker(
-            ctx, task, layout, self._build_pipeline_schedule(len(layout.ranks) // self.virtual_stages)
-        )
+        num_stages = len(layout.ranks) // self.virtual_stages
+        return SynchronousStageWorker(ctx, task, layout, self._build_pipeline_schedule(num_stages))
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         single_stage = SPP(pp=1, num_microbatches=1, allow_idle=False)
@@ -354,15 +376,22 @@ def _plans_with_shifted_split_point(plan: StagePlan, boundary: int) -> Iterator[
     """Yield the plans in which the stage with index `boundary` starts a few blocks earlier or later."""
     before, after = plan.stages[boundary - 1 : boundary + 1]
     for shift in range(-_MAX_BOUNDARY_SHIFT, _MAX_BOUNDARY_SHIFT + 1):
-        if shift and -before.blocks_per_chunk[0] < shift < after.blocks_per_chunk[0]:
+        blocks_before = before.blocks_per_chunk[0] + shift
+        blocks_after = after.blocks_per_chunk[0] - shift
+        if shift != 0 and blocks_before > 0 and blocks_after > 0:
             stages = list(plan.stages)
-            stages[boundary - 1] = replace(before, blocks_per_chunk=(before.blocks_per_chunk[0] + shift,))
-            stages[boundary] = replace(after, blocks_per_chunk=(after.blocks_per_chunk[0] - shift,))
+            stages[boundary - 1] = replace(before, blocks_per_chunk=(blocks_before,))
+            stages[boundary] = replace(after, blocks_per_chunk=(blocks_after,))
             yield StagePlan(tuple(stages))
 
 
+def _fits_in_memory(plan: StagePlan, costs: WorkloadStageCostModel) -> bool:
+    return all(costs.stage_fits(blocks, plan.ranks_of_chunk(chunk)) for chunk, blocks in enumerate(plan.chunks))
+
+
 def _check_plan_matches_model_and_cluster(plan: StagePlan, num_blocks: int, num_workers: int) -> None:
-    if plan.num_blocks != num_blocks or max(max(stage.ranks) for stage in plan.stages) >= num_workers:
+    highest_rank = max(max(stage.ranks) for stage in plan.stages)
+    if plan.num_blocks != num_blocks or highest_rank >= num_workers:
         raise StrategyError(
             f"spp: plan={plan} is for a model of {plan.num_blocks} block(s), but this one has {num_blocks}, "
             f"with {num_workers} worker(s).\n"
@@ -370,7 +399,10 @@ def _check_plan_matches_model_and_cluster(plan: StagePlan, num_blocks: int, num_
         )
 
 
-def _bandwidth_matrix(place: Placement) -> list[list[float]]:
+def _bandwidth_matrix(placement: Placement) -> list[list[float]]:
     """Return the bandwidth between each pair of workers in bytes per second, in the slower direction."""
-    workers = range(place.num_workers)
-    return [[min(place.bandwidth(a, b), place.bandwidth(b, a)) if a != b else 0.0 for b in workers] for a in workers]
+    num_workers = placement.num_workers
+    matrix = [[0.0] * num_workers for _ in range(num_workers)]
+    for a, b in permutations(range(num_workers), 2):
+        matrix[a][b] = min(placement.bandwidth(a, b), placement.bandwidth(b, a))
+    return matrix

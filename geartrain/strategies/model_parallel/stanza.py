@@ -63,7 +63,7 @@ class Stanza(UnevenPipelineStrategy):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if "+" in (self.split_points or ""):
+        if self.split_points is not None and "+" in self.split_points:
             raise StrategyError(f"stanza has two stages, but got split_points={self.split_points}; name one module")
 
     def roles(self, num_workers: int) -> Roles:
@@ -92,11 +92,11 @@ class Stanza(UnevenPipelineStrategy):
         if self.dense_workers:
             return resolved
         costs = WorkloadStageCostModel(workload, placement, batch, self.num_microbatches, compute_model)
-        candidates = [
-            replace(resolved, dense_workers=count)
-            for count in range(1, placement.num_workers // 2 + 1)
-            if count <= _MAX_EXHAUSTIVE_DENSE_WORKERS or count.bit_count() == 1
-        ]
+        candidates = []
+        for count in range(1, placement.num_workers // 2 + 1):
+            is_power_of_two = count.bit_count() == 1
+            if count <= _MAX_EXHAUSTIVE_DENSE_WORKERS or is_power_of_two:
+                candidates.append(replace(resolved, dense_workers=count))
         return min(candidates, key=lambda candidate: candidate._step_cost(costs).step_time)
 
     def chunk_layout(self, num_workers: int) -> PipelineChunkPlacement:
@@ -110,9 +110,11 @@ class Stanza(UnevenPipelineStrategy):
 
     @property
     def _schedule(self) -> PipelineScheduleTable:
-        """Return a pipeline schedule: all forwards first on convolution ranks, an immediate backward on dense ranks."""
+        """The pipeline schedule: all forwards first on convolution ranks, an immediate backward on dense ranks."""
         count = self.num_microbatches
-        return parse_schedule(f"F{count}B{count}/{'FB' * count}", count)
+        convolution_order = f"F{count}B{count}"
+        dense_order = "FB" * count
+        return parse_schedule(f"{convolution_order}/{dense_order}", count)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         self.roles(ctx.num_workers)
@@ -125,27 +127,22 @@ class Stanza(UnevenPipelineStrategy):
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         resolved = self.resolve_options(workload, placement, batch, compute_model)
-        cost = resolved._step_cost(
-            WorkloadStageCostModel(workload, placement, batch, self.num_microbatches, compute_model)
-        )
+        costs = WorkloadStageCostModel(workload, placement, batch, self.num_microbatches, compute_model)
+        cost = resolved._step_cost(costs)
         note = f"{resolved.dense_workers} dense worker(s) hold the layers from {resolved.split_points} on"
         if batch >= placement.num_workers and cost.step_time:
             speedup = DDP().cost(workload, placement, batch, compute_model).step_time / cost.step_time
-            note += (
-                f"; this {'pays off' if speedup > 1 else 'does not pay off'}: "
-                f"{speedup:.2f} times the speed of default ddp"
-            )
+            verdict = "pays off" if speedup > 1 else "does not pay off"
+            note += f"; this {verdict}: {speedup:.2f} times the speed of default ddp"
         return replace(cost, notes=(note,))
 
     def _step_cost(self, costs: WorkloadStageCostModel) -> Cost:
         layout = self.chunk_layout(costs.num_devices)
-        stages = tuple(
-            StageAssignment(blocks_per_chunk=(len(blocks),), ranks=ranks)
-            for blocks, ranks in zip(
-                block_indices_by_chunk(costs.workload, layout.split_points), layout.ranks, strict=True
-            )
-        )
-        return SynchronousPipelineCost(costs, StagePlan(stages)).step_cost(self._schedule)
+        chunks = block_indices_by_chunk(costs.workload, layout.split_points)
+        stages = []
+        for blocks, ranks in zip(chunks, layout.ranks, strict=True):
+            stages.append(StageAssignment(blocks_per_chunk=(len(blocks),), ranks=ranks))
+        return SynchronousPipelineCost(costs, StagePlan(tuple(stages))).step_cost(self._schedule)
 
 
 def find_first_dense_module(workload: Workload) -> str:
@@ -161,7 +158,9 @@ def find_first_dense_module(workload: Workload) -> str:
     first_module = None
     for block in reversed(blocks[1:]):
         shapes = [parameter.shape for parameter in workload.parameters if block.contains(parameter.name)]
-        if any(len(shape) > 2 for shape in shapes) or (len(block.shape) > 1 and block is not blocks[-1]):
+        has_convolution = any(len(shape) > 2 for shape in shapes)
+        returns_vector = len(block.shape) <= 1 or block is blocks[-1]
+        if has_convolution or not returns_vector:
             break
         if shapes or block.tied_parameters:
             first_module = block.modules[0]

@@ -41,7 +41,7 @@ def warmed_up_fisher(num_calls, dim=12, rank=4, alpha=4.0):
 def scatter(fisher):
     """Return the dense `(dim, dim)` Fisher estimate F."""
     dim = fisher.basis.shape[1]
-    return fisher.basis.T @ fisher.scales.diag() @ fisher.basis + fisher.rest * torch.eye(dim, dtype=torch.float64)
+    return fisher.basis.T @ fisher.scales.diag() @ fisher.basis + fisher.residual * torch.eye(dim, dtype=torch.float64)
 
 
 def test_plain_averaging_reduces_to_sgd_and_synchronous():
@@ -95,15 +95,17 @@ def test_estimate_finds_top_eigenvalues_of_stationary_data():
     fisher = OnlineFisherEstimate(5, 4.0)
     for call in range(400):
         fisher.precondition(random_values(128, 30, seed=call) * true.sqrt() @ turned)
-    torch.testing.assert_close((fisher.scales + fisher.rest).sort(descending=True).values, true[:5], rtol=0.1, atol=0)
-    assert fisher.rest == pytest.approx(1.0, rel=0.1)
+    torch.testing.assert_close(
+        (fisher.scales + fisher.residual).sort(descending=True).values, true[:5], rtol=0.1, atol=0
+    )
+    assert fisher.residual == pytest.approx(1.0, rel=0.1)
 
 
 def test_zero_rows_and_single_column_are_unchanged():
     fisher, zeros = OnlineFisherEstimate(4, 4.0), torch.zeros(8, 12, dtype=torch.float64)
     for _ in range(12):
         assert torch.equal(fisher.precondition(zeros)[0], zeros)
-    assert fisher.rest >= 1e-10
+    assert fisher.residual >= 1e-10
     column = random_values(8, 1)
     assert torch.equal(OnlineFisherEstimate(4, 4.0).precondition(column)[0], column)
 

@@ -12,20 +12,23 @@ Source of the search and of the filling: Tang and others, 2025, arXiv 2502.11058
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from math import inf
 
 LayerSchedule = list[list[int]]
 """For each step of a period, the layers that are averaged in it, in sending order."""
 
+Buckets = list[list[int]]
+"""For each of several all-reduces, the layers that it averages."""
+
 
 def exposed_all_reduce_time(step_layers: Sequence[int], ready: Sequence[float], comm_times: Sequence[float]) -> float:
     """Return the seconds that a step waits after backward for the all-reduces of its layers."""
-    end = ready[-1]
-    if step_layers:
-        end = 0.0
-        for layer in step_layers:
-            end = max(end, ready[layer]) + comm_times[layer]
+    if not step_layers:
+        return 0.0
+    end = 0.0
+    for layer in step_layers:
+        end = max(end, ready[layer]) + comm_times[layer]
     return max(0.0, end - ready[-1])
 
 
@@ -34,8 +37,9 @@ def assign_layers_to_steps_evenly(count: int, period: int) -> LayerSchedule:
 
     The last steps may get fewer layers or none.
     """
-    size = -(-count // period)
-    return [list(range(count))[step * size : (step + 1) * size] for step in range(period)]
+    size = math.ceil(count / period)
+    layers = list(range(count))
+    return [layers[step * size : (step + 1) * size] for step in range(period)]
 
 
 def search_layer_to_step_assignment(ready: Sequence[float], comm_times: Sequence[float], period: int) -> LayerSchedule:
@@ -55,26 +59,33 @@ def search_layer_to_step_assignment(ready: Sequence[float], comm_times: Sequence
         [[0, 1], [2], [3, 4, 5]]
     """
     count = len(ready)
-    first_exposed = [_first_layer_not_overlapped(first, ready, comm_times) for first in range(len(ready))]
-    rest = [exposed_all_reduce_time(range(first, count), ready, comm_times) for first in range(count)] + [0.0]
-    after = [[count] * (count + 1)]  # [steps left - 1][first layer] -> the first one of the next step
+    first_exposed = [_first_layer_not_overlapped(first, ready, comm_times) for first in range(count)]
+
+    # Work backward from the last step, which must take all remaining layers. If a step begins at layer `first`,
+    # `min_wait[first]` is the least wait in it and the later steps, and `stops[first]` is where the next one begins.
+    min_wait = [exposed_all_reduce_time(range(first, count), ready, comm_times) for first in range(count + 1)]
+    stops_by_step = [[count] * (count + 1)]
     for _ in range(period - 1):
-        min_seconds = [0.0] * (count + 1)
-        ends = [count] * (count + 1)
+        later_wait = min_wait
+        min_wait = [0.0] * (count + 1)
+        stops = [count] * (count + 1)
         for first in range(count):
             layer, wait = first_exposed[first]
-            min_seconds[first] = wait + rest[min(layer + 1, count)]
-            ends[first] = min(layer + 1, count)
-            if first < layer < count and rest[layer] < min_seconds[first]:
-                min_seconds[first] = rest[layer]
-                ends[first] = layer
-        rest = min_seconds
-        after.append(ends)
+            # Either this step waits for its first exposed layer,
+            stops[first] = min(layer + 1, count)
+            min_wait[first] = wait + later_wait[stops[first]]
+            # or it leaves that layer to the next step, provided that it has another.
+            if first < layer < count and later_wait[layer] < min_wait[first]:
+                stops[first] = layer
+                min_wait[first] = later_wait[layer]
+        stops_by_step.append(stops)
+    stops_by_step.reverse()
+
     schedule = []
     first = 0
-    for ends in reversed(after):
-        schedule.append(list(range(first, ends[first])))
-        first = ends[first]
+    for stops in stops_by_step:
+        schedule.append(list(range(first, stops[first])))
+        first = stops[first]
     return schedule
 
 
@@ -100,8 +111,12 @@ def add_all_reduces_in_idle_time(
     """
     filled = []
     for step_layers in schedule:
-        first = step_layers[0] if step_layers else len(ready)
-        limit = ready[step_layers[0]] if step_layers else ready[-1]
+        if step_layers:
+            first = step_layers[0]
+            limit = ready[first]
+        else:
+            first = len(ready)
+            limit = ready[-1]
         end = 0.0
         num_extra = 0
         for layer in range(first):
@@ -113,7 +128,7 @@ def add_all_reduces_in_idle_time(
     return filled
 
 
-def group_layers_into_buckets(comm_times: Sequence[float], latency: float, min_seconds: float) -> LayerSchedule:
+def group_layers_into_buckets(comm_times: Sequence[float], latency: float, min_seconds: float) -> Buckets:
     """Group consecutive layers into messages that take at least `min_seconds`, excluding latency.
 
     Args:
@@ -124,22 +139,23 @@ def group_layers_into_buckets(comm_times: Sequence[float], latency: float, min_s
         >>> group_layers_into_buckets([1.5, 1.5, 30, 1.5, 11, 1.5], latency=1, min_seconds=10)
         [[0, 1, 2], [3, 4, 5]]
     """
-    groups: LayerSchedule = []
-    size = 0.0
+    buckets: Buckets = []
+    bucket_seconds = 0.0
     for layer, seconds in enumerate(comm_times):
-        if not groups or size >= min_seconds:
-            groups.append([])
-            size = 0.0
-        groups[-1].append(layer)
-        size += max(0.0, seconds - latency)
-    if len(groups) > 1 and size < min_seconds:
-        groups[-2:] = [groups[-2] + groups[-1]]
-    return groups
+        if not buckets or bucket_seconds >= min_seconds:
+            buckets.append([])
+            bucket_seconds = 0.0
+        buckets[-1].append(layer)
+        bucket_seconds += max(0.0, seconds - latency)
+    if len(buckets) > 1 and bucket_seconds < min_seconds:
+        remainder = buckets.pop()
+        buckets[-1].extend(remainder)
+    return buckets
 
 
 def assign_buckets_to_steps(
     ready: Sequence[float], comm_times: Sequence[float], latency: float, period: int, *, fill: bool
-) -> list[LayerSchedule]:
+) -> list[Buckets]:
     """Merge layers into all-reduce messages and assign these to steps, so that workers wait the least.
 
     Several message sizes are tried. The result holds layer indices by [step][message].
@@ -151,15 +167,24 @@ def assign_buckets_to_steps(
         latency: Seconds for a nearly empty message.
         fill: Whether to apply `add_all_reduces_in_idle_time`.
     """
-    best: tuple[float, list[LayerSchedule]] | None = None
-    for min_seconds in (0.0, latency, 4 * latency, 16 * latency, 64 * latency, inf):
-        groups = group_layers_into_buckets(comm_times, latency, min_seconds)
-        ends = [ready[group[-1]] for group in groups]
-        sizes = [latency + sum(max(0.0, comm_times[layer] - latency) for layer in group) for group in groups]
-        schedule = search_layer_to_step_assignment(ends, sizes, period)
-        wait = sum(exposed_all_reduce_time(step_layers, ends, sizes) for step_layers in schedule)
-        if best is None or wait < best[0]:
-            schedule = add_all_reduces_in_idle_time(schedule, ends, sizes) if fill else schedule
-            best = wait, [[groups[number] for number in step_layers] for step_layers in schedule]
-    assert best is not None, "some size was tried"
-    return best[1]
+    best: list[Buckets] = []
+    best_wait = math.inf
+    for min_seconds in (0.0, latency, 4 * latency, 16 * latency, 64 * latency, math.inf):
+        # The search treats each bucket as one layer, which pays the latency only once.
+        buckets = group_layers_into_buckets(comm_times, latency, min_seconds)
+        bucket_ready = [ready[bucket[-1]] for bucket in buckets]
+        bucket_times = []
+        for bucket in buckets:
+            bucket_times.append(latency + sum(max(0.0, comm_times[layer] - latency) for layer in bucket))
+        schedule = search_layer_to_step_assignment(bucket_ready, bucket_times, period)
+
+        wait = sum(exposed_all_reduce_time(indices, bucket_ready, bucket_times) for indices in schedule)
+        if best and wait >= best_wait:
+            continue
+        if fill:
+            schedule = add_all_reduces_in_idle_time(schedule, bucket_ready, bucket_times)
+        best_wait = wait
+        best = []
+        for indices in schedule:
+            best.append([buckets[index] for index in indices])
+    return best

@@ -27,7 +27,7 @@ from geartrain.distributed.gradient_exchange.all_reduce import start_all_reduce
 from geartrain.perf.capture.compute_accounting import pause_op_cost_cache, uncharged
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.dreamddp.layer_schedule import (
-    LayerSchedule,
+    Buckets,
     assign_buckets_to_steps,
     assign_layers_to_steps_evenly,
 )
@@ -114,7 +114,9 @@ class DreamDDP(Strategy):
         return self.period if self.schedules_layers_by_profiling else 0
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        return NoOpHooks() if ctx.num_workers == 1 else _DreamDDPHooks(self, ctx, loop)
+        if ctx.num_workers == 1:
+            return NoOpHooks()
+        return _DreamDDPHooks(self, ctx, loop)
 
     @property
     def schedules_layers_by_profiling(self) -> bool:
@@ -136,53 +138,62 @@ class DreamDDP(Strategy):
             return Cost(compute=step, sent=(Traffic(),), memory=memory)
         layers = _parameter_indices_by_layer(workload)
         ready = cost_terms.grad_ready_times(compute, workload, layers)
-        order = (
-            sorted(range(len(layers)), key=ready.__getitem__)
-            if self.schedules_layers_by_profiling
-            else range(len(layers))
-        )
-        ready = [ready[k] for k in order]
-        numels = [sum(workload.parameters[p].numel for p in layers[k]) for k in order]
+        numels = []
+        for layer in layers:
+            numels.append(sum(workload.parameters[index].numel for index in layer))
 
-        def all_reduce_cost(numel: int) -> tuple[float, tuple[Traffic, ...]]:
-            return cost_terms.backend_all_reduce_cost(placement, numel, workload)
+        def all_reduce_seconds(numel: int) -> float:
+            seconds, _ = cost_terms.backend_all_reduce_cost(placement, numel, workload)
+            return seconds
 
         if self.schedules_layers_by_profiling:
-            comm_times = [all_reduce_cost(numel)[0] for numel in numels]
-            latency = all_reduce_cost(1)[0]
-            schedule = assign_buckets_to_steps(ready, comm_times, latency, self.period, fill=self.schedule == "filled")
+            comm_times = [all_reduce_seconds(numel) for numel in numels]
+            latency = all_reduce_seconds(1)
+            schedule = _search_schedule(ready, comm_times, latency, self.period, fill=self.schedule == "filled")
+            notes: tuple[str, ...] = (f"after step {self.period}",)
         else:
-            schedule = _even_layer_averaging_schedule(len(layers), self.period)
+            schedule = _even_schedule(len(layers), self.period)
+            notes = ()
+
+        # Totals over one period.
         exposed = 0.0
-        seconds = 0.0
-        sent = list[Sequence[Traffic]]()
-        for step_messages in schedule:
-            start_times = [
-                backward_end if self.schedule == "waited" else max(ready[k] for k in message)
-                for message in step_messages
-            ]
-            message_costs = [all_reduce_cost(sum(numels[k] for k in message)) for message in step_messages]
-            exposed += max(
-                0.0,
-                cost_terms.queued_transfers_finish_time(start_times, [cost[0] for cost in message_costs])
-                - backward_end,
-            )
-            seconds += sum(cost[0] for cost in message_costs)
-            sent += [cost[1] for cost in message_costs]
-        sizes = [sum(numels[k] for message in step_messages for k in message) for step_messages in schedule]
-        kernels = 2 * len(sent) + len(workload.parameters)  # pack and scale per message, unpack per tensor
-        merge_seconds = cost_terms.memory_bound_op_time(
-            placement, 6 * sum(sizes) / workload.num_parameters, kernels, workload, compute_model
-        )
+        communication = 0.0
+        traffic_by_message: list[Sequence[Traffic]] = []
+        numel_by_step = []
+        for buckets in schedule:
+            start_times = []
+            durations = []
+            step_numel = 0
+            for bucket in buckets:
+                if self.schedule == "waited":
+                    start_times.append(backward_end)
+                else:
+                    start_times.append(max(ready[layer] for layer in bucket))
+                numel = sum(numels[layer] for layer in bucket)
+                seconds, sent = cost_terms.backend_all_reduce_cost(placement, numel, workload)
+                durations.append(seconds)
+                traffic_by_message.append(sent)
+                step_numel += numel
+            end_time = cost_terms.queued_transfers_finish_time(start_times, durations)
+            exposed += max(0.0, end_time - backward_end)
+            communication += sum(durations)
+            numel_by_step.append(step_numel)
+
+        # Pack and scale per message, unpack per tensor.
+        num_kernels = 2 * len(traffic_by_message) + len(workload.parameters)
+        memory_passes = 6 * sum(numel_by_step) / workload.num_parameters
+        merge_seconds = cost_terms.memory_bound_op_time(placement, memory_passes, num_kernels, workload, compute_model)
+        period_traffic = sum_traffic(traffic_by_message, placement.num_workers)
+        buffer_bytes = max(numel_by_step) * workload.element_size
         return Cost(
             compute=step + merge_seconds / self.period,
             exposed_communication=exposed / self.period,
-            hidden_communication=(seconds - exposed) / self.period,
-            sent=tuple(traffic.amortized(self.period) for traffic in sum_traffic(sent, placement.num_workers)),
+            hidden_communication=(communication - exposed) / self.period,
+            sent=tuple(traffic.amortized(self.period) for traffic in period_traffic),
             memory=cost_terms.worker_memory(
-                workload, compute.max_local_batch_size, gradients="fresh", averaging=max(sizes) * workload.element_size
+                workload, compute.max_local_batch_size, gradients="fresh", averaging=buffer_bytes
             ),
-            notes=(f"after step {self.period}",) if self.schedules_layers_by_profiling else (),
+            notes=notes,
         )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
@@ -217,13 +228,33 @@ def _parameter_indices_by_layer(workload: Workload) -> list[list[int]]:
     """Return indices into `workload.parameters`, grouped by module name, last module first."""
     modules: dict[str, list[int]] = {}
     for position, parameter in enumerate(workload.parameters):
-        modules.setdefault(parameter.name.rpartition(".")[0], []).append(position)
+        module_name, _, _ = parameter.name.rpartition(".")
+        modules.setdefault(module_name, []).append(position)
     return list(reversed(modules.values()))
 
 
-def _even_layer_averaging_schedule(count: int, period: int) -> list[LayerSchedule]:
-    """Assign equally many of `count` layers to each of `period` steps for averaging, one all-reduce per layer."""
-    return [[[layer] for layer in turn] for turn in assign_layers_to_steps_evenly(count, period)]
+def _even_schedule(num_layers: int, period: int) -> list[Buckets]:
+    """Assign equally many layers to each of `period` steps for averaging, one all-reduce per layer."""
+    schedule = []
+    for step_layers in assign_layers_to_steps_evenly(num_layers, period):
+        schedule.append([[layer] for layer in step_layers])
+    return schedule
+
+
+def _search_schedule(
+    ready: Sequence[float], comm_times: Sequence[float], latency: float, period: int, *, fill: bool
+) -> list[Buckets]:
+    """Apply `assign_buckets_to_steps` to layers that backward may reach in another order than they are numbered."""
+    order = sorted(range(len(ready)), key=lambda layer: ready[layer])
+    sorted_ready = [ready[layer] for layer in order]
+    sorted_comm_times = [comm_times[layer] for layer in order]
+    schedule = []
+    for buckets in assign_buckets_to_steps(sorted_ready, sorted_comm_times, latency, period, fill=fill):
+        renumbered = []
+        for bucket in buckets:
+            renumbered.append([order[position] for position in bucket])
+        schedule.append(renumbered)
+    return schedule
 
 
 class _DreamDDPHooks(StepHooks):
@@ -232,7 +263,7 @@ class _DreamDDPHooks(StepHooks):
     The schedule lists the all-reduces of each step, and the layers in each all-reduce.
     """
 
-    saved = ("_rounds", "_turns", "_apart", "_share")
+    saved = ("_num_steps", "_schedule", "_models_differ", "_batch_weight")
 
     def __init__(self, strategy: DreamDDP, ctx: Context, loop: TrainingLoop) -> None:
         self._ctx = ctx
@@ -241,46 +272,59 @@ class _DreamDDPHooks(StepHooks):
         self._blocking = strategy.schedule == "waited"
         self._fills = strategy.schedule == "filled"
         self._layers = parameters_by_layer(loop.model)
-        self._layer_of = {parameter: number for number, layer in enumerate(self._layers) for parameter in layer}
-        self._turns = (
-            None
-            if strategy.schedules_layers_by_profiling
-            else _even_layer_averaging_schedule(len(self._layers), strategy.period)
-        )
-        self._rounds = 0  # steps started so far
-        self._open = self._apart = False  # whether this step's backward has begun; whether models may differ
-        self._share = 1 / ctx.num_workers
-        self._due: list[list[int]] = []  # messages of this step that have not been sent
-        self._missing: list[int] = []  # gradients that each layer has not got yet
-        self._ready: dict[int, float] = {}  # layer -> when it had all of them
+        self._layer_of: dict[nn.Parameter, int] = {}
+        for index, layer in enumerate(self._layers):
+            for parameter in layer:
+                self._layer_of[parameter] = index
+
+        self._schedule: list[Buckets] | None = None  # None until the times have been measured
+        if not strategy.schedules_layers_by_profiling:
+            self._schedule = _even_schedule(len(self._layers), strategy.period)
+        self._num_steps = 0  # steps started so far
+        self._models_differ = False
+        self._batch_weight = 1 / ctx.num_workers
+        self._ready_times: dict[int, float] = {}  # when each layer had all its gradients in the profiling step
+
+        # The state of the current step.
+        self._in_backward = False
+        self._unsent: Buckets = []
+        self._missing_gradients: list[int] = []  # by layer
         self._in_flight: list[tuple[FlatTensors, list[dist.Work]]] = []
 
     def _begin_step(self) -> None:
-        self._open, self._apart, self._share = True, True, self._loop.batch_weight()
-        self._missing = [len(layer) for layer in self._layers]
-        self._due = [] if self._turns is None else self._turns[self._rounds % self._period].copy()
-        self._rounds += 1
+        self._in_backward = True
+        self._models_differ = True
+        self._batch_weight = self._loop.batch_weight()
+        self._missing_gradients = [len(layer) for layer in self._layers]
+        self._unsent = []
+        if self._schedule is not None:
+            self._unsent.extend(self._schedule[self._num_steps % self._period])
+        self._num_steps += 1
 
     @property
     def _is_profiling_step(self) -> bool:
         """Whether this step is timed to decide which layers are averaged in which step."""
-        return self._turns is None and self._rounds == self._period
+        return self._schedule is None and self._num_steps == self._period
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         if not last:
             return
-        if not self._open:
+        if not self._in_backward:
             self._begin_step()
         layer = self._layer_of[parameter]
-        self._missing[layer] -= 1
-        if self._missing[layer] or self._blocking:
+        self._missing_gradients[layer] -= 1
+        if self._missing_gradients[layer] or self._blocking:
             return
         with pause_op_cost_cache():
             if self._is_profiling_step and parameter.grad is not None:
-                self._ready[layer] = self._synchronize_and_read_clock(parameter.grad)
-            # In the same order on all workers, whatever each of them uses.
-            while self._due and not any(self._missing[index] for index in self._due[0]):
-                self._start_layer_all_reduce(self._due.pop(0))
+                self._ready_times[layer] = self._synchronize_and_read_clock(parameter.grad)
+            # Collectives must start in the same order on all workers, whichever layers each of them used, so a
+            # bucket that is ready waits for those before it.
+            while self._unsent and self._has_all_gradients(self._unsent[0]):
+                self._start_layer_all_reduce(self._unsent.pop(0))
+
+    def _has_all_gradients(self, bucket: Sequence[int]) -> bool:
+        return all(self._missing_gradients[layer] == 0 for layer in bucket)
 
     def _synchronize_and_read_clock(self, tensor: Tensor) -> float:
         """Wait until the device has computed `tensor`, and return the time."""
@@ -290,64 +334,78 @@ class _DreamDDPHooks(StepHooks):
         return self._ctx.clock.now()
 
     def after_backward(self) -> None:
-        if not self._open:
+        if not self._in_backward:  # no parameter got a gradient on this worker
             self._begin_step()
-        self._open = False
+        self._in_backward = False
         if self._is_profiling_step:
-            self._turns = self._search_layer_averaging_schedule()
+            self._schedule = self._measure_and_search_schedule()
         elif not self._blocking:
             self._average_layers()
 
     def after_step(self) -> None:
         if self._blocking:
-            self._apart = sum(map(len, self._due)) < len(self._layers)
+            # Averaging after the update leaves the models equal if it covers all layers.
+            self._models_differ = sum(len(bucket) for bucket in self._unsent) < len(self._layers)
             self._average_layers()
 
-    def _start_layer_all_reduce(self, message: Sequence[int]) -> None:
-        """Start all-reducing the parameters of the layers in `message`."""
-        flat = FlatTensors([parameter for layer in message for parameter in self._layers[layer]])
+    def _start_layer_all_reduce(self, bucket: Sequence[int]) -> None:
+        """Start all-reducing a copy of the parameters of the layers in `bucket`."""
+        parameters = []
+        for layer in bucket:
+            parameters.extend(self._layers[layer])
+        flat = FlatTensors(parameters)
         flat.pack_parameters()
-        works = [start_all_reduce(t.mul_(self._share), self._ctx.workers, dist.ReduceOp.SUM) for t in flat.flats]
+        works = []
+        for buffer in flat.flats:
+            buffer.mul_(self._batch_weight)
+            works.append(start_all_reduce(buffer, self._ctx.workers, dist.ReduceOp.SUM))
         self._in_flight.append((flat, works))
 
-    def _average_layers(self, *more: Sequence[int]) -> None:
-        """Finish averaging the layers scheduled for this step, and those in `more`, across workers.
+    def _average_layers(self, extra_bucket: Sequence[int] | None = None) -> None:
+        """Finish averaging the layers scheduled for this step, and those in `extra_bucket`, across workers.
 
         Starts the remaining all-reduces, waits for all of them, and copies the results into the parameters.
         """
-        for message in (*self._due, *more):
-            self._start_layer_all_reduce(message)
+        for bucket in self._unsent:
+            self._start_layer_all_reduce(bucket)
+        if extra_bucket is not None:
+            self._start_layer_all_reduce(extra_bucket)
         for flat, works in self._in_flight:
             wait_all(works)
             flat.unpack_parameters()
-        self._due = []
+        self._unsent = []
         self._in_flight = []
 
-    def _search_layer_averaging_schedule(self) -> list[LayerSchedule]:
-        """Decide which layers to average in which step, from measured backward and all-reduce times."""
+    def _measure_and_search_schedule(self) -> list[Buckets]:
+        """Average each layer once to time its all-reduce, and decide which layers to average in which step."""
+        num_layers = len(self._layers)
         device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device  # meta tensors cannot hold the timings
         probe = torch.zeros(1, device=device)
         timestamps: list[float] = []
-        for _ in range(2):  # the first all-reduce acts as a barrier
+        for _ in range(2):  # the first all-reduce acts as a barrier, and the second measures the latency
             dist.all_reduce(probe, group=self._ctx.workers)
             timestamps.append(self._synchronize_and_read_clock(probe))
-        for number, layer in enumerate(self._layers):
-            self._average_layers([number])
+        for index, layer in enumerate(self._layers):
+            self._average_layers([index])
             timestamps.append(self._synchronize_and_read_clock(layer[0]))
-        begun = min(self._ready.values(), default=0.0)
-        ended = max(self._ready.values(), default=0.0)
-        ready = [self._ready.get(number, ended) - begun for number in range(len(self._layers))]
-        totals = torch.tensor([*ready, *(b - a for a, b in pairwise(timestamps))], dtype=torch.float64, device=device)
+        local_durations = [end - start for start, end in pairwise(timestamps)]
+
+        # A layer that this worker did not use counts as ready at the end of backward.
+        first_ready = min(self._ready_times.values(), default=0.0)
+        last_ready = max(self._ready_times.values(), default=0.0)
+        local_ready = [self._ready_times.get(index, last_ready) - first_ready for index in range(num_layers)]
+
+        # All workers must find the same schedule, so they search with the mean of their times.
+        totals = torch.tensor(local_ready + local_durations, dtype=torch.float64, device=device)
         dist.all_reduce(totals, group=self._ctx.workers)
-        times = [total / self._ctx.num_workers for total in totals.tolist()]
-        ready, comm_times, latency = times[: len(ready)], times[len(ready) + 1 :], times[len(ready)]
-        order = sorted(range(len(ready)), key=ready.__getitem__)
-        ready, comm_times = ([values[layer] for layer in order] for values in (ready, comm_times))
-        schedule = assign_buckets_to_steps(ready, comm_times, latency, self._period, fill=self._fills)
-        return [[[order[index] for index in message] for message in step_messages] for step_messages in schedule]
+        means = [total / self._ctx.num_workers for total in totals.tolist()]
+        ready = means[:num_layers]
+        latency = means[num_layers]
+        comm_times = means[num_layers + 1 :]
+        return _search_schedule(ready, comm_times, latency, self._period, fill=self._fills)
 
     def finish(self) -> None:
         """Replace every worker's model with the global average."""
-        if self._apart:
+        if self._models_differ:
             self._average_layers(range(len(self._layers)))
-            self._apart = False
+            self._models_differ = False

@@ -19,8 +19,8 @@ eigenvectors of R T T'R', and made orthonormal again where it has become inexact
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 from weakref import WeakSet
@@ -33,11 +33,11 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import pause_op_cost_cache
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
 
-# for d and rho; the second is relative to the largest s
+# Lower bounds on d and rho. The second is relative to the largest s.
 _EIGENVALUE_ABSOLUTE_FLOOR = 1e-10
 _EIGENVALUE_RELATIVE_FLOOR = 5e-4
 _FISHER_HISTORY_SAMPLES = 2000  # rows
-# update the estimate in every warm-up call, then periodically
+# The estimate is updated in every warm-up call, and then periodically.
 _WARMUP_CALLS = 10
 _FISHER_UPDATE_PERIOD = 4
 
@@ -62,7 +62,8 @@ class InverseFisherPreconditioner:
     scale: Tensor
 
     def __call__(self, rows: Tensor) -> Tensor:
-        return self.scale * (rows - (rows @ self.basis.T * self.damping) @ self.basis)
+        coefficients = rows @ self.basis.T
+        return self.scale * (rows - (coefficients * self.damping) @ self.basis)
 
 
 class OnlineFisherEstimate:
@@ -75,12 +76,12 @@ class OnlineFisherEstimate:
         alpha: Smoothing, at least 0. Larger values give results closer to plain gradients.
 
     Attributes:
-        basis, scales, rest: R, d and rho. They are unset until the first call of `precondition`.
+        basis, scales, residual: R, d and rho. They are unset until the first call of `precondition`.
     """
 
     basis: Tensor
     scales: Tensor
-    rest: Tensor
+    residual: Tensor
 
     def __init__(self, rank: int, alpha: float) -> None:
         self._rank = rank
@@ -95,18 +96,18 @@ class OnlineFisherEstimate:
         if self._calls == 0:
             self._initialize(rows)
         dim = rows.shape[1]
-        beta = self.rest * (1 + self._alpha) + self._alpha / dim * self.scales.sum()
-        inverse = InverseFisherPreconditioner(
-            self.basis, self.scales / (beta + self.scales), torch.ones_like(self.rest)
-        )
+        beta = self.residual * (1 + self._alpha) + self._alpha / dim * self.scales.sum()
+        damping = self.scales / (beta + self.scales)
+        inverse = InverseFisherPreconditioner(self.basis, damping, scale=torch.ones_like(self.residual))
         natural = inverse(rows)
-        before = rows.norm()
-        after = natural.norm()
-        scale = torch.where(after > 0, before / after, 1.0)
+        norm_before = rows.norm()
+        norm_after = natural.norm()
+        scale = torch.where(norm_after > 0, norm_before / norm_after, 1.0)
+        # The update comes last, so that rows are preconditioned with an estimate from earlier batches.
         if self._calls < _WARMUP_CALLS or self._calls % _FISHER_UPDATE_PERIOD == 0:
             self._update(rows)
         self._calls += 1
-        return natural.mul_(scale), InverseFisherPreconditioner(inverse.basis, inverse.damping, scale)
+        return natural.mul_(scale), replace(inverse, scale=scale)
 
     def _initialize(self, rows: Tensor) -> None:
         """Initialize the low-rank Fisher estimate from the first batch of layer inputs or output gradients.
@@ -116,22 +117,26 @@ class OnlineFisherEstimate:
         dim = rows.shape[1]
         rank = min(self._rank, dim - 1)
         columns = torch.arange(dim, device=rows.device)
-        stripes = (columns % max(rank, 1) == columns[:rank, None]).to(rows) * (1 + 0.1 * (columns < rank))
+        is_nonzero = columns % max(rank, 1) == columns[:rank, None]
+        magnitudes = 1 + 0.1 * (columns < rank)  # as in Kaldi, the first nonzero of each vector is 1.1
+        stripes = is_nonzero.to(rows) * magnitudes
         self.basis = nn.functional.normalize(stripes)
         self.scales = rows.new_full((rank,), _EIGENVALUE_ABSOLUTE_FLOOR)
-        self.rest = rows.new_full((), _EIGENVALUE_ABSOLUTE_FLOOR)
-        for _ in range(3 if len(rows) > rank else 1):
+        self.residual = rows.new_full((), _EIGENVALUE_ABSOLUTE_FLOOR)
+        num_iterations = 3 if len(rows) > rank else 1
+        for _ in range(num_iterations):
             self._update(rows)
 
     def _update(self, rows: Tensor) -> None:
-        (rank, dim) = self.basis.shape
+        """Take one step of the power method on T, a weighted mean of the old estimate and these rows' moment."""
+        rank, dim = self.basis.shape
         num_rows = len(rows)
         if rank == 0:
             return
         eta = min(1 - math.exp(-num_rows / _FISHER_HISTORY_SAMPLES), 0.9)
-        trace = self.scales.sum() + dim * self.rest
-        projected = (self.scales + self.rest)[:, None] * self.basis  # R F
-        new = eta / num_rows * (rows @ self.basis.T).T @ rows + (1 - eta) * projected
+        trace = self.scales.sum() + dim * self.residual
+        projected = (self.scales + self.residual)[:, None] * self.basis  # R F
+        new = eta / num_rows * (rows @ self.basis.T).T @ rows + (1 - eta) * projected  # R T
         new_trace = eta / num_rows * rows.square().sum() + (1 - eta) * trace
         # Ignore non-finite input, such as an overflow caused by a gradient scaler.
         finite = new.isfinite().all() & new_trace.isfinite()
@@ -139,19 +144,22 @@ class OnlineFisherEstimate:
         new_trace = torch.where(finite, new_trace, trace)
         _, singular_values, basis = torch.linalg.svd(new, full_matrices=False)
         self.basis = basis.contiguous()  # same layout as after a resume, so that matmuls round the same
-        rest = (new_trace - singular_values.sum()) / (dim - rank)
+        residual = (new_trace - singular_values.sum()) / (dim - rank)  # keeps the trace
         floor = (_EIGENVALUE_RELATIVE_FLOOR * singular_values.max()).clamp(min=_EIGENVALUE_ABSOLUTE_FLOOR)
-        self.scales = torch.maximum(singular_values - rest, floor)
-        self.rest = torch.maximum(rest, floor)
+        self.scales = torch.maximum(singular_values - residual, floor)
+        self.residual = torch.maximum(residual, floor)
 
     def state_dict(self) -> dict[str, Any]:
-        tensors = {"basis": self.basis, "scales": self.scales, "rest": self.rest} if self._calls else {}
-        return {"calls": self._calls, **tensors}
+        if self._calls == 0:
+            return {"calls": 0}
+        return {"calls": self._calls, "basis": self.basis, "scales": self.scales, "residual": self.residual}
 
     def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
         self._calls = state["calls"]
         if self._calls:
-            self.basis, self.scales, self.rest = (state[name].to(device) for name in ("basis", "scales", "rest"))
+            self.basis = state["basis"].to(device)
+            self.scales = state["scales"].to(device)
+            self.residual = state["residual"].to(device)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -164,20 +172,33 @@ class NaturalGradientOptions:
     max_change: float | None = 0.075
 
 
+@dataclass(frozen=True)
+class _WeightPreconditioner:
+    """What a backward pass needs to turn a layer's weight gradient into its natural gradient.
+
+    Attributes:
+        bias_gradient: The plain gradient of the bias, which is preconditioned as one more column of the weight.
+    """
+
+    inverse_in: InverseFisherPreconditioner
+    inverse_out: InverseFisherPreconditioner
+    bias_gradient: Tensor
+
+
 class _LinearPreconditioner:
     """Preconditions one linear layer's gradients, from inputs and output gradients seen in backward."""
 
-    def __init__(self, module: nn.Linear, options: NaturalGradientOptions, group: Any) -> None:
+    def __init__(self, module: nn.Linear, options: NaturalGradientOptions, get_lr: Callable[[], Any]) -> None:
         self._module = module
         self._options = options
-        self._group = group
-        ranks = (options.rank_in, module.in_features), (options.rank_out, module.out_features)
-        self.inputs, self.outputs = (
-            OnlineFisherEstimate(min(max_rank, (dim + 1) // 2), options.alpha) for max_rank, dim in ranks
-        )
+        self._get_lr = get_lr
+        self.inputs = OnlineFisherEstimate(min(options.rank_in, (module.in_features + 1) // 2), options.alpha)
+        self.outputs = OnlineFisherEstimate(min(options.rank_out, (module.out_features + 1) // 2), options.alpha)
         self._has_bias = module.bias is not None and module.bias.requires_grad
-        self._rows: list[tuple[Tensor, Tensor]] = []
-        self._weight_terms: tuple[InverseFisherPreconditioner, InverseFisherPreconditioner, Tensor] | None = None
+        # The rows x and v of the current backward pass, with one entry for each call of the layer.
+        self._input_rows: list[Tensor] = []
+        self._gradient_rows: list[Tensor] = []
+        self._weight_preconditioner: _WeightPreconditioner | None = None
         self._natural_bias_grad: Tensor | None = None
         # Holding a reference makes autograd always copy the gradient. Otherwise it copies only sometimes, and simulated
         # times differ between runs.
@@ -197,8 +218,12 @@ class _LinearPreconditioner:
 
     def _collect_inputs_and_grads(self, x: Tensor, v: Tensor) -> None:
         with pause_op_cost_cache():
-            x, v = (rows.reshape(-1, rows.shape[-1]).to(self._compute_dtype) for rows in (x, v))
-            self._rows.append((nn.functional.pad(x, (0, 1), value=1.0) if self._has_bias else x, v))
+            x = x.reshape(-1, x.shape[-1]).to(self._compute_dtype)
+            v = v.reshape(-1, v.shape[-1]).to(self._compute_dtype)
+            if self._has_bias:
+                x = nn.functional.pad(x, (0, 1), value=1.0)
+            self._input_rows.append(x)
+            self._gradient_rows.append(v)
 
     @property
     def _compute_dtype(self) -> torch.dtype:
@@ -210,10 +235,12 @@ class _LinearPreconditioner:
 
         The results are cached for the gradient hooks of the weight and the bias.
         """
-        if not self._rows:
+        if not self._input_rows:
             return
-        x, v = map(torch.cat, zip(*self._rows, strict=True))
-        self._rows.clear()
+        x = torch.cat(self._input_rows)
+        v = torch.cat(self._gradient_rows)
+        self._input_rows.clear()
+        self._gradient_rows.clear()
         num_rows = len(x)
         # The loss is a mean over the rows, so a per-sample gradient is num_rows times larger.
         natural_x, inverse_in = self.inputs.precondition(x)
@@ -221,13 +248,11 @@ class _LinearPreconditioner:
         natural_v /= num_rows
         factor = torch.ones_like(inverse_in.scale)
         if self._options.max_change is not None:
-            change = self._group()["lr"] * (natural_x.norm(dim=1) * natural_v.norm(dim=1)).sum()
+            # A bound on the norm of the update, which is a sum of outer products.
+            change = self._get_lr() * (natural_x.norm(dim=1) * natural_v.norm(dim=1)).sum()
             factor = (self._options.max_change * num_rows / change).clamp(max=1.0)
-        self._weight_terms = (
-            inverse_in,
-            InverseFisherPreconditioner(inverse_out.basis, inverse_out.damping, factor * inverse_out.scale),
-            v.sum(0),
-        )
+        inverse_out = replace(inverse_out, scale=factor * inverse_out.scale)
+        self._weight_preconditioner = _WeightPreconditioner(inverse_in, inverse_out, v.sum(0))
         self._natural_bias_grad = factor * (natural_x[:, -1] @ natural_v)
 
     @torch.no_grad()
@@ -238,15 +263,14 @@ class _LinearPreconditioner:
         """
         with pause_op_cost_cache():
             self._compute_natural_gradients()
-            pending = self._weight_terms
-            self._weight_terms = None
-            if pending is None:
+            pending = self._weight_preconditioner
+            self._weight_preconditioner = None
+            if pending is None:  # the weight was used without calling the layer
                 return gradient
-            inverse_in, inverse_out, bias_grad = pending
             augmented = gradient.to(self._compute_dtype)
             if self._has_bias:
-                augmented = torch.cat([augmented, bias_grad[:, None]], 1)
-            natural = inverse_in(inverse_out(augmented.T).T)
+                augmented = torch.cat([augmented, pending.bias_gradient[:, None]], 1)
+            natural = pending.inverse_in(pending.inverse_out(augmented.T).T)
             return self._retain_until_next_forward(natural[:, : gradient.shape[1]].to(gradient.dtype))
 
     @torch.no_grad()
@@ -255,7 +279,9 @@ class _LinearPreconditioner:
             self._compute_natural_gradients()
             pending = self._natural_bias_grad
             self._natural_bias_grad = None
-            return gradient if pending is None else self._retain_until_next_forward(pending.to(gradient.dtype))
+            if pending is None:
+                return gradient
+            return self._retain_until_next_forward(pending.to(gradient.dtype))
 
     def _retain_until_next_forward(self, gradient: Tensor) -> Tensor:
         self._held.append(gradient)
@@ -291,7 +317,7 @@ class ModelPreconditioner:
                     "this model's gradients are already preconditioned by NaturalGradient.\n"
                     "  remove it, or give the strategy natural_gradient=false"
                 )
-            self._layers.append(_LinearPreconditioner(module, options, partial(_param_group, optimizer, index)))
+            self._layers.append(_LinearPreconditioner(module, options, partial(_learning_rate, optimizer, index)))
 
     def __len__(self) -> int:
         return len(self._layers)
@@ -312,16 +338,18 @@ class ModelPreconditioner:
 
 def _trained_linear_layers(model: nn.Module, optimizer: Optimizer) -> Iterator[tuple[nn.Linear, int]]:
     """Yield each trained linear layer with the index of its weight's parameter group."""
-    groups = {id(p): index for index, group in enumerate(optimizer.param_groups) for p in group["params"]}
+    group_index = {}
+    for index, group in enumerate(optimizer.param_groups):
+        for parameter in group["params"]:
+            group_index[id(parameter)] = index
     for module in model.modules():
-        if isinstance(module, nn.Linear) and module.weight.requires_grad and id(module.weight) in groups:
-            yield module, groups[id(module.weight)]
+        if isinstance(module, nn.Linear) and module.weight.requires_grad and id(module.weight) in group_index:
+            yield module, group_index[id(module.weight)]
 
 
-def _param_group(optimizer: Optimizer, index: int) -> dict[str, Any]:
-    """Look up a parameter group. It cannot be cached, because `load_state_dict` replaces the groups."""
-    group: dict[str, Any] = optimizer.param_groups[index]
-    return group
+def _learning_rate(optimizer: Optimizer, group_index: int) -> Any:
+    """Look up a group's learning rate. The group cannot be cached, because `load_state_dict` replaces it."""
+    return optimizer.param_groups[group_index]["lr"]
 
 
 class NaturalGradient(OptimizerWrapper):
@@ -358,14 +386,15 @@ class NaturalGradient(OptimizerWrapper):
         max_change: float | None = 0.075,
     ) -> None:
         super().__init__(optimizer, optimizer.step)
-        if rank_in < 1 or rank_out < 1 or not alpha >= 0 or (max_change is not None and not max_change > 0):
+        is_valid = rank_in >= 1 and rank_out >= 1 and alpha >= 0 and (max_change is None or max_change > 0)
+        if not is_valid:
             raise StrategyError(
                 f"invalid rank_in={rank_in}, rank_out={rank_out}, alpha={alpha}, max_change={max_change}; "
                 "expected ranks >= 1, alpha >= 0, and max_change > 0 or None"
             )
         options = NaturalGradientOptions(rank_in=rank_in, rank_out=rank_out, alpha=alpha, max_change=max_change)
         self.layers = ModelPreconditioner(model, optimizer, options)
-        if not len(self.layers):
+        if len(self.layers) == 0:
             raise StrategyError(
                 "the optimizer trains no nn.Linear of this model, so no gradient would be preconditioned.\n"
                 "  pass the model whose parameters the optimizer has"
@@ -382,9 +411,9 @@ class NaturalGradient(OptimizerWrapper):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the optimizer state and the Fisher estimates. A plain optimizer's state dict is also accepted."""
-        rest = dict(state_dict)
-        estimates = rest.pop("natural_gradient", None)
-        self.wrapped.load_state_dict(rest)
+        optimizer_state = dict(state_dict)
+        estimates = optimizer_state.pop("natural_gradient", None)
+        self.wrapped.load_state_dict(optimizer_state)
         if estimates is not None:
             self.layers.load_state_dict(estimates)
 

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_INT_OPTION
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.elastic_group import ElasticGroup
@@ -97,8 +98,10 @@ class KaldiNGSGD(ModelAveraging):
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.period_seconds is not None and ctx.uses_meta_tensors:
             raise StrategyError(
-                f"{self} exchanges measured worker speeds, which a timing-only run cannot do.\n"
-                "  use period, or a task with data (--task) instead of a workload"
+                "{} exchanges measured worker speeds, which a timing-only run cannot do.\n"
+                "  use period, or a task with data ({}) instead of a workload",
+                str(self),
+                Option("task"),
             )
         return _KaldiNGSGDHooks(self, ctx, loop)
 
@@ -115,7 +118,8 @@ class KaldiNGSGD(ModelAveraging):
 
     def averaging_memory_traffic(self, num_tensors: int, num_workers: int) -> ModelAveragingCost:
         # Pack, scale, and unpack tensor by tensor.
-        return ModelAveragingCost(memory_passes=6, num_kernels=2 + num_tensors, extra_model_copies=int(num_workers > 1))
+        copies = 1 if num_workers > 1 else 0
+        return ModelAveragingCost(memory_passes=6, num_kernels=2 + num_tensors, extra_model_copies=copies)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
@@ -128,28 +132,32 @@ class KaldiNGSGD(ModelAveraging):
 
 
 class _KaldiNGSGDHooks(AveragingHooks):
-    saved = (*AveragingHooks.saved, "_pace", "_natural")
+    """Averages the models when the timer says so. The preconditioner works by itself, in autograd hooks."""
+
+    saved = (*AveragingHooks.saved, "_timer", "_preconditioner")
 
     def __init__(self, strategy: KaldiNGSGD, ctx: Context, loop: TrainingLoop) -> None:
         super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period))
-        self._pace = ModelAveragingTimer(ctx, self._average.members, strategy.period, strategy.period_seconds)
-        self._natural: ModelPreconditioner | None = None
+        self._timer = ModelAveragingTimer(ctx, self._average.members, strategy.period, strategy.period_seconds)
+        self._preconditioner: ModelPreconditioner | None = None
         if strategy.natural_gradient:
-            s = strategy
             options = NaturalGradientOptions(
-                rank_in=s.rank_in, rank_out=s.rank_out, alpha=s.alpha, max_change=s.max_change
+                rank_in=strategy.rank_in,
+                rank_out=strategy.rank_out,
+                alpha=strategy.alpha,
+                max_change=strategy.max_change,
             )
-            self._natural = ModelPreconditioner(loop.model, loop.optimizer, options)
+            self._preconditioner = ModelPreconditioner(loop.model, loop.optimizer, options)
 
     def after_step(self) -> None:
         super().after_step()
-        if self._pace.step():
-            self.finish()
-            self._pace.restart()
+        if self._timer.step():
+            self.finish()  # a blocking average, like the one that ends training
+            self._timer.restart()
 
     def close(self) -> None:
-        if self._natural:
-            self._natural.close()
+        if self._preconditioner is not None:
+            self._preconditioner.close()
 
 
 class ModelAveragingTimer:
@@ -170,7 +178,7 @@ class ModelAveragingTimer:
         self._seconds = seconds
         self._ctx = ctx
         self._members = members
-        self._steps = period
+        self._period = period
         self.steps_taken = 0
         self._restored_seconds = 0.0
         self._start_time = ctx.clock.now()
@@ -178,20 +186,22 @@ class ModelAveragingTimer:
     def step(self) -> bool:
         """Count a local training step, and return whether it is time to average the workers' models."""
         self.steps_taken += 1
-        if self.steps_taken < self._steps:
+        if self.steps_taken < self._period:
             return False
         if self._seconds is not None:
-            self._steps = self._agree_on_steps_per_interval(self._seconds)
+            # No worker may decide by its own clock, since all must join the average after the same step.
+            self._period = self._agree_on_steps_per_interval(self._seconds)
         return True
 
     def _agree_on_steps_per_interval(self, seconds: float) -> int:
         """Return the number of steps that the slowest worker takes in `seconds`."""
-        slowest = torch.tensor(
-            [self._seconds_since_last_average / self.steps_taken], dtype=torch.float64, device=self._ctx.device
-        )
+        own_step_time = self._seconds_since_last_average / self.steps_taken
+        slowest = torch.tensor([own_step_time], dtype=torch.float64, device=self._ctx.device)
         if self._ctx.num_workers > 1:
             self._members.run_with_retry(lambda: dist.all_reduce(slowest, dist.ReduceOp.MAX, group=self._members.group))
-        return max(1, round(min(seconds / max(slowest.item(), 1e-9), MAX_INT_OPTION)))
+        step_time = max(slowest.item(), 1e-9)  # a simulated step may take no time
+        num_steps = min(seconds / step_time, MAX_INT_OPTION)
+        return max(1, round(num_steps))
 
     @property
     def _seconds_since_last_average(self) -> float:
@@ -199,13 +209,15 @@ class ModelAveragingTimer:
 
     def restart(self) -> None:
         """Start counting steps and time towards the next model average, after one has finished."""
-        self.steps_taken, self._restored_seconds, self._start_time = 0, 0.0, self._ctx.clock.now()
+        self.steps_taken = 0
+        self._restored_seconds = 0.0
+        self._start_time = self._ctx.clock.now()
 
     def state_dict(self) -> dict[str, Any]:
-        return {"steps": self._steps, "taken": self.steps_taken, "seconds": self._seconds_since_last_average}
+        return {"period": self._period, "steps_taken": self.steps_taken, "seconds": self._seconds_since_last_average}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._steps = state["steps"]
-        self.steps_taken = state["taken"]
+        self._period = state["period"]
+        self.steps_taken = state["steps_taken"]
         self._restored_seconds = state["seconds"]
         self._start_time = self._ctx.clock.now()

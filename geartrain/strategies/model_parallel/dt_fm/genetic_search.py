@@ -22,7 +22,9 @@ def initial_stage_assignments(cost: StagePlacementCost) -> list[DeviceGrid]:
     """Return two assignments of devices to pipeline stages: nearby devices share a stage, or share a pipeline."""
     most_remote = int(cost.activation_seconds.sum(axis=1).argmax())
     order = np.array(nearest_neighbor_path(cost.activation_seconds, most_remote))
-    return [order.reshape(cost.num_stages, -1), order.reshape(-1, cost.num_stages).T]
+    nearby_in_stages = order.reshape(cost.num_stages, -1)
+    nearby_in_pipelines = order.reshape(-1, cost.num_stages).T
+    return [nearby_in_stages, nearby_in_pipelines]
 
 
 def evolve_stage_assignment(
@@ -31,29 +33,33 @@ def evolve_stage_assignment(
     """Return the best assignment of devices to pipeline stages that a genetic search finds in `trials` trials."""
     rng = np.random.default_rng(seed)
     num_devices = len(cost.activation_seconds)
-    if cost.num_stages in (1, num_devices):
+    if cost.num_stages in (1, num_devices):  # there is only one partition
         return np.arange(num_devices).reshape(cost.num_stages, -1)
     population = list(initial)
     while len(population) < _POPULATION_SIZE:
         population.append(rng.permutation(num_devices).reshape(cost.num_stages, -1))
     scores = [cost.total_seconds(partition) for partition in population]
-    seen = set[Hashable]()
+    seen: set[Hashable] = set()
     for _ in range(trials):
-        parents = rng.choice(len(population), 2, replace=False).tolist()
-        child = _cross_over(population[parents[0]], population[parents[1]], rng)
-        worse = max(parents, key=scores.__getitem__)
-        for offspring in (child, _improve_by_device_swaps(child, cost.activation_seconds, rng)):
+        donor, receiver = rng.choice(len(population), 2, replace=False).tolist()
+        child = _cross_over(population[donor], population[receiver], rng)
+        improved_child = _improve_by_device_swaps(child, cost.activation_seconds, rng)
+        worse_parent = donor if scores[donor] >= scores[receiver] else receiver
+        for offspring in (child, improved_child):
             _mutate_until_unseen(offspring, seen, rng)
-            if (score := cost.total_seconds(offspring)) < scores[worse]:
-                population[worse] = offspring
-                scores[worse] = score
+            score = cost.total_seconds(offspring)
+            if score < scores[worse_parent]:
+                population[worse_parent] = offspring
+                scores[worse_parent] = score
     return population[int(np.argmin(scores))]
 
 
 def _mutate_until_unseen(stages: DeviceGrid, seen: set[Hashable], rng: np.random.Generator) -> None:
     """Swap random devices between pipeline stages in place until the assignment is not in `seen`, then add it."""
     for _ in range(_MAX_MUTATIONS):
-        if (key := frozenset(map(frozenset, stages.tolist()))) not in seen:
+        # Neither the order of the stages nor that of a stage's devices affects the score.
+        key = frozenset(frozenset(devices) for devices in stages.tolist())
+        if key not in seen:
             seen.add(key)
             return
         swapped = rng.integers(stages.size, size=2)
@@ -65,6 +71,7 @@ def _cross_over(donor: DeviceGrid, receiver: DeviceGrid, rng: np.random.Generato
     child = receiver.copy()
     for stage, position in rng.integers(donor.shape, size=(_CROSSOVER_DEVICES, 2)):
         device = donor[stage, position]
+        # Swap `device` with a random one of that stage, so that every device still occurs once.
         displaced = rng.integers(donor.shape[1])
         child[child == device] = child[stage, displaced]
         child[stage, displaced] = device
@@ -96,4 +103,8 @@ def _best_device_to_move(
     internal = seconds[source[:, None], source]
     np.fill_diagonal(internal, np.inf)
     ends = divmod(int(internal.argmin()), len(source))
-    return max((float(seconds[source[end], target].mean() - internal[ends]), end) for end in ends)
+    candidates = []
+    for end in ends:
+        gain = seconds[source[end], target].mean() - internal[ends]
+        candidates.append((float(gain), end))
+    return max(candidates)

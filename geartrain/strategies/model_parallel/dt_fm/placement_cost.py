@@ -29,8 +29,12 @@ def pairwise_latency_and_bandwidth(
 ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
     """Return the latencies (s) and bandwidths (B/s) between every `stride`-th worker, averaged over both directions."""
     ranks = range(0, placement.num_workers, stride)
-    latency = np.array([[placement.route(source, target).delay for target in ranks] for source in ranks])
-    bandwidth = np.array([[placement.bandwidth(source, target) for target in ranks] for source in ranks])
+    latency = np.zeros((len(ranks), len(ranks)))
+    bandwidth = np.zeros((len(ranks), len(ranks)))
+    for row, source in enumerate(ranks):
+        for column, target in enumerate(ranks):
+            latency[row, column] = placement.route(source, target).delay
+            bandwidth[row, column] = placement.bandwidth(source, target)
     return (latency + latency.T) / 2, (bandwidth + bandwidth.T) / 2
 
 
@@ -55,36 +59,44 @@ class StagePlacementCost:
         activation_bytes: float,
     ) -> None:
         self.num_stages = num_stages
-        self._gradient_seconds = 2 * (latency + gradient_bytes * num_stages / len(latency) / bandwidth)
+        num_devices = len(latency)
+        shard_bytes = gradient_bytes * num_stages / num_devices  # a stage's gradients are sharded over its replicas
+        self._gradient_seconds = 2 * (latency + shard_bytes / bandwidth)
         self.activation_seconds = 2 * (latency + activation_bytes / bandwidth)
-        self._matching_seconds = dict[bytes, float]()
+        self._matching_seconds: dict[bytes, float] = {}
 
     def total_seconds(self, stages: DeviceGrid) -> float:
         """Return the communication time of a grouping of devices into pipeline stages, in their best order."""
-        return (
-            self.gradient_sync_seconds(stages) + shortest_hamiltonian_path(self._activation_transfer_seconds(stages))[0]
-        )
+        pipeline_seconds, _ = shortest_hamiltonian_path(self._activation_transfer_seconds(stages))
+        return self.gradient_sync_seconds(stages) + pipeline_seconds
 
     def gradient_sync_seconds(self, stages: DeviceGrid) -> float:
         """Return the time in which the slowest device exchanges gradient shards with all others of its stage."""
-        return float(self._gradient_seconds[stages[:, :, None], stages[:, None, :]].sum(axis=2).max())
+        seconds = self._gradient_seconds[stages[:, :, None], stages[:, None, :]]  # (stages, replicas, replicas)
+        return float(seconds.sum(axis=2).max())
 
     def order_devices_into_pipelines(self, stages: DeviceGrid) -> DeviceGrid:
         """Reorder a matrix of devices so that its rows are consecutive stages and its columns are pipelines."""
         _, order = shortest_hamiltonian_path(self._activation_transfer_seconds(stages))
         rows = [np.sort(stages[order[0]])]
         for stage in stages[order[1:]]:
-            rows.append(stage[bottleneck_matching(self.activation_seconds[np.ix_(rows[-1], stage)])[1]])
+            edges = self.activation_seconds[np.ix_(rows[-1], stage)]
+            _, successors = bottleneck_matching(edges)
+            rows.append(stage[successors])
         return np.array(rows)
 
     def _activation_transfer_seconds(self, stages: DeviceGrid) -> NDArray[np.float64]:
+        """Return, for each two stages, the time of the slowest link in the best matching of their devices."""
         seconds = np.zeros((len(stages), len(stages)))
         stages = np.sort(stages)
         for first, second in combinations(range(len(stages)), 2):
             edges = self.activation_seconds[stages[first, :, None], stages[second]]
-            if (key := edges.tobytes()) not in self._matching_seconds:
-                self._matching_seconds[key] = bottleneck_matching(edges)[0]
-            seconds[first, second] = seconds[second, first] = self._matching_seconds[key]
+            # Offspring share most stages with their parents, so the same matchings recur.
+            key = edges.tobytes()
+            if key not in self._matching_seconds:
+                self._matching_seconds[key], _ = bottleneck_matching(edges)
+            seconds[first, second] = self._matching_seconds[key]
+            seconds[second, first] = self._matching_seconds[key]
         return seconds
 
 
@@ -93,11 +105,15 @@ def bottleneck_matching(costs: NDArray[np.float64]) -> tuple[float, NDArray[np.i
     from scipy.optimize import linear_sum_assignment  # slow to import
 
     def has_matching(threshold: float) -> bool:
-        return bool(costs[linear_sum_assignment(costs > threshold)].max() <= threshold)
+        rows, columns = linear_sum_assignment(costs > threshold)  # uses as few edges above the threshold as it can
+        return bool(costs[rows, columns].max() <= threshold)
 
+    # Binary search for the lowest threshold that allows a perfect matching.
     thresholds = np.unique(costs).tolist()
     bottleneck = thresholds[bisect_left(thresholds, True, key=has_matching)]
-    return bottleneck, linear_sum_assignment(np.where(costs > bottleneck, np.inf, costs))[1]
+    # Among those matchings, take the one with the smallest sum.
+    _, columns = linear_sum_assignment(np.where(costs > bottleneck, np.inf, costs))
+    return bottleneck, columns
 
 
 def shortest_hamiltonian_path(distances: NDArray[np.float64]) -> tuple[float, list[int]]:
@@ -106,7 +122,11 @@ def shortest_hamiltonian_path(distances: NDArray[np.float64]) -> tuple[float, li
         paths = [_held_karp_path(distances)]
     else:
         paths = [nearest_neighbor_path(distances, start) for start in range(len(distances))]
-    return min((float(sum(distances[edge] for edge in pairwise(path))), path) for path in paths)
+    candidates = []
+    for path in paths:
+        length = sum(distances[edge] for edge in pairwise(path))
+        candidates.append((float(length), path))
+    return min(candidates)
 
 
 def nearest_neighbor_path(distances: NDArray[np.float64], start: int) -> list[int]:
@@ -120,16 +140,22 @@ def nearest_neighbor_path(distances: NDArray[np.float64], start: int) -> list[in
 
 
 def _held_karp_path(distances: NDArray[np.float64]) -> list[int]:
+    """Return the shortest path through all vertices, by dynamic programming over the subsets of vertices."""
     count = len(distances)
     bits = 1 << np.arange(count)
     lengths = np.full((2**count, count), np.inf)  # by bit mask of the visited vertices, and by last vertex
     lengths[bits, np.arange(count)] = 0.0
     for masks in _bit_masks_by_popcount(count)[2:]:  # a last vertex outside a mask reads a larger mask, still infinite
         lengths[masks] = (lengths[masks[:, None] ^ bits] + distances.T).min(axis=2)
+
+    # Walk back from the best last vertex.
     mask = 2**count - 1
-    path = list[int]()
+    path: list[int] = []
     while mask:
-        path.append(int(np.argmin(lengths[mask] + (distances[:, path[-1]] if path else 0.0))))
+        candidates = lengths[mask]
+        if path:
+            candidates = candidates + distances[:, path[-1]]
+        path.append(int(np.argmin(candidates)))
         mask ^= 1 << path[-1]
     return path
 

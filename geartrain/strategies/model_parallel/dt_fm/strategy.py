@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import product
 from typing import Literal
 
 import numpy as np
@@ -71,26 +70,40 @@ class DTFM(PipelineLayoutSearch):
 
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
         for pp in self.candidate_pipeline_degrees(evaluator):
-            if layouts := self._layouts_fitting_in_memory(pp, evaluator):
-                for order, layout in product(self.search_device_placements(layouts[0], evaluator), layouts):
+            layouts = self._layouts_fitting_in_memory(pp, evaluator)
+            if not layouts:
+                continue
+            # The placement depends on the stages and not on the schedule, so one search serves all layouts.
+            for order in self.search_device_placements(layouts[0], evaluator):
+                for layout in layouts:
                     evaluator.evaluate(replace(layout, rank_order=order))
 
     def _layouts_fitting_in_memory(self, pp: int, evaluator: LayoutEvaluator) -> list[Parallel]:
         """Return a `pp`-stage layout for each pipeline schedule that fits in memory, with checkpointing if needed."""
         samples = evaluator.batch * pp // evaluator.placement.num_workers
         counts = [count for count in self.candidate_microbatch_counts(samples) if count <= samples]
-        while pp > 1 and len(counts) > 1 and counts[1] <= _MICROBATCHES_PER_STAGE * pp:
-            del counts[0]
-        schedules = [self.schedule] if self.schedule else ["1f1b", "gpipe", "zero_bubble"]
+        if pp > 1:
+            # Start at the largest count that still shortens the bubble.
+            while len(counts) > 1 and counts[1] <= _MICROBATCHES_PER_STAGE * pp:
+                del counts[0]
+
+        if pp == 1:
+            schedules = ["1f1b"]
+        elif self.schedule:
+            schedules = [self.schedule]
+        else:
+            schedules = ["1f1b", "gpipe", "zero_bubble"]
+
         layouts = []
         checkpoints = ["none", "full"]
-        for schedule in schedules if pp > 1 else ["1f1b"]:
+        for schedule in schedules:
             valid = [count for count in counts if schedule_accepts_microbatches(schedule, pp, count)]
             if not valid or (schedule == "zero_bubble" and valid[0] < pp):
                 continue
             for checkpoint in list(checkpoints):
                 layout = self.base_layout(pp=pp, dp_shard=0, schedule=schedule, activation_checkpoint=checkpoint)
-                if fitting := evaluator.fit_with_fewest_microbatches(layout, valid):
+                fitting = evaluator.fit_with_fewest_microbatches(layout, valid)
+                if fitting:
                     layouts.append(fitting)
                     break
                 if schedule == "1f1b":  # the other schedules need more memory
@@ -113,13 +126,15 @@ class DTFM(PipelineLayoutSearch):
         group_size = strategy.tp * strategy.cp
         if strategy.pp == 1 or evaluator.placement.homogeneous:
             return []
-        model = partition_workload(
-            evaluator.workload, evaluator.resolve_strategy_options(strategy).layout(workers), strategy.framework
-        )
+        layout = evaluator.resolve_strategy_options(strategy).layout(workers)
+        model = partition_workload(evaluator.workload, layout, strategy.framework)
         boundaries = [chunk.blocks[-1].unsharded.block for chunk in model.chunks[:-1]]
         samples = evaluator.batch * strategy.pp * group_size / workers
+        # The search treats each group of `group_size` consecutive ranks as one device.
+        latency, bandwidth = pairwise_latency_and_bandwidth(evaluator.placement, group_size)
         cost = StagePlacementCost(
-            *pairwise_latency_and_bandwidth(evaluator.placement, group_size),
+            latency,
+            bandwidth,
             num_stages=strategy.pp,
             gradient_bytes=model.workload.gradient_bytes / (strategy.pp * strategy.tp),
             activation_bytes=samples * max(block.numel * block.element_size for block in boundaries),
@@ -128,9 +143,15 @@ class DTFM(PipelineLayoutSearch):
         partitions.append(evolve_stage_assignment(cost, partitions, self.trials, self.seed))
         grids = [cost.order_devices_into_pipelines(stages) for stages in partitions]
         grids.append(grids[-1][::-1])  # the objective is symmetric, but the first and the last stage differ
-        ranks = np.arange(workers).reshape(-1, group_size)
-        orders = dict.fromkeys(tuple(ranks[grid].ravel().tolist()) for grid in grids)
-        return [order for order in orders if order != tuple(range(workers))]
+
+        ranks_by_device = np.arange(workers).reshape(-1, group_size)
+        given_order = tuple(range(workers))  # has been evaluated already
+        orders = []
+        for grid in grids:
+            order = tuple(ranks_by_device[grid].ravel().tolist())
+            if order != given_order and order not in orders:
+                orders.append(order)
+        return orders
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(DTFM(), "close", DDP(), tolerance=1e-5),)

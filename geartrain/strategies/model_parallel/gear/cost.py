@@ -7,7 +7,7 @@ Contention between activations and all-reduces on the same links is ignored.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from geartrain.distributed.parallel.uneven_pipeline.cost import ParameterCount, Ranks, WorkloadStageCostModel
@@ -26,7 +26,7 @@ class _AllReduceCost:
     """The duration of one all-reduce of gradients, and what each rank sends in it."""
 
     seconds: float
-    sent: Mapping[int, Traffic]
+    sent: Sequence[Traffic]
 
 
 def estimate_stage_memory(

@@ -38,6 +38,7 @@ class BackboneHeadForward:
         self._model = model
         self._first_layer = model.get_submodule(head.layers[0])
         self._last_layer = model.get_submodule(head.layers[-1])
+        # The modules that contain the head must run for the call to reach it. All others can be skipped.
         ancestors = [module for module in model.modules() if self._first_layer in module.modules()]
         self._skippable = [module for module in model.modules() if module not in ancestors]
         self._meta_outputs: list[tuple[nn.Module, Any]] = []
@@ -46,7 +47,7 @@ class BackboneHeadForward:
 
     def run_backbone(self, batch: Batch) -> Tensor:
         """Return the input of the head's first linear layer, of shape `(batch.num_samples, features)`."""
-        captured = list[Tensor]()
+        captured: list[Tensor] = []
 
         def capture(module: nn.Module, args: tuple[Tensor]) -> None:
             captured.append(args[0])
@@ -64,12 +65,13 @@ class BackboneHeadForward:
         return captured[0]
 
     def _record_output_shapes(self, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self._inside_module:
+        if self._inside_module:  # only outermost calls are recorded, since skipping one skips those inside it
             return call(*args, **kwargs)
         self._inside_module = True
         output = call(*args, **kwargs)
         self._inside_module = False
-        self._meta_outputs.append((module, map_tensors(output, partial(torch.empty_like, device="meta"))))
+        meta_output = map_tensors(output, partial(torch.empty_like, device="meta"))
+        self._meta_outputs.append((module, meta_output))
         return output
 
     def run_head(self, features: Tensor, batch: Batch, first_row: int, seed: int, fill: float = 0.0) -> BatchLoss:
@@ -83,11 +85,16 @@ class BackboneHeadForward:
         remaining = [output for _, output in self._meta_outputs]
 
         def placeholder(meta: Tensor) -> Tensor:
-            shape = (batch.num_samples, *meta.shape[1:]) if meta.shape[:1] == (self._num_samples,) else meta.shape
-            return torch.full(shape, fill if meta.is_floating_point() else 0, dtype=meta.dtype, device=features.device)
+            shape = list(meta.shape)
+            if shape and shape[0] == self._num_samples:
+                shape[0] = batch.num_samples
+            value = fill if meta.is_floating_point() else 0
+            return torch.full(shape, value, dtype=meta.dtype, device=features.device)
 
         def skip_module(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            return map_tensors(remaining.pop(0), placeholder) if remaining else call(*args, **kwargs)
+            if not remaining:  # the backbone has ended, and the head reuses one of its modules, such as a ReLU
+                return call(*args, **kwargs)
+            return map_tensors(remaining.pop(0), placeholder)
 
         def replace_input(module: nn.Module, args: Any) -> Tensor:
             stack.enter_context(fork_rng(seed))
@@ -106,14 +113,14 @@ class BackboneHeadForward:
 
 def find_final_linear_layers(task: Task, model: nn.Module) -> list[str]:
     """Return the names of the trainable `nn.Linear` layers that end the forward pass, with one input row per sample."""
-    names = list[str]()
+    names: list[str] = []
 
     def record(name: str, module: nn.Module, args: Any) -> None:
         is_linear = type(module) is nn.Linear and module.weight.requires_grad
         if is_linear and args and args[0].shape[:-1] == (_NUM_EXAMPLE_SAMPLES,):
             names.append(name)
         elif any(parameter.dim() > 1 for parameter in module.parameters(recurse=False)):
-            names.clear()
+            names.clear()  # another layer with weights follows, so the linear layers so far are not the final ones
 
     with ExitStack() as stack, fork_rng(0):
         for name, module in model.named_modules():
@@ -130,7 +137,8 @@ def verify_head_can_be_sharded(task: Task, model: nn.Module, head: ShardedHead) 
     """
     _reject_random_loss_function(task, model)
     batch = task.example_batch(_NUM_EXAMPLE_SAMPLES)
-    for layer in map(model.get_submodule, dict.fromkeys(head.layers)):
+    for name in dict.fromkeys(head.layers):
+        layer = model.get_submodule(name)
         weights = [parameter.detach().clone() for parameter in layer.parameters()]
         layer.forward = partial(_linear_with_weights, weights)
         for parameter in layer.parameters():
@@ -145,7 +153,8 @@ def verify_head_can_be_sharded(task: Task, model: nn.Module, head: ShardedHead) 
             loss = forward.run_head(rows, batch.slice(0, 1), len(features), seed=0, fill=math.nan)
     except (RuntimeError, ValueError, IndexError) as error:
         raise StrategyError(f"{subject}: they fail on the samples of other workers ({error}).{advice}") from error
-    if len(set(head.layers)) < len(head.layers) or not loss.mean.isfinite():
+    calls_a_layer_twice = len(set(head.layers)) < len(head.layers)
+    if calls_a_layer_twice or not loss.mean.isfinite():
         raise StrategyError(
             f"{subject}: they are not a plain chain from the backbone to the loss. Skip connections, auxiliary losses, "
             f"batch norm between them and reuse of their weights are not supported.{advice}"

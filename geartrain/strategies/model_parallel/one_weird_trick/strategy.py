@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from geartrain.common.options import Option
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.parallel.step_graph_replay import StepGraphReplayWorker
 from geartrain.models.tasks.timing_only import TimingOnlyTask
@@ -140,7 +141,9 @@ class OneWeirdTrick(Strategy):
         task: Task | None = None,
     ) -> OneWeirdTrick:
         if placement.speeds is not None:
-            raise StrategyError("one_weird_trick gives all workers equal shards of the head; leave out --batch-split")
+            raise StrategyError(
+                "one_weird_trick gives all workers equal shards of the head; leave out {}", Option("batch_split")
+            )
         return self
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
@@ -148,9 +151,8 @@ class OneWeirdTrick(Strategy):
             return Single().bind(ctx, task)
         if ctx.uses_meta_tensors:
             workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
-            return _SimulatedShardedHeadWorker(
-                ctx, task, self._build_layout(classifier_linear_names(workload), ctx.num_workers)
-            )
+            layout = self._build_layout(classifier_linear_names(workload), ctx.num_workers)
+            return _SimulatedShardedHeadWorker(ctx, task, layout)
         # Import lazily: DTensor and FSDP take as long to load as PyTorch, and predictions do not need them.
         from geartrain.strategies.model_parallel.one_weird_trick.worker import ShardedHeadWorker
 
@@ -164,14 +166,15 @@ class OneWeirdTrick(Strategy):
         num_workers = placement.num_workers
         if num_workers == 1:
             return Single().cost(workload, placement, batch, compute_model)
-        self.resolve_options(workload, placement, batch)
+        self.resolve_options(workload, placement, batch)  # raises for unequal batch sizes
         layout = self._build_layout(classifier_linear_names(workload), num_workers)
         assert layout.head is not None
         cost = layout_cost(workload, _with_global_batch(layout, batch), placement, batch, compute_model)
         notes = [f"sharded over {num_workers} workers: {', '.join(layout.head.layers)}"]
         if self.exchange != "gather":
             notes.append(
-                "optimistic on a slow network, where overlapping rounds compete for links; check with --simulate"
+                "optimistic on a slow network, where overlapping rounds compete for links; "
+                f"check with {Option('simulate', True)}"
             )
         return replace(cost, notes=tuple(notes))
 
@@ -192,7 +195,8 @@ class _SimulatedShardedHeadWorker(StepGraphReplayWorker):
 
     def step(self, batches: Batches) -> StepResult:
         batch = batches.take()
-        layout = _with_global_batch(self.local_model.layout, round(batch.num_samples / batch.weight))
+        global_batch = round(batch.num_samples / batch.weight)
+        layout = _with_global_batch(self.local_model.layout, global_batch)
         if layout != self.local_model.layout:
             self.local_model = replace(self.local_model, layout=layout)
         self.replay(batch.num_samples)

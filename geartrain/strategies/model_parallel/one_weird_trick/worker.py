@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -37,8 +38,11 @@ class GatheredColumnParallelLinear(ModuleSplit):
 
 def _column_parallel_linear_and_gather(layer: nn.Linear, group: ModelParallelGroup, input: Tensor) -> Tensor:
     shard = local_linear(layer, input)
-    padded = F.pad(shard, (0, -(-layer.out_features // group.size) - shard.shape[1]))
-    return group.all_gather_with_reduce_scatter_backward(padded, 1)[:, : layer.out_features].contiguous()
+    # All-gather needs equal sizes. Only the last shards can be narrower, so all padding ends up on the right.
+    shard_width = math.ceil(layer.out_features / group.size)
+    padded = F.pad(shard, (0, shard_width - shard.shape[1]))
+    gathered = group.all_gather_with_reduce_scatter_backward(padded, 1)
+    return gathered[:, : layer.out_features].contiguous()
 
 
 class ShardedHeadWorker(ParallelWorker):
@@ -59,10 +63,10 @@ class ShardedHeadWorker(ParallelWorker):
 
     def _parallelize(self, unsynced: MeshAxes) -> None:
         axes = self._layout.axes
-        self._analysis.split_plan = SplitPlan(
-            splits=tuple(GatheredColumnParallelLinear(module=name, axes=axes) for name in self._head.layers),
-            expert_params={name: axes for name, _ in self.model.named_parameters() if self._head.owns_parameter(name)},
-        )
+        splits = tuple(GatheredColumnParallelLinear(module=name, axes=axes) for name in self._head.layers)
+        # Like an expert, a shard of the head has seen the samples of all ranks, so its gradient is not all-reduced.
+        head_params = {name: axes for name, _ in self.model.named_parameters() if self._head.owns_parameter(name)}
+        self._analysis.split_plan = SplitPlan(splits=splits, expert_params=head_params)
         super()._parallelize(unsynced)
 
     def _run_microbatches(self, microbatches: Sequence[Batch]) -> None:
@@ -75,29 +79,38 @@ class ShardedHeadWorker(ParallelWorker):
             run_backward(features, torch.cat(gradients))
 
     def _run_head_on_sub_batches(self, features: Tensor, batch: Batch) -> list[Tensor]:
-        """Run the classifier head forward and backward on each sub-batch, and return the gradients of `features`."""
+        """Run the classifier head forward and backward on each sub-batch, and return the gradients of `features`.
+
+        While a round computes, the inputs of the next one and the gradients of the previous one are in transit.
+        """
         rank = self._ctx.rank
         local_batches, seed = self._gather_batch_sizes_and_seed(batch)
-        rounds = self._head.rank_batch_sizes_by_round(local_batches)
+        rounds = self._head.rank_batch_sizes_by_round(local_batches)  # samples by [round][rank]
         local_inputs = features.detach().split([samples[rank] for samples in rounds])
+        head_lr_scale = self._head_lr_scale or 1 / len(rounds)
+
         wait_for_inputs = self._start_feature_all_gather(local_inputs[0], rounds[0], 0)
         wait_for_gradient: _WaitForTensor | None = None
-        gradients = list[Tensor]()
+        gradients: list[Tensor] = []
+        first_sample = 0
         for index, samples in enumerate(rounds):
             inputs = wait_for_inputs().requires_grad_(features.requires_grad)
             if index + 1 < len(rounds):
                 wait_for_inputs = self._start_feature_all_gather(local_inputs[index + 1], rounds[index + 1], index + 1)
-            first_sample = sum(map(len, local_inputs[:index]))
             loss_weight = self._head_forward_backward(inputs, batch, first_sample, samples, seed + index)
-            if wait_for_gradient:
+            first_sample += samples[rank]
+            if wait_for_gradient is not None:
                 gradients.append(wait_for_gradient())
-            if inputs.grad is not None:
+            if inputs.grad is not None:  # None if the backbone is frozen
                 wait_for_gradient = self._start_feature_grad_reduction(inputs.grad, samples, index)
             if self._head.update_every_round:
-                self._step_head_optimizer(loss_weight, self._head_lr_scale or 1 / len(rounds))
-        return [*gradients, wait_for_gradient()] if wait_for_gradient else []
+                self._step_head_optimizer(loss_weight, head_lr_scale)
+        if wait_for_gradient is not None:
+            gradients.append(wait_for_gradient())
+        return gradients
 
     def _gather_batch_sizes_and_seed(self, batch: Batch) -> tuple[list[int], int]:
+        """Return every rank's batch size, and rank 0's seed, which gives all ranks the same dropout in the head."""
         local = torch.tensor([[batch.num_samples, draw_seed()]], device=self._ctx.device)
         gathered = local.new_empty(self._ctx.num_workers, 2)
         all_gather_single(gathered, local, group=self._ctx.workers)
@@ -109,11 +122,14 @@ class ShardedHeadWorker(ParallelWorker):
     ) -> float:
         """Backpropagate the loss of this rank's samples in one classifier sub-batch, and return its weight."""
         rank = self._ctx.rank
-        if not samples[rank]:  # A dummy loss of weight zero makes it join the collectives of both passes.
-            weighted_backward(self._split_forward.run_head(inputs, batch.slice(0, 1), 0, seed).mean, 0.0)
+        if samples[rank] == 0:
+            # A dummy loss of weight zero makes this rank join the collectives of both passes.
+            dummy_loss = self._split_forward.run_head(inputs, batch.slice(0, 1), 0, seed)
+            weighted_backward(dummy_loss.mean, 0.0)
             return 0.0
         own_samples = batch.slice(first_sample, first_sample + samples[rank])
-        loss = self._split_forward.run_head(inputs, own_samples, sum(samples[:rank]), seed)
+        first_row = sum(samples[:rank])
+        loss = self._split_forward.run_head(inputs, own_samples, first_row, seed)
         self._losses.append(loss.detach())
         weighted_backward(loss.mean, loss.weight * self._optimizer.loss_scale)
         return loss.weight
@@ -121,12 +137,13 @@ class ShardedHeadWorker(ParallelWorker):
     def _start_feature_all_gather(self, local: Tensor, samples: Sequence[int], round_index: int) -> _WaitForTensor:
         """Start sending `samples[r]` rows from each rank r to all ranks. The result has them in rank order."""
         padded = _pad_rows(local, max(samples))
-        if self._head.exchange == "broadcast":
+        if self._head.exchange == "broadcast":  # round r has only the samples of rank r
             work = dist.broadcast(padded, group=self._exchange_group, group_src=round_index, async_op=True)
             return partial(_wait_and_concatenate, work, [padded])
         gathered = padded.new_empty(len(samples), *padded.shape)
         work = all_gather_single(gathered.flatten(0, 1), padded, group=self._exchange_group, async_op=True)
-        return partial(_wait_and_concatenate, work, [gathered[rank, :count] for rank, count in enumerate(samples)])
+        unpadded = [gathered[rank, :count] for rank, count in enumerate(samples)]
+        return partial(_wait_and_concatenate, work, unpadded)
 
     def _start_feature_grad_reduction(
         self, gradient: Tensor, samples: Sequence[int], round_index: int
@@ -146,16 +163,19 @@ class ShardedHeadWorker(ParallelWorker):
         optimizer = self._optimizer
         round_weight = torch.tensor([loss_weight], dtype=torch.float64, device=self._ctx.device)
         dist.all_reduce(round_weight, group=self._ctx.workers)
+        # The optimizer holds the whole model. Hiding the backbone's gradients makes it skip those parameters.
         deferred = {p: p.grad for name, p in self._sharded.parameters.items() if not self._head.owns_parameter(name)}
         for parameter in deferred:
             parameter.grad = None
         optimizer.normalize_gradients(round_weight.item())
         optimizer.clip()
+
         rates = [(group, group["lr"]) for group in optimizer.optimizer.param_groups]
         for group, rate in rates:
             group["lr"] = rate * lr_scale
         optimizer.update()
         optimizer.zero_grad()
+
         for group, rate in rates:
             group["lr"] = rate
         for parameter, gradient in deferred.items():
