@@ -1,4 +1,4 @@
-"""D-PSGD: each worker averages its model with its neighbours' and applies its own gradient.
+"""D-PSGD: each worker averages its model with its neighbors' and applies its own gradient.
 
     combine then adapt   x_i(k+1) = sum_j T_ji x_j(k) - lr * g_i(x_i(k))          X <- X T - lr G(X): D-PSGD
                          models are sent while gradients are computed
@@ -6,8 +6,7 @@
     result               the mean of all models, by one all-reduce at the end
 
 T is the mixing matrix of a graph, see `geartrain.distributed.averaging.gossip_graphs`. Delay-by-one is the uniform
-graph, combine then
-adapt:
+graph, combine then adapt:
 
     x_i(k+1) = mean_j x_j(k) - lr * g_i(x_i(k))           an all-reduce of *models*, overlapped with compute
 
@@ -49,6 +48,8 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
+    Batch,
+    Batches,
     BucketExchange,
     Context,
     Equivalence,
@@ -64,9 +65,25 @@ from geartrain.training.strategy_api import (
 )
 
 
+@dataclass(frozen=True)
+class _MixingCost:
+    """The cost of averaging the model with those of the neighbors in one step.
+
+    Attributes:
+        seconds: Time of the transfers.
+        memory_passes, num_kernels: The work of combining the models, in passes over one model's memory and launches.
+        model_copies: Extra copies of the model that a worker holds.
+    """
+
+    seconds: float = 0.0
+    memory_passes: int = 0
+    num_kernels: int = 0
+    model_copies: int = 0
+
+
 @dataclass(frozen=True, kw_only=True)
 class DPSGD(Strategy):
-    """Decentralised parallel SGD: models are averaged synchronously over a graph.
+    """Decentralized parallel SGD: models are averaged synchronously over a graph.
 
         x_i <- sum_j T_ji x_j - lr * g_i(x_i)        combine then adapt
         x_i <- sum_j T_ji (x_j - lr * g_j(x_j))      adapt then combine
@@ -74,7 +91,7 @@ class DPSGD(Strategy):
     Here g_i is the gradient of worker i, x_i its model, and T_ji the averaging weight that it gives to worker j.
 
     Args:
-        graph: "ring": a worker averages with its two neighbours, with weights 1/3; "random_ring": the same, in a new
+        graph: "ring": a worker averages with its two neighbors, with weights 1/3; "random_ring": the same, in a new
             random order in every step; "exponential": with those 1, 2, 4, ... ranks before it; "uniform": with all, by
             an all-reduce.
         order: "combine_then_adapt" sends models while gradients are computed, and with graph=uniform is the
@@ -83,19 +100,19 @@ class DPSGD(Strategy):
         consensus_every: interval in steps at which to log the distance ||x_i - mean x|| from the mean model; 0: never.
             It costs an all-reduce of the models, which is counted.
 
-    Costs, per step, for a model of S bytes and n workers: a worker sends S to each neighbour, which is 2 S on a ring
+    Costs, per step, for a model of S bytes and n workers: a worker sends S to each neighbor, which is 2 S on a ring
     with n > 2 and ceil(log2 n) S on the exponential graph; uniform: an all-reduce of S. Memory: one copy of the model
-    per neighbour.
+    per neighbor.
 
         T = max(t_grad, alpha + deg S/B) + t_apply       combine then adapt, deg messages sharing the worker's link
         T = t_grad + alpha + deg S/B + t_apply           adapt then combine
         T = max(t_grad, t_allreduce(S)) + t_apply        delay-by-one
 
     Here alpha is the latency of a message, B the link bandwidth, t_grad the time of forward and backward, t_apply the
-    time of an update, and deg the number of neighbours.
+    time of an update, and deg the number of neighbors.
 
     Use it with many workers on a network with high latency or low bandwidth: the traffic per worker does not grow with
-    their number, and workers wait only for their neighbours, so a delay spreads by one neighbour per step. On a fixed
+    their number, and workers wait only for their neighbors, so a delay spreads by one neighbor per step. On a fixed
     ring of more than about 16 workers, models agree slowly; `random_ring` costs the same and is better. If workers
     differ in speed, use `adpsgd`.
 
@@ -129,20 +146,21 @@ class DPSGD(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         replica_group = ReplicaGroup(ctx, hierarchical=self.hierarchical)
-        return TaskWorker(
-            ctx,
-            task,
-            partial(_DPSGDHooks, self, replica_group),
-            lambda batches: replica_group.reweight_batch(batches.take()),
-        )
+
+        def take_batch(batches: Batches) -> Batch:
+            return replica_group.reweight_batch(batches.take())
+
+        return TaskWorker(ctx, task, partial(_DPSGDHooks, self, replica_group), take_batch)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if ctx.num_workers == 1:
             return NoOpHooks()
         replica_group = ReplicaGroup(ctx, hierarchical=self.hierarchical)
-        return _AttachedDPSGDHooks(
-            self, replica_group, ctx, replace(loop, batch_weight=lambda: loop.batch_weight() * replica_group.count)
-        )
+
+        def weight_within_replica_group() -> float:
+            return loop.batch_weight() * replica_group.count
+
+        return _AttachedDPSGDHooks(self, replica_group, ctx, replace(loop, batch_weight=weight_within_replica_group))
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         uniform = DPSGD(graph="uniform", order="adapt_then_combine")
@@ -153,37 +171,38 @@ class DPSGD(Strategy):
             Equivalence(DPSGD(graph="exponential"), "equals", DPSGD(), num_workers=2),
         )
 
-    # --- cost -------------------------------------------------------------------------------------------------------
-
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         replica_groups = assign_replica_groups(placement.nodes[: placement.num_workers], hierarchical=self.hierarchical)
         leaders = [members[0] for members in replica_groups]
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
-        sent = [Traffic()] * placement.num_ranks
+        sent = [Traffic()] * placement.num_ranks  # the next three calls add to it
         reduce_seconds = grouped_collective_cost("all_reduce", placement, workload, replica_groups, sent)
         broadcast_seconds = grouped_collective_cost("broadcast", placement, workload, replica_groups, sent)
-        mixing_seconds, passes, copies = self._model_averaging_cost(placement, workload, leaders, sent)
+        mixing = self._mixing_cost(placement, workload, leaders, sent)
+        combine_seconds = 0.0
+        if mixing.memory_passes:
+            combine_seconds = cost_terms.memory_bound_op_time(
+                placement, mixing.memory_passes, mixing.num_kernels, workload, compute_model
+            )
+
         consensus_traffic = [Traffic()] * placement.num_ranks
-        consensus_seconds = (
-            grouped_collective_cost("all_reduce", placement, workload, [leaders], consensus_traffic)
-            if self.consensus_every
-            else 0.0
-        )
-        sent = [
-            traffic + extra.amortized(self.steps_per_period)
-            for traffic, extra in zip(sent, consensus_traffic, strict=True)
-        ]
-        overlap_window = compute.forward_backward + reduce_seconds if self.order == "combine_then_adapt" else 0.0
-        hidden = min(mixing_seconds, overlap_window)
-        combine_seconds = (
-            cost_terms.memory_bound_op_time(placement, *passes, workload, compute_model) if passes[0] else 0.0
-        )
-        stall_before_update = reduce_seconds + (mixing_seconds - hidden if overlap_window else 0.0)
-        exposed = (
-            reduce_seconds + mixing_seconds - hidden + broadcast_seconds + consensus_seconds / self.steps_per_period
-        )
+        consensus_seconds = 0.0
+        consensus_bytes = 0
+        if self.consensus_every:
+            consensus_seconds = grouped_collective_cost("all_reduce", placement, workload, [leaders], consensus_traffic)
+            consensus_bytes = workload.gradient_bytes
+        for rank, traffic in enumerate(consensus_traffic):
+            sent[rank] += traffic.amortized(self.steps_per_period)
+
+        hidden = 0.0
+        stall_before_update = reduce_seconds
+        if self.order == "combine_then_adapt":  # the models travel during forward, backward and the all-reduce
+            hidden = min(mixing.seconds, compute.forward_backward + reduce_seconds)
+            stall_before_update += mixing.seconds - hidden
+        exposed = reduce_seconds + mixing.seconds - hidden + broadcast_seconds
+        exposed += consensus_seconds / self.steps_per_period
         return Cost(
             compute=compute.forward_backward + combine_seconds + compute.update_after(stall_before_update),
             exposed_communication=exposed,
@@ -193,30 +212,33 @@ class DPSGD(Strategy):
                 workload,
                 compute.max_local_batch_size,
                 gradients="moved",
-                post_backward_temporaries=workload.gradient_bytes if self.consensus_every else 0,
-                received=copies * workload.gradient_bytes,
+                post_backward_temporaries=consensus_bytes,
+                received=mixing.model_copies * workload.gradient_bytes,
             ),
             notes=(gossip_graphs.describe_consensus_speed(self.graph, len(leaders)), *self._cost_notes()),
         )
 
-    def _model_averaging_cost(
-        self, place: Placement, workload: Workload, leaders: Sequence[int], sent: list[Traffic]
-    ) -> tuple[float, tuple[int, int], int]:
-        """Estimate the cost of averaging models with the neighbouring workers in one step.
-
-        The result is (communication seconds, (passes over the model's memory, kernel launches), extra model copies).
-        """
+    def _mixing_cost(
+        self, placement: Placement, workload: Workload, leaders: Sequence[int], sent: list[Traffic]
+    ) -> _MixingCost:
+        """Estimate the cost of averaging models with the neighbors in one step, and add its traffic to `sent`."""
         if len(leaders) == 1:
-            return 0.0, (0, 0), 0
+            return _MixingCost()
         if self.graph == "uniform":
-            return grouped_collective_cost("all_reduce", place, workload, [leaders], sent), (4, 2), 1
-        received = gossip_graphs.in_neighbors(self.graph, len(leaders))
-        degree = max(map(len, received))
+            seconds = grouped_collective_cost("all_reduce", placement, workload, [leaders], sent)
+            return _MixingCost(seconds, memory_passes=4, num_kernels=2, model_copies=1)
+
         nbytes = workload.gradient_bytes
-        for leader, peers in zip(leaders, gossip_graphs.out_neighbors(received), strict=True):
-            sent[leader] += Traffic(nbytes=len(peers) * nbytes, messages=len(peers))
-        flows = [(leaders[j], leaders[i], nbytes) for i, peers in enumerate(received) for j in peers]
-        return cost_terms.transfer_time(place, flows), (2 + 3 * degree, 1 + degree), degree
+        sources_by_replica = gossip_graphs.in_neighbors(self.graph, len(leaders))
+        for leader, targets in zip(leaders, gossip_graphs.out_neighbors(sources_by_replica), strict=True):
+            sent[leader] += Traffic(nbytes=len(targets) * nbytes, messages=len(targets))
+        flows = []
+        for leader, sources in zip(leaders, sources_by_replica, strict=True):
+            flows += [(leaders[source], leader, nbytes) for source in sources]
+        # Scaling the own model takes one kernel and two passes over memory, and adding a neighbor's one and three.
+        degree = max(len(sources) for sources in sources_by_replica)
+        seconds = cost_terms.transfer_time(placement, flows)
+        return _MixingCost(seconds, memory_passes=2 + 3 * degree, num_kernels=1 + degree, model_copies=degree)
 
     def _cost_notes(self) -> Sequence[str]:
         notes = []
@@ -227,8 +249,8 @@ class DPSGD(Strategy):
         return notes
 
 
-class _NeighbourModelAverager:
-    """Exchanges models with graph neighbours. The local model is not modified until `combine`."""
+class _NeighborModelAverager:
+    """Exchanges models with graph neighbors. The local model is not modified until `combine`."""
 
     def __init__(self, strategy: DPSGD, seed: int, replica_group: ReplicaGroup, flats: Sequence[Tensor]) -> None:
         self._graph = strategy.graph
@@ -236,34 +258,35 @@ class _NeighbourModelAverager:
         self._replica_group = replica_group
         self._flats = flats
         degree = len(gossip_graphs.in_neighbors(self._graph, replica_group.count)[replica_group.index])
-        self._recv_buffers = [[torch.empty_like(flat) for flat in flats] for _ in range(degree)]
+        self._recv_buffers: list[list[Tensor]] = []  # one model per neighbor
+        for _ in range(degree):
+            self._recv_buffers.append([torch.empty_like(flat) for flat in flats])
         self._works: list[dist.Work] = []
 
     def start(self, step: int) -> None:
         replica_group = self._replica_group
         group = self._replica_group.leaders
         assert group is not None, "only leaders exchange"
-        received = gossip_graphs.in_neighbors(self._graph, replica_group.count, self._seed, step)
-        incoming = [
-            (p, source)
-            for source, buffers in zip(received[replica_group.index], self._recv_buffers, strict=True)
-            for p in buffers
-        ]
-        outgoing = [
-            (flat, target)
-            for target in gossip_graphs.out_neighbors(received)[replica_group.index]
-            for flat in self._flats
-        ]
-        self._works = post_batched_send_recv(incoming, outgoing, group)
+        # A random ring follows from the seed and the step, so all workers agree on it without a message.
+        sources_by_replica = gossip_graphs.in_neighbors(self._graph, replica_group.count, self._seed, step)
+        sources = sources_by_replica[replica_group.index]
+        targets = gossip_graphs.out_neighbors(sources_by_replica)[replica_group.index]
+        receives = []
+        for source, buffers in zip(sources, self._recv_buffers, strict=True):
+            receives += [(buffer, source) for buffer in buffers]
+        sends = []
+        for target in targets:
+            sends += [(flat, target) for flat in self._flats]
+        self._works = post_batched_send_recv(receives, sends, group)
 
     def combine(self) -> None:
-        wait_all(self._works)
+        wait_all(self._works)  # the sends too, since they read the tensors that are changed next
         self._works.clear()
         weight = 1 / (len(self._recv_buffers) + 1)
-        for flat, *others in zip(self._flats, *self._recv_buffers, strict=True):
+        for index, flat in enumerate(self._flats):
             flat.mul_(weight)
-            for other in others:
-                flat.add_(other, alpha=weight)
+            for neighbor_model in self._recv_buffers:
+                flat.add_(neighbor_model[index], alpha=weight)
 
 
 class _AllReduceModelAverager:
@@ -290,7 +313,7 @@ class _AllReduceModelAverager:
 
 
 class _DPSGDHooks(GradientSyncHooks):
-    """Training-step hooks for decentralized SGD, which averages models with neighbouring workers.
+    """Training-step hooks for decentralized SGD, which averages models with neighboring workers.
 
     Gradients are all-reduced only among workers that share one model replica, such as those of a node.
     """
@@ -308,13 +331,12 @@ class _DPSGDHooks(GradientSyncHooks):
         super().__init__(loop, layouts, BucketExchange(), ctx.workers, overlap=False)
         self._overlaps = strategy.order == "combine_then_adapt"
         self._step = 0
-        self._mixer: _NeighbourModelAverager | _AllReduceModelAverager | None = None
+        self._mixer: _NeighborModelAverager | _AllReduceModelAverager | None = None
         if replica_group.is_leader and replica_group.count > 1:
-            is_uniform = strategy.graph == "uniform"
-            args = (replica_group, self._flats)
-            self._mixer = (
-                _AllReduceModelAverager(*args) if is_uniform else _NeighbourModelAverager(strategy, ctx.seed, *args)
-            )
+            if strategy.graph == "uniform":
+                self._mixer = _AllReduceModelAverager(replica_group, self._flats)
+            else:
+                self._mixer = _NeighborModelAverager(strategy, ctx.seed, replica_group, self._flats)
 
     def _flat_model(self, loop: TrainingLoop, layouts: Sequence[BucketLayout]) -> list[Tensor]:
         """Return the model as flat tensors that are sent and modified in place."""
@@ -332,7 +354,7 @@ class _DPSGDHooks(GradientSyncHooks):
         self._replica_group.all_reduce(self._buckets.flat_buffers)
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        if self._overlaps:
+        if self._overlaps:  # the exchange began before forward
             self._average_with_neighbors()
             optimizer_step()
         else:
@@ -358,12 +380,14 @@ class _DPSGDHooks(GradientSyncHooks):
         """
         every = self._strategy.consensus_every
         group = self._replica_group.leaders
-        if not every or self._step % every or group is None:
+        if every == 0 or self._step % every != 0 or group is None:
             return {}
         with torch.no_grad():
             center = [flat.clone() for flat in self._flats]
             average_over_survivors(center, group, range(self._replica_group.count))
-        return {} if self._ctx.uses_meta_tensors else {"consensus_distance": l2_distance(self._flats, center)}
+        if self._ctx.uses_meta_tensors:
+            return {}
+        return {"consensus_distance": l2_distance(self._flats, center)}
 
     def finish(self) -> None:
         """At the end of training, replace this worker's model with the mean of all workers' models."""
@@ -385,7 +409,7 @@ class _AttachedDPSGDHooks(_DPSGDHooks):
 
     def _flat_model(self, loop: TrainingLoop, layouts: Sequence[BucketLayout]) -> list[Tensor]:
         self._copy = FlatTensors(trainable_parameters(loop.model))
-        self._sent = False
+        self._has_begun_step = False
         return self._copy.flats
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
@@ -398,11 +422,11 @@ class _AttachedDPSGDHooks(_DPSGDHooks):
     def step(self, optimizer_step: Callable[[], Any]) -> None:
         self.before_forward()  # a loop may step before its first backward
         super().step(optimizer_step)
-        self._sent = False
+        self._has_begun_step = False
 
     def before_forward(self) -> None:
-        if not self._sent:
-            self._sent = True
+        if not self._has_begun_step:
+            self._has_begun_step = True
             super().before_forward()
 
     def _start_model_exchange(self) -> None:

@@ -44,7 +44,7 @@ _ALL_REDUCE_STRATEGY = DDP(overlap=False, bucket_size=None)
 class Streams(Strategy):
     """Workers learn from a data stream and drop the samples that they cannot keep up with.
 
-        h_i <- g_i(w_i);   `rounds` times   h_i <- sum_j A_ij h_j        with neighbours: D-SGD
+        h_i <- g_i(w_i);   `rounds` times   h_i <- sum_j A_ij h_j        with neighbors: D-SGD
         h_i <- mean_j g_j                                                with rounds=0: distributed mini-batches (DMB)
         w_i <- w_i - lr * h_i
 
@@ -60,14 +60,14 @@ class Streams(Strategy):
     dropped samples are counted but not skipped in the task's data, which is equivalent for independent samples.
 
     Args:
-        rounds: exchanges with neighbours in a step, 0 or more; 0: the exact mean, by an all-reduce.
-        graph: the neighbours: "ring", two of them, or "exponential", those 1, 2, 4, ... ranks before.
+        rounds: exchanges with neighbors in a step, 0 or more; 0: the exact mean, by an all-reduce.
+        graph: the neighbors: "ring", two of them, or "exponential", those 1, 2, 4, ... ranks before.
         accelerated: use AD-SGD's three sequences of models. Meant for plain SGD, with a learning rate low enough for
             the growing step size.
         arrival_rate: samples per second, over all workers, above 0. None: the value in the cluster file, or unlimited
             if it has none.
 
-    Costs, per worker and step, for M bytes of gradients: an all-reduce, or `rounds` times M to each neighbour, after
+    Costs, per worker and step, for M bytes of gradients: an all-reduce, or `rounds` times M to each neighbor, after
     backward. Accelerated: two more copies of the model.
 
         step = max(t_c + t_exchange, batch / arrival_rate)
@@ -109,7 +109,9 @@ class Streams(Strategy):
         compute_model: ComputeModel = DEFAULT_COMPUTE,
         task: Task | None = None,
     ) -> Strategy:
-        return replace(self, arrival_rate=placement.cluster.arrival_rate) if self.arrival_rate is None else self
+        if self.arrival_rate is None:
+            return replace(self, arrival_rate=placement.cluster.arrival_rate)
+        return self
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         stream = _FixedRateDataStream(ctx, self.arrival_rate)
@@ -118,12 +120,9 @@ class Streams(Strategy):
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
             Equivalence(Streams(), "equals", _ALL_REDUCE_STRATEGY),
-            Equivalence(
-                Streams(rounds=1), "equals", _ALL_REDUCE_STRATEGY, num_workers=2
-            ),  # with two workers, gossip is exact
+            # With two workers, gossip is exact.
+            Equivalence(Streams(rounds=1), "equals", _ALL_REDUCE_STRATEGY, num_workers=2),
         )
-
-    # --- cost -------------------------------------------------------------------------------------------------------
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
@@ -136,25 +135,25 @@ class Streams(Strategy):
             return replace(cost, wait=cost.wait + idle_seconds, notes=(*cost.notes, "no data is dropped"))
         fraction = 1 - batch / (self.arrival_rate * cost.step_time)
         min_batch = self.min_batch_without_dropped_samples(workload, placement, compute_model)
-        advice = (
-            f"none with a batch of {min_batch:,} or more"
-            if min_batch
-            else "no batch avoids it: workers compute too slowly"
-        )
+        if min_batch:
+            advice = f"none with a batch of {min_batch:,} or more"
+        else:
+            advice = "no batch avoids it: workers compute too slowly"
         return replace(cost, notes=(*cost.notes, f"{fraction:.1%} of the data is dropped; {advice}"))
 
     def min_batch_without_dropped_samples(
-        self, workload: Workload, place: Placement, model: ComputeModel = DEFAULT_COMPUTE
+        self, workload: Workload, placement: Placement, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> int | None:
         """Return the smallest global batch size at which training keeps up with the data stream, or None."""
-        if self.arrival_rate is None:
-            return place.num_workers
+        arrival_rate = self.arrival_rate
+        if arrival_rate is None:
+            return placement.num_workers
 
         def drops_data(batch: int) -> bool:
-            return self._step_cost(workload, place, batch, model).step_time * arrival_rate > batch
+            return self._step_cost(workload, placement, batch, compute_model).step_time * arrival_rate > batch
 
-        arrival_rate = self.arrival_rate
-        high = place.num_workers
+        # Double the batch until it keeps up, and then bisect.
+        high = placement.num_workers
         while drops_data(high):
             high *= 2
             if high > MAX_INT_OPTION:
@@ -162,31 +161,41 @@ class Streams(Strategy):
         low = high // 2
         while high - low > 1:
             middle = (low + high) // 2
-            low, high = (middle, high) if drops_data(middle) else (low, middle)
-        return max(high, place.num_workers)
+            if drops_data(middle):
+                low = middle
+            else:
+                high = middle
+        return max(high, placement.num_workers)
 
-    def _step_cost(self, workload: Workload, place: Placement, batch: int, model: ComputeModel) -> Cost:
+    def _step_cost(self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
         """Return the cost of a step, assuming that data is always available."""
-        exact = _ALL_REDUCE_STRATEGY.cost(workload, place, batch, model)
-        copies = 2 * workload.gradient_bytes if self.accelerated else 0
-        memory = {**exact.memory, **({"sequences": copies} if copies else {})}
-        if not self.rounds or place.num_workers == 1:
-            return replace(exact, memory=memory, notes=())
-        received = gossip_graphs.in_neighbors(self.graph, place.num_workers)
+        exact = _ALL_REDUCE_STRATEGY.cost(workload, placement, batch, compute_model)
         nbytes = workload.gradient_bytes
-        degree = max(map(len, received))
-        flows = [(source, worker, nbytes) for worker, peers in enumerate(received) for source in peers]
-        combining = cost_terms.memory_bound_op_time(place, 2 + 3 * degree, 1 + degree, workload, model)
-        sent = [
-            Traffic(nbytes=self.rounds * len(peers) * nbytes, messages=self.rounds * len(peers))
-            for peers in gossip_graphs.out_neighbors(received)
-        ]
+        memory = dict(exact.memory)
+        if self.accelerated:
+            memory["sequences"] = 2 * nbytes  # w and v
+        if self.rounds == 0 or placement.num_workers == 1:
+            return replace(exact, memory=memory, notes=())
+
+        sources_by_worker = gossip_graphs.in_neighbors(self.graph, placement.num_workers)
+        flows = []
+        for worker, sources in enumerate(sources_by_worker):
+            flows += [(source, worker, nbytes) for source in sources]
+        sent = []
+        for targets in gossip_graphs.out_neighbors(sources_by_worker):
+            num_messages = self.rounds * len(targets)
+            sent.append(Traffic(nbytes=num_messages * nbytes, messages=num_messages))
+
+        # Scaling the own gradient takes one kernel and two passes over memory, and adding a neighbor's one and three.
+        degree = max(len(sources) for sources in sources_by_worker)
+        combining = cost_terms.memory_bound_op_time(placement, 2 + 3 * degree, 1 + degree, workload, compute_model)
+        memory["received"] = degree * nbytes
         return Cost(
             compute=exact.compute + self.rounds * combining,
-            exposed_communication=self.rounds * cost_terms.transfer_time(place, flows),
+            exposed_communication=self.rounds * cost_terms.transfer_time(placement, flows),
             sent=tuple(sent),
-            memory={**memory, "received": degree * nbytes},
-            notes=(gossip_graphs.describe_consensus_speed(self.graph, place.num_workers),),
+            memory=memory,
+            notes=(gossip_graphs.describe_consensus_speed(self.graph, placement.num_workers),),
         )
 
 
@@ -201,29 +210,34 @@ class _FixedRateDataStream:
         self._clock = ctx.clock
         self._rate = arrival_rate
         self.dropped = 0.0
-        self._since = ctx.clock.now() if arrival_rate else 0.0
+        self._last_batch_time = 0.0
+        if arrival_rate:  # without a rate, the run never reads the clock
+            self._last_batch_time = ctx.clock.now()
 
     def take(self, batches: Batches) -> Batch:
         batch = batches.take()
         if self._rate:
-            needed = batch.num_samples / batch.weight  # of all workers
-            elapsed = self._clock.now() - self._since
-            if elapsed < needed / self._rate:
-                self._clock.sleep(needed / self._rate - elapsed)
-            self.dropped = max(0.0, elapsed * self._rate - needed)
-            self._since = self._clock.now()
+            global_batch = batch.num_samples / batch.weight
+            arrival_seconds = global_batch / self._rate
+            elapsed = self._clock.now() - self._last_batch_time
+            if elapsed < arrival_seconds:
+                self._clock.sleep(arrival_seconds - elapsed)
+            self.dropped = max(0.0, elapsed * self._rate - global_batch)
+            self._last_batch_time = self._clock.now()
         return batch
 
     def state_dict(self) -> dict[str, float]:
-        return {"elapsed": self._clock.now() - self._since} if self._rate else {}
+        if not self._rate:
+            return {}
+        return {"elapsed": self._clock.now() - self._last_batch_time}
 
     def load_state_dict(self, state: dict[str, float]) -> None:
         if self._rate:
-            self._since = self._clock.now() - state.get("elapsed", 0.0)
+            self._last_batch_time = self._clock.now() - state.get("elapsed", 0.0)
 
 
 class _GossipGradientExchange(BucketExchange):
-    """Averages gradients with neighbours for several rounds, preserving the global mean."""
+    """Averages gradients with neighbors for several rounds, preserving the global mean."""
 
     def __init__(self, ctx: Context, graph: gossip_graphs.GossipGraphName, rounds: int) -> None:
         received = gossip_graphs.in_neighbors(graph, ctx.num_workers)
@@ -234,25 +248,25 @@ class _GossipGradientExchange(BucketExchange):
         self._rounds = rounds
 
     def start(self, flat: Tensor) -> None:
-        """Approximate an in-place all-reduce of the gradients `flat` by repeated averaging with neighbours."""
-        flat.mul_(self._num_workers)
+        """Approximate an in-place all-reduce of the gradients `flat` by repeated averaging with neighbors."""
+        flat.mul_(self._num_workers)  # gossip converges to the mean, but the caller expects the sum
         weight = 1 / (len(self._sources) + 1)
         buffers = [torch.empty_like(flat) for _ in self._sources]
         for _ in range(self._rounds):
-            works = [
-                w for source, buffer in zip(self._sources, buffers, strict=True) for w in self._recv(buffer, source)
-            ]
-            works += [w for target in self._targets for w in post_send(flat, target, self._group)]
+            works: list[dist.Work] = []
+            for source, buffer in zip(self._sources, buffers, strict=True):
+                works += post_recv(buffer, source, self._group)
+            for target in self._targets:
+                works += post_send(flat, target, self._group)
             wait_all(works)
             flat.mul_(weight)
             for buffer in buffers:
                 flat.add_(buffer, alpha=weight)
 
-    def _recv(self, buffer: Tensor, source: int) -> list[Any]:
-        return list(post_recv(buffer, source, self._group))
-
 
 class _StreamsHooks(GradientSyncHooks):
+    """Averages the gradients and steps the optimizer. In AD-SGD, the model holds y between steps."""
+
     owns_step = True
 
     def __init__(self, strategy: Streams, stream: _FixedRateDataStream, ctx: Context, loop: TrainingLoop) -> None:
@@ -265,7 +279,11 @@ class _StreamsHooks(GradientSyncHooks):
         super().__init__(loop, layouts, self._make_gradient_exchange(), ctx.workers, overlap=False)
         self._flat = FlatModel(loop.model, loop.optimizer)
         self._step = 0
-        self._w = self._v = self._flat.values() if strategy.accelerated else []
+        # The sequences w and v of AD-SGD. They are replaced and never changed in place, so they may share tensors.
+        self._w: list[Tensor] = []
+        if strategy.accelerated:
+            self._w = self._flat.values()
+        self._v = self._w
 
     def _make_gradient_exchange(self) -> BucketExchange:
         if self._ctx.num_workers == 1:
@@ -275,13 +293,16 @@ class _StreamsHooks(GradientSyncHooks):
         return _GossipGradientExchange(self._ctx, self._strategy.graph, self._strategy.rounds)
 
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
-        return None if self._models_differ else ctx.workers
+        if self._models_differ:
+            return None
+        return ctx.workers
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
         self._step += 1
         if not self._strategy.accelerated:
             optimizer_step()
             return
+        # The gradient was taken at y, but it is applied to w, with the step size b * lr.
         with torch.no_grad():
             beta = (self._step + 1) / 2
             for parameter in trainable_parameters(self._loop.model):
@@ -294,14 +315,17 @@ class _StreamsHooks(GradientSyncHooks):
         self._flat.set_parameters(_lerp(self._v, self._w, 2 / (self._step + 2)))  # y of the next step
 
     def step_metrics(self) -> Mapping[str, float]:
-        return {"dropped": self._stream.dropped} if self._strategy.arrival_rate else {}
+        if not self._strategy.arrival_rate:
+            return {}
+        return {"dropped": self._stream.dropped}
 
     def state_dict(self) -> dict[str, Any]:
         return {"step": self._step, "w": self._w, "v": self._v, "stream": self._stream.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._step = state["step"]
-        self._w, self._v = ([flat.to(self._ctx.device) for flat in state[name]] for name in ("w", "v"))
+        self._w = [flat.to(self._ctx.device) for flat in state["w"]]
+        self._v = [flat.to(self._ctx.device) for flat in state["v"]]
         self._stream.load_state_dict(state["stream"])
 
     @torch.no_grad()

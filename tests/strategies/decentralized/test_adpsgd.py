@@ -110,7 +110,7 @@ def test_uniform_mixing_from_an_equal_start_is_synchronous_sgd(workers):
 
 
 @pytest.mark.parametrize("order", ORDERS)
-def test_workers_without_neighbours_train_independently(order, monkeypatch):
+def test_workers_without_neighbors_train_independently(order, monkeypatch):
     monkeypatch.setattr(gossip_graphs, "in_neighbors", lambda graph, size, seed=0, step=0: ((),) * size)
     models, gradients = histories(DPSGD(order=order), QuadraticTask(), 3, 4)
     for step in range(4):

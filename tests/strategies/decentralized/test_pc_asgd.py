@@ -63,14 +63,14 @@ def reference_step(run, worker, step, *, delay, theta, turn, late):
 
 @pytest.mark.parametrize(("delay", "theta", "turn"), [(1, 1.0, 0.0), (3, 0.25, 0.5)])
 def test_stale_models_are_extrapolated_from_their_updates(delay, theta, turn):
-    """With a delay of 1 and no compensation that is the neighbour's own step of SGD. All links are late here."""
+    """With a delay of 1 and no compensation that is the neighbor's own step of SGD. All links are late here."""
     run = history(f"pc_asgd:delay={delay},theta={theta},compensation={turn}", FOUR, 7)
     for worker, step in product(range(4), range(7)):
         rule = reference_step(run, worker, step, delay=delay, theta=theta, turn=turn, late=lambda _: range(4))
         torch.testing.assert_close(run.x[worker][step + 1], rule, **EXACT)
 
 
-def test_same_machine_neighbours_are_not_delayed():
+def test_same_machine_neighbors_are_not_delayed():
     run = history("pc_asgd:delay=2,theta=0.5,compensation=0.5", FOUR, 6, cluster=PAIRS)
     for worker, step in product(range(4), range(6)):
         rule = reference_step(run, worker, step, delay=2, theta=0.5, turn=0.5, late=remote_workers)
@@ -181,7 +181,7 @@ def test_adaptive_delay_hides_latency():
 
 
 @pytest.mark.parametrize(("settings", "sent"), [("delay=0", 1), ("delay=2", 2), ("delay=2,theta=0.0", 1)])
-def test_traffic_is_model_plus_update_for_delayed_neighbours(settings, sent):
+def test_traffic_is_model_plus_update_for_delayed_neighbors(settings, sent):
     record = run(SIMULATED, StepRunner(parse(f"pc_asgd:{settings}"), IntegerGradTask(), 4, 8), 4)
     size = sum(parameter.nbytes for parameter in IntegerGradTask().build_model(0).parameters())
     for log in record.logs:  # after the last step all models are averaged, which is no message

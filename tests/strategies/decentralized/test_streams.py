@@ -91,7 +91,7 @@ def test_gossip_rounds_preserve_mean_and_reduce_spread(graph):
     assert left <= spread * gossip_graphs.second_eigenvalue_magnitude(graph, 6) ** 5 * (1 + 1e-9)
 
 
-def test_neighbours_mix_gradients_and_not_models():
+def test_neighbors_mix_gradients_and_not_models():
     run = history("streams:rounds=2", FOUR, 5)
     matrix = torch.from_numpy(
         np.linalg.matrix_power(gossip_graphs.mixing_matrix(gossip_graphs.in_neighbors("ring", 4)), 2)

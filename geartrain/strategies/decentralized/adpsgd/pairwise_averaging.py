@@ -37,6 +37,7 @@ class SharedModel:
 
     def __init__(self, ctx: Context, flat: Tensor) -> None:
         self.flat = flat
+        # A queue with one token is the lock: a simulation can advance its clock only for waits that the context sees.
         self._lock = ctx.queue()
         self._lock.put(None)
 
@@ -116,7 +117,7 @@ class PassiveAverager(PairwiseModelAverager):
         self._ensure_background_task_started(self._averaging_loop)
 
     def pause(self) -> None:
-        return
+        """Do nothing: a passive rank starts no exchanges."""
 
     def stop(self) -> None:
         """Do nothing: a passive rank serves its peers until it exits."""
@@ -160,7 +161,7 @@ class PassiveAverager(PairwiseModelAverager):
 
 
 class ActiveAverager(PairwiseModelAverager):
-    """Repeatedly averages with a random neighbour, up to the allowed number of exchanges.
+    """Repeatedly averages with a random neighbor, up to the allowed number of exchanges.
 
     The background task reads commands from a queue: a number of exchanges, `_PAUSE_COMMAND` or `_STOP_COMMAND`.
     """
@@ -202,24 +203,30 @@ class ActiveAverager(PairwiseModelAverager):
     def _averaging_loop(self) -> None:
         remaining: float = 0
         while True:
-            while not (remaining and self._partners) or self._commands.ready():
-                command = self._commands.get()
-                if command == _STOP_COMMAND:
-                    return
-                remaining = 0 if command == _PAUSE_COMMAND else command
-                if command == _PAUSE_COMMAND:
-                    self._paused.put(None)
-            self._average_with_random_neighbor()
-            remaining -= 1
+            # Exchanges go on until a command arrives. With none left to do, `get` blocks.
+            if remaining > 0 and self._partners and not self._commands.ready():
+                self._average_with_random_neighbor()
+                remaining -= 1
+                continue
+            command = self._commands.get()
+            if command == _STOP_COMMAND:
+                return
+            if command == _PAUSE_COMMAND:
+                remaining = 0
+                self._paused.put(None)
+            else:
+                remaining = command
 
     def _average_with_random_neighbor(self) -> None:
         partner = gossip_graphs.sample_gossip_peer(self._partners, self._ctx.seed, self._index, self.count)
         self.count += 1
         with self._shared.locked() as flat:
             copy_or_simulate_copy(self._send_buffer, flat)
+        # The lock is free while the messages travel, so that training continues.
         try:
-            works = post_recv(self._recv_buffer, partner, self._group, _REPLY_TAG)
-            wait_all([*post_send(self._send_buffer, partner, self._group, _REQUEST_TAG), *works])
+            reply = post_recv(self._recv_buffer, partner, self._group, _REPLY_TAG)
+            request = post_send(self._send_buffer, partner, self._group, _REQUEST_TAG)
+            wait_all([*request, *reply])
         except CONNECTION_ERRORS:
             self._partners.remove(partner)
             if not self._partners:

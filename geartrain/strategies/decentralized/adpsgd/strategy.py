@@ -3,7 +3,7 @@
     X <- X W_k - lr * g(x_stale_i) e_i^T            one logical update; W_k averages one pair, both become (x_i + x_j)/2
 
     gradient loop     g = gradient at the last snapshot;  x <- x - lr * g;  take a snapshot of the current x
-    background task   active worker:   s <- x;  send s to a random neighbour;  receive its y;  x <- x + (y - s)/2
+    background task   active worker:   s <- x;  send s to a random neighbor;  receive its y;  x <- x + (y - s)/2
                       passive worker:  receive s from any rank;  y <- x;  x <- x + (s - y)/2;  send y
     result            the mean of all models
 
@@ -67,14 +67,14 @@ from geartrain.training.strategy_api import Batches, Context, Count, Requirement
 
 @dataclass(frozen=True, kw_only=True)
 class ADPSGD(Strategy):
-    """Asynchronous decentralised parallel SGD: pairs of models are averaged in the background.
+    """Asynchronous decentralized parallel SGD: pairs of models are averaged in the background.
 
         x_i <- x_i - lr * g(x_stale_i)          in the gradient loop
-        x_i, x_j <- (x_i + x_j)/2               in a background task, one random neighbour at a time
+        x_i, x_j <- (x_i + x_j)/2               in a background task, one random neighbor at a time
 
     Args:
         graph: "random": an active worker, which starts exchanges, averages with any passive one, which only responds,
-            as in the paper; "ring": with one of its two neighbours; "exponential": with one that is 1, 3, 5, 9, ...
+            as in the paper; "ring": with one of its two neighbors; "exponential": with one that is 1, 3, 5, 9, ...
             ranks away, so that each of n workers has about 2 log2 n partners and models agree quickly.
         averages_per_step: largest number of averages per gradient of an active worker; none: it averages continuously,
             as in the paper. A limit saves bandwidth.
@@ -110,7 +110,7 @@ class ADPSGD(Strategy):
     requirements = Requirements(timing_dependent=True)
     attach_unsupported_reason = (
         "a background thread changes the model at any time, even during the loop's forward and backward; "
-        "dpsgd averages with neighbours between steps"
+        "dpsgd averages with neighbors between steps"
     )
     on_lost_worker = "survives"
     on_resize = "own"
@@ -138,16 +138,20 @@ class ADPSGD(Strategy):
         intra_node_seconds += grouped_collective_cost("broadcast", placement, workload, replica_groups, sent)
         copy_seconds = cost_terms.memory_bound_op_time(placement, 2, 1, workload, compute_model)
         step = compute.forward_backward + compute.update + copy_seconds + intra_node_seconds
-        seconds = exchange_time(placement, leaders, workload.gradient_bytes, self.graph)
-        min_step_time = 0.0 if self.steps_per_average is None else seconds / self.steps_per_average
-        for leader, exchanges in self._model_exchanges_per_step(leaders, max(step, min_step_time), seconds).items():
+        exchange_seconds = exchange_time(placement, leaders, workload.gradient_bytes, self.graph)
+        min_step_time = 0.0
+        if self.steps_per_average is not None:
+            min_step_time = exchange_seconds / self.steps_per_average
+        exchanges_by_leader = self._model_exchanges_per_step(leaders, max(step, min_step_time), exchange_seconds)
+        for leader, exchanges in exchanges_by_leader.items():
             sent[leader] += Traffic(nbytes=exchanges * workload.gradient_bytes, messages=exchanges)
-        gap = gossip_graphs.spectral_gap(gossip_graphs.expected_pairwise_mixing_matrix(self.graph, len(leaders)))
+        mixing_matrix = gossip_graphs.expected_pairwise_mixing_matrix(self.graph, len(leaders))
+        gap = gossip_graphs.spectral_gap(mixing_matrix)
         return Cost(
             compute=compute.forward_backward + compute.update + copy_seconds,
             exposed_communication=intra_node_seconds,
             wait=max(0.0, min_step_time - step),
-            hidden_communication=min(seconds, step),
+            hidden_communication=min(exchange_seconds, step),
             sent=tuple(sent),
             memory=cost_terms.worker_memory(
                 workload, compute.max_local_batch_size, gradients="moved", averaging=3 * workload.gradient_bytes
@@ -160,7 +164,9 @@ class ADPSGD(Strategy):
             ),
         )
 
-    def _model_exchanges_per_step(self, leaders: Sequence[int], step: float, seconds: float) -> dict[int, float]:
+    def _model_exchanges_per_step(
+        self, leaders: Sequence[int], step_seconds: float, exchange_seconds: float
+    ) -> dict[int, float]:
         """Return the expected number of pairwise model exchanges per step for each rank in `leaders`.
 
         Both the exchanges that a rank starts and those that it answers count.
@@ -169,7 +175,9 @@ class ADPSGD(Strategy):
         counts = dict.fromkeys(leaders, 0.0)
         max_exchanges = inf if self.averages_per_step is None else self.averages_per_step
         for active, peers in enumerate(partners):
-            count = min(step / seconds, max_exchanges) if peers else 0.0
+            if not peers:  # a passive worker
+                continue
+            count = min(step_seconds / exchange_seconds, max_exchanges)
             counts[leaders[active]] += count
             for passive in peers:
                 counts[leaders[passive]] += count / len(peers)
@@ -177,26 +185,33 @@ class ADPSGD(Strategy):
 
 
 def exchange_time(
-    place: Placement, leaders: Sequence[int], nbytes: int, graph: gossip_graphs.PairwiseGossipGraphName = "random"
+    placement: Placement, leaders: Sequence[int], nbytes: int, graph: gossip_graphs.PairwiseGossipGraphName = "random"
 ) -> float:
     """Return the mean seconds that two neighboring workers need to swap models; 0 if there are no such pairs.
 
     One swap takes 2 * (latency + `nbytes` / bandwidth).
     """
-    pairs = [
-        (leaders[i], leaders[j])
-        for i, peers in enumerate(gossip_graphs.bipartite_gossip_peers(graph, len(leaders)))
-        for j in peers
-    ]
-    pairs = pairs[:1] if place.homogeneous else pairs
-    seconds = [
-        cost_terms.transfer_time(place, [(i, j, nbytes)]) + cost_terms.transfer_time(place, [(j, i, nbytes)])
-        for i, j in pairs
-    ]
-    return fmean(seconds) if seconds else 0.0
+    pairs = []
+    for active, peers in enumerate(gossip_graphs.bipartite_gossip_peers(graph, len(leaders))):
+        pairs += [(leaders[active], leaders[passive]) for passive in peers]
+    if not pairs:
+        return 0.0
+    if placement.homogeneous:  # all pairs take equally long
+        pairs = pairs[:1]
+    round_trips = []
+    for active, passive in pairs:
+        request = cost_terms.transfer_time(placement, [(active, passive, nbytes)])
+        reply = cost_terms.transfer_time(placement, [(passive, active, nbytes)])
+        round_trips.append(request + reply)
+    return fmean(round_trips)
 
 
 class _ADPSGDWorker(Worker):
+    """Computes gradients on a snapshot of the model, and applies them to a copy that a background task averages.
+
+    The snapshot is the storage of `model`, so forward and backward never see a change from the other thread.
+    """
+
     def __init__(self, strategy: ADPSGD, ctx: Context, task: Task) -> None:
         self._strategy = strategy
         self._ctx = ctx
@@ -205,7 +220,7 @@ class _ADPSGDWorker(Worker):
         self._backward = TaskBackward(task, self.model, self._replica_group.members)
         layout = shard_layout(self.model, 1, "even")
         self._snapshot = flatten_parameters(layout)
-        self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
+        self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)  # `step` does the all-reduce
         self._shared = SharedModel(ctx, self._snapshot.clone())
         shards = {0: (self._shared.flat, self._buckets.flat_buffers[0])}
         self._update = ShardOptimizer(task, self.model, layout, shards, "model")
@@ -217,8 +232,11 @@ class _ADPSGDWorker(Worker):
     def _make_averager(self) -> PairwiseModelAverager | None:
         replica_group = self._replica_group
         ctx = self._ctx
+        # All ranks create the groups together, so this comes before any of them returns.
         group = ctx.group(replica_group.leader_ranks)  # reserved for the background task
-        liveness_group = ctx.group(replica_group.leader_ranks) if self._step_limit else None
+        liveness_group = None
+        if self._step_limit is not None:  # a worker that may wait for its peers must learn when they are gone
+            liveness_group = ctx.group(replica_group.leader_ranks)
         if group is None or replica_group.count == 1:
             return None
         partners = gossip_graphs.bipartite_gossip_peers(self._strategy.graph, replica_group.count)
@@ -244,9 +262,8 @@ class _ADPSGDWorker(Worker):
                 copy_or_simulate_copy(self._snapshot, flat)
         self._update.advance_lr_schedule()
         self._replica_group.broadcast([self._snapshot])
-        return StepResult(
-            None if self._ctx.uses_meta_tensors else loss.mean.item(), batch.num_samples, items=loss.items
-        )
+        mean_loss = None if self._ctx.uses_meta_tensors else loss.mean.item()
+        return StepResult(mean_loss, batch.num_samples, items=loss.items)
 
     def _wait_if_averaging_overdue(self) -> None:
         """Wait for a model average with a peer if `steps_per_average` steps have passed without one.
@@ -281,6 +298,8 @@ class _ADPSGDWorker(Worker):
         device = self._ctx.device
         if self._averager is None or leaders is None:
             return (0,)
+        # `find_survivors` is a barrier. A worker that is still training may need an average to finish its step, so
+        # averaging goes on until all have arrived, and only then is paused.
         if self._strategy.steps_per_average is not None:
             self.pause()
             find_survivors(leaders, device)
@@ -299,7 +318,7 @@ class _ADPSGDWorker(Worker):
             "shared": self._shared.flat,
             "update": self._update.state_dict(),
             "exchanges": self._averager.count if self._averager else 0,
-            "since": self._steps_since_average,
+            "steps_since_average": self._steps_since_average,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -307,7 +326,7 @@ class _ADPSGDWorker(Worker):
         self._backward.load_state_dict(state["backward"])
         self._shared.flat.copy_(state["shared"])
         self._update.load_state_dict(state["update"])
-        self._steps_since_average = state["since"]
+        self._steps_since_average = state["steps_since_average"]
         if self._averager is not None:
             self._averager.count = state["exchanges"]
 

@@ -13,7 +13,7 @@ current step, so it equals `window` + 1. It randomizes the matching by drawing e
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -83,12 +83,12 @@ class PeerSelector:
 
         If `fast_fraction` is 1, all pairs count as fast and nothing is measured.
         """
-        largest = max(flats, key=lambda flat: flat.nbytes)
-        probe = largest[: max(1, int(density * largest.numel()))]
-        all_pairs = np.ones((ctx.num_workers, ctx.num_workers), dtype=bool)
-        fast = (
-            high_bandwidth_pairs(measure_exchange_times(ctx, probe), fast_fraction) if fast_fraction < 1 else all_pairs
-        )
+        if fast_fraction < 1:
+            largest = max(flats, key=lambda flat: flat.nbytes)
+            probe = largest[: max(1, int(density * largest.numel()))]
+            fast = high_bandwidth_pairs(measure_exchange_times(ctx, probe), fast_fraction)
+        else:
+            fast = np.ones((ctx.num_workers, ctx.num_workers), dtype=bool)
         return cls(fast, window=window, seed=ctx.seed)
 
     def pairs(self, step: int) -> RankPairs:
@@ -96,56 +96,68 @@ class PeerSelector:
         recent = self.last_paired >= step - self._window
         matching = _random_matching(self._fast.tobytes(), recent.tobytes(), len(self.last_paired), self._seed, step)
         for i, j in matching:
-            self.last_paired[i, j] = self.last_paired[j, i] = step
+            self.last_paired[i, j] = step
+            self.last_paired[j, i] = step
         return matching
 
     def partner_of(self, worker: int, step: int) -> int | None:
         """Return the partner of `worker` in `step`, or None if it is the odd one out."""
-        return next((i + j - worker for i, j in self.pairs(step) if worker in (i, j)), None)
+        for first, second in self.pairs(step):
+            if worker == first:
+                return second
+            if worker == second:
+                return first
+        return None
 
     def state_dict(self) -> dict[str, Any]:
-        return {"fast": torch.from_numpy(self._fast), "met": torch.from_numpy(self.last_paired)}
+        return {"fast": torch.from_numpy(self._fast), "last_paired": torch.from_numpy(self.last_paired)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore which links are fast and when each pair of workers last averaged their models.
 
         If the world size has changed, the saved state is ignored and the newly measured links are used.
         """
-        if len(state["met"]) == len(self.last_paired):
+        if len(state["last_paired"]) == len(self.last_paired):
             self._fast = state["fast"].numpy().copy()
-            self.last_paired = state["met"].numpy().copy()
+            self.last_paired = state["last_paired"].numpy().copy()
 
 
 @lru_cache(maxsize=64)  # simulated workers share a process, and all ask for the same pairs
-def _random_matching(fast: bytes, recent: bytes, size: int, seed: int, step: int) -> RankPairs:
+def _random_matching(fast_bytes: bytes, recent_bytes: bytes, size: int, seed: int, step: int) -> RankPairs:
+    """Pair `size` workers for one step. The two masks are passed as bytes, which the cache can hash."""
     import networkx  # takes half a second
 
-    met = np.frombuffer(recent, dtype=bool).reshape(size, size)
-    allowed = np.frombuffer(fast, dtype=bool).reshape(size, size) if _is_connected(met) else ~met
+    fast = np.frombuffer(fast_bytes, dtype=bool).reshape(size, size)
+    recent = np.frombuffer(recent_bytes, dtype=bool).reshape(size, size)
+    allowed = fast if _is_connected(recent) else ~recent
+
     rng = np.random.default_rng([_PAIRING_RNG_STREAM_ID, seed, step])
     order = rng.permutation(size)  # of several largest matchings, the order of the workers decides which is found
     graph = networkx.from_numpy_array(np.triu(allowed[np.ix_(order, order)], 1))
-    matching = _to_worker_pairs(networkx.max_weight_matching(graph, maxcardinality=True), order.tolist())
-    unmatched = rng.permutation(sorted(set(range(size)) - {worker for pair in matching for worker in pair})).tolist()
-    return (
-        *matching,
-        *_to_worker_pairs(zip(unmatched[0 : len(unmatched) - 1 : 2], unmatched[1::2], strict=True), range(size)),
-    )
+    matching = networkx.max_weight_matching(graph, maxcardinality=True)
+    allowed_pairs = _sorted_pairs((int(order[i]), int(order[j])) for i, j in matching)
+
+    unmatched = set(range(size))
+    for pair in allowed_pairs:
+        unmatched.difference_update(pair)
+    shuffled = rng.permutation(sorted(unmatched)).tolist()
+    random_pairs = _sorted_pairs(zip(shuffled[::2], shuffled[1::2], strict=False))  # an odd one out stays alone
+    return (*allowed_pairs, *random_pairs)
 
 
 def _is_connected(pairs: WorkerPairMask) -> bool:
     """Return whether every worker is reachable from the first one."""
     reached = pairs[0]
-    while (more := reached | pairs[reached].any(0)).sum() > reached.sum():
-        reached = more
-    return bool(more.all())
+    while True:
+        with_neighbors = reached | pairs[reached].any(0)
+        if with_neighbors.sum() == reached.sum():
+            return bool(reached.all())
+        reached = with_neighbors
 
 
-def _to_worker_pairs(
-    index_pairs: Iterator[tuple[int, int]] | set[tuple[int, int]], workers: Sequence[int]
-) -> RankPairs:
-    """Convert pairs of indices into `workers` to sorted pairs of ranks."""
-    return tuple(sorted((min(workers[i], workers[j]), max(workers[i], workers[j])) for i, j in index_pairs))
+def _sorted_pairs(pairs: Iterable[tuple[int, int]]) -> RankPairs:
+    """Return the pairs in ascending order, each with its lower rank first."""
+    return tuple(sorted((min(pair), max(pair)) for pair in pairs))
 
 
 def measure_exchange_times(ctx: Context, probe: Tensor) -> ExchangeTimeMatrix:
@@ -153,13 +165,15 @@ def measure_exchange_times(ctx: Context, probe: Tensor) -> ExchangeTimeMatrix:
 
     All workers get the same `(num_workers, num_workers)` matrix of seconds.
     """
-    local = torch.zeros(ctx.num_workers, dtype=torch.float64, device="cpu" if ctx.uses_meta_tensors else ctx.device)
+    device = "cpu" if ctx.uses_meta_tensors else ctx.device  # meta tensors cannot hold the timings
+    local = torch.zeros(ctx.num_workers, dtype=torch.float64, device=device)
     for pairs in round_robin_pairs(ctx.num_workers):
-        for pair in pairs:
-            if ctx.rank in pair:
-                peer = sum(pair) - ctx.rank
-                # Take the minimum, because the first exchange includes waiting for the peer.
-                local[peer] = min([_exchange_time(ctx, probe, peer) for _ in range(_NUM_TIMING_REPEATS)])
+        for first, second in pairs:
+            if ctx.rank not in (first, second):
+                continue
+            peer = second if ctx.rank == first else first
+            # Take the minimum, because the first exchange includes waiting for the peer.
+            local[peer] = min(_exchange_time(ctx, probe, peer) for _ in range(_NUM_TIMING_REPEATS))
     gathered = local.new_empty(ctx.num_workers * len(local))
     all_gather_single(gathered, local, group=ctx.workers)
     times = gathered.cpu().numpy().reshape(len(local), -1)

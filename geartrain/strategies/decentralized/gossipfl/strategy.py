@@ -92,7 +92,9 @@ class GossipFL(Strategy):
     window: Count = 10
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        return NoOpHooks() if ctx.num_workers == 1 else _GossipFLHooks(self, ctx, loop)
+        if ctx.num_workers == 1:
+            return NoOpHooks()
+        return _GossipFLHooks(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -102,6 +104,8 @@ class GossipFL(Strategy):
 
 
 class _GossipFLHooks(StepHooks):
+    """Averages random elements of the model with one peer, before or after the optimizer's step."""
+
     saved = ("_step", "_peers")
 
     def __init__(self, strategy: GossipFL, ctx: Context, loop: TrainingLoop) -> None:
@@ -111,9 +115,9 @@ class _GossipFLHooks(StepHooks):
         self._copy = FlatTensors(trainable_parameters(loop.model))
         self._codec = RandomK(density=strategy.density)
         self._shared_rng = same_seed_generator(ctx)
-        flats = self._copy.flats
-        density = strategy.density
-        self._peers = PeerSelector.from_measurement(ctx, flats, density, strategy.fast_fraction, window=strategy.window)
+        self._peers = PeerSelector.from_measurement(
+            ctx, self._copy.flats, strategy.density, strategy.fast_fraction, window=strategy.window
+        )
         self._step = 0
 
     def before_step(self) -> None:
@@ -130,13 +134,14 @@ class _GossipFLHooks(StepHooks):
         partner = self._peers.partner_of(self._ctx.rank, self._step)
         if partner is None:  # with an odd number of workers, one has no partner
             return
+        # All workers draw the same indices, so only values are sent. Seeding by step keeps a worker that had no
+        # partner in agreement with the others.
         self._shared_rng.manual_seed(derive_seed(self._ctx.seed, -1, f"places {self._step}"))
         self._copy.pack_parameters()
         for flat in self._copy.flats:
             values, indices = self._codec.sample(flat, self._shared_rng)
-            flat.index_copy_(
-                0, indices, values.add(exchange_tensor_with_peer(values, partner, self._ctx.workers)).mul_(0.5)
-            )
+            peer_values = exchange_tensor_with_peer(values, partner, self._ctx.workers)
+            flat.index_copy_(0, indices, values.add(peer_values).mul_(0.5))
         self._copy.unpack_parameters()
 
     def finish(self) -> None:

@@ -1,10 +1,10 @@
-"""Non-blocking exchange of models with neighbours, which use them some steps later.
+"""Non-blocking exchange of models with neighbors, which use them some steps later.
 
-    begin    start sending this step's model to the neighbours, and receiving theirs
-    take     get each neighbour's model from `age` steps ago, which should have arrived
-    end      send this step's update, for receivers that predict the current model
+    before forward     start sending this step's model to the neighbors, and receiving theirs
+    before the update  get each neighbor's model from `age` steps ago, which should have arrived
+    after the update   send this step's update, for receivers that predict the current model
 
-A neighbour's delay (`age`) is fixed or adaptive. An adaptive delay grows by the number of steps that the worker had to
+A neighbor's delay (`age`) is fixed or adaptive. An adaptive delay grows by the number of steps that the worker had to
 wait, and periodically shrinks by one. Every message is received in order, at a step that follows from step counts
 alone. The state can therefore be saved with messages in flight, and fixed delays give the same run on every engine.
 """
@@ -15,7 +15,6 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any
 
 import torch
@@ -26,9 +25,9 @@ from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_a
 from geartrain.training.core.context import Context
 
 MAX_DELAY = 16
-"""Largest adaptive staleness of a neighbour's model, in steps (our choice). Beyond it, the worker waits."""
+"""Largest adaptive staleness of a neighbor's model, in steps (our choice). Beyond it, the worker waits."""
 
-# fraction of a step; steps until a shorter delay is tried (both chosen)
+# Both are our choices.
 _TOLERATED_WAIT_FRACTION_OF_STEP = 0.1
 _SHORTER_DELAY_RETRY_STEPS = 50
 
@@ -37,11 +36,15 @@ FlatTensorList = list[Tensor]
 
 @dataclass(eq=False)
 class _PeerWeightsAndUpdate:
-    """A neighboring worker's weights at the start of one training step, and its update in that step."""
+    """A neighboring worker's weights at the start of one training step, and its update in that step.
+
+    Attributes:
+        was_used: Whether this worker has averaged with it. It is used again while the delay grows.
+    """
 
     model: FlatTensorList
-    change: FlatTensorList = field(default_factory=list)
-    taken: bool = False
+    update: FlatTensorList = field(default_factory=list)
+    was_used: bool = False
     works: list[dist.Work] = field(default_factory=list)
 
     def wait(self) -> None:
@@ -50,8 +53,8 @@ class _PeerWeightsAndUpdate:
 
 
 @dataclass(frozen=True, eq=False)
-class NeighbourModel:
-    """A possibly stale model received from a neighbour.
+class NeighborModel:
+    """A possibly stale model received from a neighbor.
 
     Attributes:
         age: Steps since it was sent; 0 for the current step.
@@ -71,17 +74,18 @@ class _PeerChannel:
 
     Attributes:
         age: Delay in steps with which the peer's models are used.
+        steps: The peer's steps, oldest first, from the one in use to the current one.
     """
 
     def __init__(
-        self, group: dist.ProcessGroup, peer: int, age: int, *, sends: bool, receives: bool, send_changes: bool
+        self, group: dist.ProcessGroup, peer: int, age: int, *, sends: bool, receives: bool, send_updates: bool
     ):
         self._group = group
         self._peer = peer
         self.age = age
         self._sends = sends
         self.receives = receives
-        self._changes = send_changes
+        self._exchanges_updates = send_updates
         self.steps: deque[_PeerWeightsAndUpdate] = deque()
 
     def start_model_exchange(self, model: FlatTensorList) -> None:
@@ -89,32 +93,37 @@ class _PeerChannel:
         step.model = self._start_send_recv(model, step)
         self.steps.append(step)
 
-    def start_weight_delta_exchange(self, change: FlatTensorList) -> None:
-        if self._changes:
-            self.steps[-1].change = self._start_send_recv(change, self.steps[-1])
+    def start_update_exchange(self, update: FlatTensorList) -> None:
+        if self._exchanges_updates:
+            step = self.steps[-1]
+            step.update = self._start_send_recv(update, step)
 
     def _start_send_recv(self, local: FlatTensorList, step: _PeerWeightsAndUpdate) -> FlatTensorList:
-        received = [torch.empty_like(flat) for flat in local] if self.receives else []
-        sent = local if self._sends else []
-        step.works += post_batched_send_recv(
-            [(t, self._peer) for t in received], [(t, self._peer) for t in sent], self._group
-        )
-        return received
+        """Start the transfers, and return the tensors that hold the peer's values after `step.wait()`."""
+        buffers = []
+        sends = []
+        if self.receives:
+            buffers = [torch.empty_like(flat) for flat in local]
+        if self._sends:
+            sends = [(flat, self._peer) for flat in local]
+        receives = [(buffer, self._peer) for buffer in buffers]
+        step.works += post_batched_send_recv(receives, sends, self._group)
+        return buffers
 
     def receive_stale_peer_state(self) -> _PeerWeightsAndUpdate | None:
         """Wait for the model and update that the peer sent `age` steps ago. Return None if it had sent none yet."""
         while len(self.steps) > self.age + 1:
-            self.steps.popleft().wait()
+            self.steps.popleft().wait()  # a skipped model must still arrive before its buffers are freed
         oldest = self.steps[0]
-        if len(self.steps) <= self.age and not oldest.taken:
+        if len(self.steps) <= self.age and not oldest.was_used:
             return None
         oldest.wait()
-        oldest.taken = True
+        oldest.was_used = True
         return oldest
 
 
 class StaleModelExchange:
-    """Exchanges models with neighbours and delivers them after a delay.
+    """Exchanges models with neighbors and delivers them after a delay.
 
     All workers must construct it at the same point and take the same number of steps.
 
@@ -122,7 +131,7 @@ class StaleModelExchange:
         ctx: This rank's context.
         sources, targets: Ranks to receive models from and send models to.
         ages: Delay in steps for each rank, or None for adaptive delays.
-        send_changes: Whether to also send updates to peers whose delay can be nonzero.
+        send_updates: Whether to also send updates to peers whose delay can be nonzero.
     """
 
     def __init__(
@@ -132,27 +141,31 @@ class StaleModelExchange:
         targets: Sequence[int],
         ages: Sequence[int] | None,
         *,
-        send_changes: bool,
+        send_updates: bool,
     ) -> None:
         self._ctx = ctx
         self._adaptive = ages is None
+        # Messages stay in flight over several steps, so they get a group of their own.
         self.group = ctx.group(range(ctx.num_workers)) or ctx.workers
-        self._links = [
-            _PeerChannel(
+        self._channels: list[_PeerChannel] = []
+        for peer in dict.fromkeys([*sources, *targets]):
+            age = 0 if ages is None else ages[peer]
+            may_be_stale = self._adaptive or age > 0
+            channel = _PeerChannel(
                 self.group,
                 peer,
-                ages[peer] if ages else 0,
+                age,
                 sends=peer in targets,
                 receives=peer in sources,
-                send_changes=send_changes and (ages is None or ages[peer] > 0),
+                send_updates=send_updates and may_be_stale,
             )
-            for peer in dict.fromkeys([*sources, *targets])
-        ]
-        self._local_history: deque[FlatTensorList] = deque()
-        self._count, self._last_take_time = 0, self._now()
+            self._channels.append(channel)
+        self._local_history: deque[FlatTensorList] = deque()  # this worker's models, oldest first
+        self._num_steps = 0
+        self._last_receive_time = self._now()
 
     def _now(self) -> float:
-        """Return the current time, used to adapt the staleness of neighbours' models to the network.
+        """Return the current time, used to adapt the staleness of neighbors' models to the network.
 
         With a fixed staleness this returns 0, so that the run does not depend on the clock.
         """
@@ -161,55 +174,60 @@ class StaleModelExchange:
     def start_model_exchange(self, model: FlatTensorList) -> None:
         """Start exchanging this step's model. Its tensors must not be modified afterwards."""
         self._local_history.append(model)
-        for link in self._links:
-            link.start_model_exchange(model)
+        for channel in self._channels:
+            channel.start_model_exchange(model)
 
-    def receive_neighbor_models(self) -> list[NeighbourModel]:
-        """Return the neighbours' models in the order of `sources`, skipping those with no model yet."""
-        neighbours = []
-        compute_time = self._now() - self._last_take_time
-        for link in self._links:
+    def receive_neighbor_models(self) -> list[NeighborModel]:
+        """Return the neighbors' models in the order of `sources`, skipping those with no model yet."""
+        neighbors = []
+        compute_time = self._now() - self._last_receive_time
+        for channel in self._channels:
             wait_start = self._now()
-            step = link.receive_stale_peer_state()
-            if step is not None and link.receives:
-                age = len(link.steps) - 1
-                neighbours.append(
-                    NeighbourModel(
-                        age, step.model, step.change, self._summed_local_weight_drift(age) if step.change else []
-                    )
-                )
+            step = channel.receive_stale_peer_state()
+            if step is not None and channel.receives:
+                age = len(channel.steps) - 1
+                drift = []
+                if step.update:
+                    drift = self._summed_local_weight_drift(age)
+                neighbors.append(NeighborModel(age, step.model, step.update, drift))
             if self._adaptive:
-                self._adapt_staleness_to_wait_time(link, self._now() - wait_start, compute_time)
-        while len(self._local_history) > max(len(link.steps) for link in self._links):
+                self._adapt_staleness_to_wait_time(channel, self._now() - wait_start, compute_time)
+
+        # The drift needs this worker's models back to the oldest model of any neighbor.
+        history_length = max(len(channel.steps) for channel in self._channels)
+        while len(self._local_history) > history_length:
             self._local_history.popleft()
-        self._count += 1
-        self._last_take_time = self._now()
-        return neighbours
+        self._num_steps += 1
+        self._last_receive_time = self._now()
+        return neighbors
 
     def _summed_local_weight_drift(self, age: int) -> FlatTensorList:
-        start, *later = islice(self._local_history, len(self._local_history) - 1 - age, len(self._local_history) - 1)
+        """Return the sum of x(s) - x(t - age) over the steps s between t - age and the current step t."""
+        history = list(self._local_history)
+        start = history[-1 - age]
         drift = [torch.zeros_like(flat) for flat in start]
-        for flats in later:
-            for total, flat, begin in zip(drift, flats, start, strict=True):
-                total.add_(flat).sub_(begin)
+        for model in history[-age:-1]:
+            for total, flat, start_flat in zip(drift, model, start, strict=True):
+                total.add_(flat).sub_(start_flat)
         return drift
 
-    def _adapt_staleness_to_wait_time(self, link: _PeerChannel, waited: float, compute_time: float) -> None:
+    def _adapt_staleness_to_wait_time(self, channel: _PeerChannel, waited: float, compute_time: float) -> None:
         """Use older models from a peer if this worker had to wait for one, and periodically try fresher ones."""
         if waited > _TOLERATED_WAIT_FRACTION_OF_STEP * compute_time:
-            link.age = min(link.age + math.ceil(min(waited / max(compute_time, 1e-9), MAX_DELAY)), MAX_DELAY)
-        elif self._count % _SHORTER_DELAY_RETRY_STEPS == _SHORTER_DELAY_RETRY_STEPS - 1:
-            link.age = max(link.age - 1, 0)
+            steps_waited = min(waited / max(compute_time, 1e-9), MAX_DELAY)
+            channel.age = min(channel.age + math.ceil(steps_waited), MAX_DELAY)
+        elif (self._num_steps + 1) % _SHORTER_DELAY_RETRY_STEPS == 0:
+            channel.age = max(channel.age - 1, 0)
 
-    def start_weight_delta_exchange(self, change: FlatTensorList) -> None:
-        """Start sending this step's weight change to the neighboring workers, and receiving theirs."""
-        for link in self._links:
-            link.start_weight_delta_exchange(change)
+    def start_update_exchange(self, update: FlatTensorList) -> None:
+        """Start sending this step's update of the weights to the neighboring workers, and receiving theirs."""
+        for channel in self._channels:
+            channel.start_update_exchange(update)
 
     def wait_for_transfers(self) -> None:
         """Wait for all messages in flight."""
-        for link in self._links:
-            for step in link.steps:
+        for channel in self._channels:
+            for step in channel.steps:
                 step.wait()
 
     def state_dict(self) -> dict[str, Any]:
@@ -217,31 +235,32 @@ class StaleModelExchange:
         self.wait_for_transfers()
         # Leave in sync, because a resumed run could not reproduce the time that some ranks wait for others.
         dist.barrier(group=self.group)
-        links = [
-            {"age": link.age, "steps": [(step.model, step.change, step.taken) for step in link.steps]}
-            for link in self._links
-        ]
+        channels = []
+        for channel in self._channels:
+            steps = [{"model": step.model, "update": step.update, "was_used": step.was_used} for step in channel.steps]
+            channels.append({"age": channel.age, "steps": steps})
         return {
             "workers": self._ctx.num_workers,
-            "count": self._count,
-            "own": list(self._local_history),
-            "links": links,
+            "num_steps": self._num_steps,
+            "local_history": list(self._local_history),
+            "channels": channels,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the neighbors' stale models from a checkpoint, unless the number of workers has changed."""
-        self._last_take_time = self._now()
+        self._last_receive_time = self._now()
         if state["workers"] != self._ctx.num_workers:
             return
         device = self._ctx.device
-        self._count = state["count"]
-        self._local_history = deque(_to_device(device, flats) for flats in state["own"])
-        for link, saved in zip(self._links, state["links"], strict=True):
-            link.age = saved["age"]
-            link.steps = deque(
-                _PeerWeightsAndUpdate(_to_device(device, model), _to_device(device, change), taken)
-                for model, change, taken in saved["steps"]
-            )
+        self._num_steps = state["num_steps"]
+        self._local_history = deque(_to_device(device, flats) for flats in state["local_history"])
+        for channel, saved in zip(self._channels, state["channels"], strict=True):
+            channel.age = saved["age"]
+            channel.steps.clear()
+            for step in saved["steps"]:
+                model = _to_device(device, step["model"])
+                update = _to_device(device, step["update"])
+                channel.steps.append(_PeerWeightsAndUpdate(model, update, step["was_used"]))
 
 
 def _to_device(device: torch.device, flats: Sequence[Tensor]) -> FlatTensorList:

@@ -13,7 +13,7 @@ from geartrain.distributed.averaging import gossip_graphs
 from geartrain.distributed.averaging.model_average import FlatModel
 from geartrain.distributed.averaging.replica_groups import average_with_buffers
 from geartrain.strategies.decentralized.dpsgd import DPSGD
-from geartrain.strategies.decentralized.pc_asgd.stale_models import NeighbourModel, StaleModelExchange
+from geartrain.strategies.decentralized.pc_asgd.stale_models import NeighborModel, StaleModelExchange
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
     Context,
@@ -30,11 +30,11 @@ from geartrain.training.strategy_api import (
 
 @dataclass(frozen=True, kw_only=True)
 class PCASGD(Strategy):
-    """Workers average models with neighbours; stale ones are predicted (P), left out (C), or both.
+    """Workers average models with neighbors; stale ones are predicted (P), left out (C), or both.
 
         x_k'  = x_k + age * u_k - compensation / lr * u_k^2 * (drift of x_i since then)       predicted model of k
-        P     = mean of x_i, the up-to-date neighbour models, and x_k' for the stale ones
-        C     = mean of x_i and the up-to-date neighbour models
+        P     = mean of x_i, the up-to-date neighbor models, and x_k' for the stale ones
+        C     = mean of x_i and the up-to-date neighbor models
         x_i  <- theta * P + (1 - theta) * C - lr * g_i(x_i)
 
     Here g_i is the gradient of worker i, and x_i its model.
@@ -43,10 +43,10 @@ class PCASGD(Strategy):
     -lr * g_k and the third term is the delay compensation of DC-ASGD.
 
     Differs from the paper, whose formulas we could not read and have reconstructed: u_k replaces the gradient, so that
-    momentum and Adam are predicted too; a neighbour is left out until its first model arrives.
+    momentum and Adam are predicted too; a neighbor is left out until its first model arrives.
 
     Args:
-        graph: the neighbour graph: "ring", "exponential" or "uniform", as for `dpsgd`.
+        graph: the neighbor graph: "ring", "exponential" or "uniform", as for `dpsgd`.
         delay: age in steps at which models from other machines are used, 0 or more; models from the same machine are
             never stale. None: each worker adapts the delays to arrival times, up to 16 steps, and waits beyond that.
         theta: weight of P, 0 to 1. None: each step takes P or C, whichever agrees more with the worker's own descent
@@ -54,9 +54,9 @@ class PCASGD(Strategy):
         compensation: strength of the delay compensation, 0 or more. None: no prediction; stale models are averaged as
             received, which is asynchronous D-PSGD.
 
-    Costs, per step and neighbour, for a model of S bytes: S, plus S for the update of a model that may be stale, unless
+    Costs, per step and neighbor, for a model of S bytes: S, plus S for the update of a model that may be stale, unless
     theta is 0 or compensation is none. Workers wait only for messages that arrive later than expected. Memory: two
-    copies of the model per neighbour and step of delay.
+    copies of the model per neighbor and step of delay.
 
     Use it if links have high latency but enough bandwidth for one or two models per step, and gradients have little
     noise, which prediction multiplies by the delay. For low bandwidth, use `local_sgd` or `adpsgd`. Runs are
@@ -86,7 +86,9 @@ class PCASGD(Strategy):
     compensation: float | None = 0.1
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
-        return _PCASGDHooks(self, ctx, loop) if ctx.num_workers > 1 else NoOpHooks()
+        if ctx.num_workers == 1:
+            return NoOpHooks()
+        return _PCASGDHooks(self, ctx, loop)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
@@ -96,7 +98,12 @@ class PCASGD(Strategy):
 
 
 class _PCASGDHooks(StepHooks):
-    saved = ("_models",)
+    """Sends the model when a step begins, mixes in the neighbors' before the update, and then sends the update.
+
+    A user's loop does not call `before_forward`, so each later hook calls it, and only the first call has an effect.
+    """
+
+    saved = ("_exchange",)
 
     def __init__(self, strategy: PCASGD, ctx: Context, loop: TrainingLoop) -> None:
         self._theta = strategy.theta
@@ -104,31 +111,33 @@ class _PCASGDHooks(StepHooks):
         self._ctx = ctx
         self._loop = loop
         self._flat = FlatModel(loop.model, loop.optimizer)
-        received = gossip_graphs.in_neighbors(strategy.graph, ctx.num_workers)
-        self._models = StaleModelExchange(
-            ctx,
-            received[ctx.rank],
-            gossip_graphs.out_neighbors(received)[ctx.rank],
-            None if strategy.delay is None else _staleness_steps_by_rank(ctx, strategy.delay),
-            send_changes=strategy.theta != 0 and strategy.compensation is not None,
-        )
-        self._start_model: list[Tensor] = []  # the model as the step began; none between steps
+        sources_by_worker = gossip_graphs.in_neighbors(strategy.graph, ctx.num_workers)
+        sources = sources_by_worker[ctx.rank]
+        targets = gossip_graphs.out_neighbors(sources_by_worker)[ctx.rank]
+        ages = None
+        if strategy.delay is not None:
+            ages = _staleness_steps_by_rank(ctx, strategy.delay)
+        predicts = strategy.theta != 0 and strategy.compensation is not None
+        self._exchange = StaleModelExchange(ctx, sources, targets, ages, send_updates=predicts)
+        # The model as the step began, and after averaging. Both are empty between steps.
+        self._start_model: list[Tensor] = []
         self._mixed: list[Tensor] = []
 
     @property
     def needs_grad_hooks(self) -> bool:
-        return False  # a task says when a step begins
+        return False  # a task calls `before_forward` itself
 
     def before_forward(self) -> None:
         if not self._start_model:
             self._start_model = self._flat.values()
-            self._models.start_model_exchange(self._start_model)
+            self._exchange.start_model_exchange(self._start_model)
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         self.before_forward()
 
     def after_backward(self) -> None:
         self.before_forward()
+        # Models are averaged with equal weights, so a worker with more samples scales up its gradient instead.
         weight = self._loop.batch_weight() * self._ctx.num_workers
         if weight != 1:
             for parameter in self._loop.model.parameters():
@@ -137,40 +146,38 @@ class _PCASGDHooks(StepHooks):
 
     @torch.no_grad()
     def before_step(self) -> None:
-        """Average the model with the neighbouring workers' models, before the optimizer applies the local gradient."""
+        """Average the model with the neighboring workers' models, before the optimizer applies the local gradient."""
         self.before_forward()  # with a closure the backward comes later
-        neighbours = self._models.receive_neighbor_models()
-        mixed = _average_models(self._start_model, [neighbour.model for neighbour in neighbours if not neighbour.age])
-        if self._theta != 0 and any(neighbour.age for neighbour in neighbours):
-            predicted = _average_models(
-                self._start_model, [self._extrapolate_stale_neighbour_model(neighbour) for neighbour in neighbours]
-            )
+        neighbors = self._exchange.receive_neighbor_models()
+        fresh_models = [neighbor.model for neighbor in neighbors if neighbor.age == 0]
+        mixed = _average_models(self._start_model, fresh_models)  # C
+        if self._theta != 0 and any(neighbor.age > 0 for neighbor in neighbors):
+            predicted_models = [self._extrapolate_stale_neighbor_model(neighbor) for neighbor in neighbors]
+            predicted = _average_models(self._start_model, predicted_models)  # P
             mixed = self._blend_candidate_model_averages(predicted, mixed)
         self._flat.set_parameters(mixed)
         self._mixed = mixed
 
-    def _extrapolate_stale_neighbour_model(self, neighbour: NeighbourModel) -> list[Tensor]:
-        if not neighbour.age or self._compensation is None:
-            return neighbour.model
-        parts = zip(
-            neighbour.model,
-            neighbour.parameter_update,
-            neighbour.local_model_drift,
-            self._flat.learning_rates(),
-            strict=True,
-        )
-        return [
-            extrapolate_stale_weights(x, u, moved, neighbour.age, self._compensation / lr if lr else 0.0)
-            for x, u, moved, lr in parts
-        ]
+    def _extrapolate_stale_neighbor_model(self, neighbor: NeighborModel) -> list[Tensor]:
+        if neighbor.age == 0 or self._compensation is None:
+            return neighbor.model
+        predicted = []
+        for index, lr in enumerate(self._flat.learning_rates()):
+            compensation = self._compensation / lr if lr else 0.0
+            weights = neighbor.model[index]
+            update = neighbor.parameter_update[index]
+            drift = neighbor.local_model_drift[index]
+            predicted.append(extrapolate_stale_weights(weights, update, drift, neighbor.age, compensation))
+        return predicted
 
     def _blend_candidate_model_averages(self, predicted: list[Tensor], clipped: list[Tensor]) -> list[Tensor]:
         pairs = zip(predicted, clipped, strict=True)
         if self._theta is not None:
             return [torch.lerp(c, p, self._theta) for p, c in pairs]
-        use_predicted = self._alignment_with_negative_gradient(predicted) >= self._alignment_with_negative_gradient(
-            clipped
-        )
+        predicted_score = self._alignment_with_negative_gradient(predicted)
+        clipped_score = self._alignment_with_negative_gradient(clipped)
+        # `torch.where` instead of `if`, so that the host need not wait for the scores.
+        use_predicted = predicted_score >= clipped_score
         return [torch.where(use_predicted.to(p.device), p, c) for p, c in pairs]
 
     def _alignment_with_negative_gradient(self, candidate: list[Tensor]) -> Tensor:
@@ -178,28 +185,29 @@ class _PCASGDHooks(StepHooks):
 
         The score is the negative gradient projected on the unit vector of that move plus the local gradient step.
         """
-        dot, squared_norm = (torch.zeros((), device=self._ctx.device) for _ in range(2))
-        for x, now, g, lr in zip(
-            candidate, self._start_model, self._flat.gradients(), self._flat.learning_rates(), strict=True
-        ):
-            direction = x - now - lr * g
-            dot = dot - (direction * g).sum().to(dot)
+        dot = torch.zeros((), device=self._ctx.device)
+        squared_norm = torch.zeros((), device=self._ctx.device)
+        gradients = self._flat.gradients()
+        learning_rates = self._flat.learning_rates()
+        for target, current, gradient, lr in zip(candidate, self._start_model, gradients, learning_rates, strict=True):
+            direction = target - current - lr * gradient
+            dot = dot - (direction * gradient).sum().to(dot)
             squared_norm = squared_norm + direction.square().sum().to(squared_norm)
         return dot / squared_norm.sqrt().clamp(min=1e-30)
 
     @torch.no_grad()
     def after_step(self) -> None:
-        self._models.start_weight_delta_exchange(
-            [x - mixed for x, mixed in zip(self._flat.values(), self._mixed, strict=True)]
-        )
+        # The update is the optimizer's alone, without the change from averaging.
+        update = [flat - mixed for flat, mixed in zip(self._flat.values(), self._mixed, strict=True)]
+        self._exchange.start_update_exchange(update)
         self._start_model = []
         self._mixed = []
 
     def finish(self) -> None:
         """At the end of training, replace this worker's model with the mean of all workers' models."""
-        self._models.wait_for_transfers()
+        self._exchange.wait_for_transfers()
         flats = self._flat.values()
-        average_with_buffers(flats, self._loop.model, self._models.group)
+        average_with_buffers(flats, self._loop.model, self._exchange.group)
         self._flat.set_parameters(flats)
 
 
@@ -215,13 +223,13 @@ def _staleness_steps_by_rank(ctx: Context, delay: int) -> list[int]:
     return [0 if node == nodes[ctx.rank] else delay for node in nodes]
 
 
-def extrapolate_stale_weights(model: Tensor, change: Tensor, moved: Tensor, age: int, compensation: float) -> Tensor:
-    """Estimate a neighbour's current weights from a copy `model` that is `age` steps old.
+def extrapolate_stale_weights(model: Tensor, update: Tensor, drift: Tensor, age: int, compensation: float) -> Tensor:
+    """Estimate a neighbor's current weights from a copy `model` that is `age` steps old.
 
-    The result is `model + age * change - compensation * change**2 * moved`, where `change` is the neighbour's last
-    known update and `moved` is the drift of the local model since then.
+    The neighbor's last known `update` is repeated `age` times. Its square stands in for the curvature, as in DC-ASGD,
+    and corrects for the `drift` of the local model since then.
     """
-    return model + age * change - compensation * change.square() * moved
+    return model + age * update - compensation * update.square() * drift
 
 
 def _average_models(local: list[Tensor], others: Sequence[list[Tensor]]) -> list[Tensor]:

@@ -62,7 +62,7 @@ class DreamDDP(Strategy):
     possible (`geartrain.strategies.local.dreamddp.layer_schedule`).
 
     Differs from the paper: a layer (a module with parameters of its own) is sent as one message and from a copy,
-    whereas the authors send each tensor separately and in place; neighbouring layers are sent together if latency is
+    whereas the authors send each tensor separately and in place; neighboring layers are sent together if latency is
     high, as between distant sites; times are measured in the run and not before it; the same schedule is found without
     an exponential search; workers are weighted by their samples. After the last step the models are averaged once more.
 
