@@ -77,7 +77,7 @@ class HybridSGD(SparseLinearStrategy):
         return "exact" if self.period == 1 else "local"
 
     def roles(self, num_workers: int) -> Roles:
-        if num_workers % (self.replicas or 1):
+        if self.replicas is not None and num_workers % self.replicas != 0:
             raise StrategyError(
                 f"hybridsgd: replicas={self.replicas} does not divide {num_workers} workers; give a divisor"
             )
@@ -93,12 +93,14 @@ class HybridSGD(SparseLinearStrategy):
     ) -> HybridSGD:
         if task is None:  # the best grid depends on the data's sparsity
             return self
-        divisors = [count for count in range(1, placement.num_workers + 1) if placement.num_workers % count == 0]
-        candidates = (
-            replace(self, replicas=replicas, unroll=unroll)
-            for replicas in ([self.replicas] if self.replicas else divisors)
-            for unroll in ([self.unroll] if self.unroll else _UNROLL_CANDIDATES)
-        )
+        num_workers = placement.num_workers
+        divisors = [count for count in range(1, num_workers + 1) if num_workers % count == 0]
+        replica_counts = [self.replicas] if self.replicas else divisors
+        unroll_counts = [self.unroll] if self.unroll else _UNROLL_CANDIDATES
+        candidates = []
+        for replicas in replica_counts:
+            for unroll in unroll_counts:
+                candidates.append(replace(self, replicas=replicas, unroll=unroll))
         problem = task.unwrap(SparseLinearTask).problem
         return min(candidates, key=lambda candidate: candidate.estimate_step_seconds(problem, placement, batch))
 
@@ -106,19 +108,27 @@ class HybridSGD(SparseLinearStrategy):
         """Return the time for one global batch, if the nonzeros are spread evenly over the workers."""
         replicas, unroll = self.num_replicas_and_unroll_steps(placement.num_workers)
         grid = np.arange(placement.num_workers).reshape(replicas, -1)
+        feature_shards = grid.shape[1]
+        host = host_resources_per_rank(placement, 0)
         samples = math.ceil(min(batch, problem.num_samples) / replicas)
         updates = min(self.period or samples, samples)
         unroll = min(unroll, updates)
+
+        # A round of `unroll` updates needs the dot products of all its rows that are in different mini-batches.
+        num_rounds = updates / unroll
         rows = unroll * samples / updates
         row_pairs = rows * (rows - samples / updates) / 2
-        work = _unrolled_updates_cost(rows, row_pairs, problem.nonzeros_per_sample / grid.shape[1], problem.num_outputs)
-        num_weights = problem.num_outputs * problem.num_columns / grid.shape[1]
-        host = host_resources_per_rank(placement, 0)
-        compute = updates / unroll * (host.seconds(work) or 0)
-        exchange = math.ceil(updates / unroll) * _all_reduce_seconds(
-            placement, grid, rows * problem.num_outputs + row_pairs
+        work = _unrolled_updates_cost(
+            rows, row_pairs, problem.nonzeros_per_sample / feature_shards, problem.num_outputs
         )
-        weighting = host.seconds(compiled_cpu_loop_cost(0, num_weights if replicas > 1 else 0)) or 0
+        compute = num_rounds * (host.seconds(work) or 0)
+        num_products = rows * problem.num_outputs + row_pairs
+        exchange = math.ceil(num_rounds) * _all_reduce_seconds(placement, grid, num_products)
+
+        # After the batch, the replicas are weighted and averaged.
+        num_weights = problem.num_outputs * problem.num_columns / feature_shards
+        num_scaled = num_weights if replicas > 1 else 0
+        weighting = host.seconds(compiled_cpu_loop_cost(0, num_scaled)) or 0
         return compute + exchange + weighting + _all_reduce_seconds(placement, grid.T, num_weights)
 
     def num_replicas_and_unroll_steps(self, num_workers: int) -> tuple[int, int]:
@@ -133,7 +143,8 @@ class HybridSGD(SparseLinearStrategy):
         return self.replicas, self.unroll
 
     def bind(self, ctx: Context, task: Task) -> Worker:
-        return HybridSGDWorker(ctx, task, *self.num_replicas_and_unroll_steps(ctx.num_workers), self.period)
+        replicas, unroll = self.num_replicas_and_unroll_steps(ctx.num_workers)
+        return HybridSGDWorker(ctx, task, replicas, unroll, self.period)
 
 
 def _unrolled_updates_cost(rows: float, row_pairs: float, nonzeros_per_row: float, outputs: int) -> OpCost:
@@ -147,7 +158,8 @@ def _all_reduce_seconds(placement: Placement, groups: NDArray[np.int64], numel: 
     if groups.shape[1] == 1:
         return 0.0
     group = placement.subgroup(groups[0].tolist(), groups.tolist())
-    return native_collective_cost(group, "all_reduce", 8 * math.ceil(numel), 8)[0]
+    seconds, _ = native_collective_cost(group, "all_reduce", 8 * math.ceil(numel), 8)
+    return seconds
 
 
 class HybridSGDWorker(SparseLinearWorker):
@@ -176,11 +188,13 @@ class HybridSGDWorker(SparseLinearWorker):
         if self._feature_shards == 1 and updates == samples:
             loss = self._run_per_sample_sgd(shard, self.weights, rule)
         else:
-            bounds = np.arange(updates + 1) * samples // max(updates, 1)
-            loss = sum(
-                self._run_unrolled_updates(shard, rule, rule.decay**first, bounds[first : first + self._unroll + 1])
-                for first in range(0, updates, self._unroll)
-            )
+            bounds = np.arange(updates + 1) * samples // max(updates, 1)  # the first row of each mini-batch
+            losses = []
+            for first in range(0, updates, self._unroll):
+                round_bounds = bounds[first : first + self._unroll + 1]
+                losses.append(self._run_unrolled_updates(shard, rule, rule.decay**first, round_bounds))
+            loss = sum(losses)
+        # One pass applies both the deferred weight decay and this replica's weight in the average.
         self._scale_weights(total_decay * samples / shard.global_batch_size)
         self._all_reduce_in_place(self.weights, self._across_replicas)
         return loss
@@ -194,19 +208,18 @@ class HybridSGDWorker(SparseLinearWorker):
         products = kernels.compute_scores_and_gram_matrix(shard.csr, weights, bounds, self._scratch)
         rows = int(bounds[-1] - bounds[0])
         nonzeros_per_row = shard.num_nonzeros / len(shard.positions)
-        add_simulated_op_time(
-            _unrolled_updates_cost(rows, len(products) - rows * len(weights), nonzeros_per_row, len(weights))
-        )
+        row_pairs = len(products) - rows * len(weights)
+        add_simulated_op_time(_unrolled_updates_cost(rows, row_pairs, nonzeros_per_row, len(weights)))
+        # Each rank has summed over its own features only.
         self._all_reduce_in_place(products, self._within_replica)
-        return float(
-            kernels.run_sgd_from_gram_matrix(shard.csr, shard.targets, weights, tuple(rule), scale, bounds, products)
-        )
+        loss = kernels.run_sgd_from_gram_matrix(shard.csr, shard.targets, weights, tuple(rule), scale, bounds, products)
+        return float(loss)
 
     def _all_reduce_in_place(self, values: NDArray[np.float64], group: dist.ProcessGroup) -> None:
         if group.size() > 1 and values.size:
             message = torch.from_numpy(values).to(self._ctx.device)
             dist.all_reduce(message, group=group)
-            if not message.is_cpu:
+            if not message.is_cpu:  # on the CPU, the tensor shares its memory with the array
                 values[:] = message.numpy(force=True)
 
     def _gather_weights(self) -> NDArray[np.float64]:

@@ -1,7 +1,7 @@
 """Makes PyTorch Geometric layers compute on a subgraph what they would compute on the whole graph.
 
 The subgraph is a sampled neighborhood, or a partition whose nodes may have replicas on other ranks. Only aggregation
-over edges is replaced. `gnn_subgraph_output_check` tests whether that is enough for a given model.
+over edges is replaced. `subgraph_check` tests whether that is enough for a given model.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, Protocol
 
 import torch
@@ -64,12 +64,15 @@ class NeighborSum:
         return NeighborSum(self._edge_index.flip(0), len(self.counts), self._weights)
 
     def __call__(self, features: Tensor) -> Tensor:
-        if not len(features):
+        if len(features) == 0:
             return features.clone()
         if features.requires_grad:
             sums: Tensor = _NeighborSumFunction.apply(features, self)  # type: ignore[no-untyped-call]
             return sums
-        weights = None if self._sorted_weights is None else self._sorted_weights.to(features.dtype)
+        # With a bag of sources for each target, `embedding_bag` is a fused gather and sum.
+        weights = None
+        if self._sorted_weights is not None:
+            weights = self._sorted_weights.to(features.dtype)
         return functional.embedding_bag(
             self._sources, features.contiguous(), self._offsets, mode="sum", per_sample_weights=weights
         )
@@ -140,11 +143,23 @@ def patch_layers_for_subgraph(
     with ExitStack() as undo:
         for layer in model.modules():
             if isinstance(layer, import_graph_library().nn.MessagePassing):
-                for name, value in _MessagePassingAdapter(layer, subgraph, reducer).layer_attribute_patches().items():
-                    own = vars(layer)
-                    undo.callback(partial(own.update, {name: own[name]}) if name in own else partial(own.pop, name))
-                    own[name] = value
+                patches = _MessagePassingAdapter(layer, subgraph, reducer).layer_attribute_patches()
+                undo.enter_context(_override_attributes(layer, patches))
         yield
+
+
+@contextmanager
+def _override_attributes(layer: nn.Module, overrides: dict[str, Any]) -> Iterator[None]:
+    """Set instance attributes, which also hide methods of the class, and restore the old ones on exit."""
+    attributes = vars(layer)
+    originals = {name: attributes[name] for name in overrides if name in attributes}
+    attributes.update(overrides)
+    try:
+        yield
+    finally:
+        for name in overrides:
+            del attributes[name]
+        attributes.update(originals)
 
 
 @dataclass
@@ -162,8 +177,11 @@ class _MessagePassingAdapter:
             if self.reducer is None:
                 return {}
             raise StrategyError(f"{type(layer).__name__} aggregates with {layer.aggr}; only sum and mean can be split")
-        overrides: dict[str, Any] = {"aggregate": self._aggregate_messages} if self.reducer else {}
+        overrides: dict[str, Any] = {}
+        if self.reducer:
+            overrides.update(aggregate=self._aggregate_messages)
         if type(layer) is layers.GCNConv and layer.normalize:
+            # The layer itself would normalize by the degrees within the subgraph.
             overrides.update(normalize=False, propagate=self._propagate_with_full_degrees)
         elif type(layer) in (layers.SAGEConv, layers.GINConv):
             overrides.update(propagate=self._propagate_features)
@@ -178,36 +196,46 @@ class _MessagePassingAdapter:
         """
         counts = counts.to(sums.dtype).unsqueeze(1)
         if self.reducer:  # counts travel with the sums, so that a mean is right even if some replicas are missing
-            sums, counts = self.reducer.sum(torch.cat([sums, counts], 1)).split([sums.shape[1], 1], 1)
+            totals = self.reducer.sum(torch.cat([sums, counts], 1))
+            sums, counts = totals.split([sums.shape[1], 1], 1)
         return sums, counts.detach().clamp(min=1)
 
     def _propagate_with_full_degrees(self, edge_index: Tensor, x: Tensor, edge_weight: Tensor | None) -> Tensor:
         """Aggregate as `GCNConv` does, rescaling to make up for neighbors that are missing from the subgraph."""
         graph = self.subgraph
         is_weighted = edge_weight is not None
-        if edge_index is not graph.edge_index or (
-            is_weighted and edge_weight is not graph.edge_inputs.get("edge_weight")
-        ):
+        has_other_weights = is_weighted and edge_weight is not graph.edge_inputs.get("edge_weight")
+        if edge_index is not graph.edge_index or has_other_weights:
             raise StrategyError(
                 "a GCNConv must get the graph's own edge_index and edge_weight, whose degrees are known in advance"
             )
+
+        # GCN computes D^-1/2 (A + I) D^-1/2 x. Self-loops are added after the sum over partitions, to count only once.
         scale, loop_weights = self._gcn_scale_and_loop_weights(is_weighted, x.dtype)
         scaled = x * scale
-        neighbor_sum = graph.weighted_sum_without_self_loops if is_weighted else graph.neighbor_sum_without_self_loops
+        if is_weighted:
+            neighbor_sum = graph.weighted_sum_without_self_loops
+        else:
+            neighbor_sum = graph.neighbor_sum_without_self_loops
         loop_terms = scaled if loop_weights is None else scaled * loop_weights
         if self.reducer and self.reducer.includes_all_replicas:
             return (loop_terms + self.reducer.sum(neighbor_sum(scaled))).mul_(scale)
+
+        # Some neighbors are missing, so the sum over those present is scaled up to the node's full degree.
         sums, counts = self._reduce_sums_and_counts(neighbor_sum(scaled), neighbor_sum.counts)
-        return torch.addcmul(loop_terms, sums, graph.full_degrees[:, :1].to(x.dtype) / counts).mul_(scale)
+        correction = graph.full_degrees[:, :1].to(x.dtype) / counts
+        return torch.addcmul(loop_terms, sums, correction).mul_(scale)
 
     def _gcn_scale_and_loop_weights(self, is_weighted: bool, dtype: torch.dtype) -> tuple[Tensor, Tensor | None]:
         """Return two columns: each node's `degree ** -0.5`, and the weight of its self-loop (None if all are 1)."""
+        # The columns are the edge count and, in a weighted graph, the weighted degree and the self-loop's weight.
         columns = self.subgraph.full_degrees.to(dtype).split(1, dim=1)
         degrees = columns[1] if is_weighted else columns[0]
         if not self.layer.add_self_loops:  # wrong if the graph has self-loops, which the verification detects
             loop_weights = torch.zeros_like(degrees)
         elif is_weighted:
-            loop_weights = columns[2].nan_to_num(2.0 if self.layer.improved else 1.0)
+            default_loop_weight = 2.0 if self.layer.improved else 1.0
+            loop_weights = columns[2].nan_to_num(default_loop_weight)  # NaN: the node has no self-loop
         else:
             return (degrees + 1).rsqrt(), None
         scale = (degrees + loop_weights).rsqrt()
@@ -222,16 +250,17 @@ class _MessagePassingAdapter:
 
     def _aggregate_messages(self, inputs: Tensor, index: Tensor, dim_size: int, ptr: Tensor | None = None) -> Tensor:
         sums = inputs.new_zeros(dim_size, *inputs.shape[1:]).index_add_(0, index, inputs)
-        return self._aggregate_across_partitions(sums.flatten(1), torch.bincount(index, minlength=dim_size)).reshape(
-            sums.shape
-        )
+        counts = torch.bincount(index, minlength=dim_size)
+        return self._aggregate_across_partitions(sums.flatten(1), counts).reshape(sums.shape)
 
     def _aggregate_across_partitions(self, sums: Tensor, counts: Tensor) -> Tensor:
         """Turn the sums over local edges into the layer's sum or mean over the edges of all graph partitions."""
-        if self.layer.aggr != "mean":
-            return self.reducer.sum(sums) if self.reducer else sums
-        sums, counts = self._reduce_sums_and_counts(sums, counts)
-        return sums / counts
+        if self.layer.aggr == "mean":
+            sums, counts = self._reduce_sums_and_counts(sums, counts)
+            return sums / counts
+        if self.reducer:
+            return self.reducer.sum(sums)
+        return sums
 
     def _compute_attention_weights(self, edge_index: Tensor, **inputs: Any) -> Tensor:
         """Return GAT's `(edges, heads)` weights, with the softmax taken over the edges of all graph partitions."""
@@ -241,13 +270,19 @@ class _MessagePassingAdapter:
         if inputs.get("edge_attr") is not None and layer.lin_edge is not None:
             raise StrategyError("attention over edge features cannot be partitioned")
         source, target = edge_index
-        source_terms, target_terms = inputs["alpha"] if "alpha" in inputs else inputs["x"]
+        if "alpha" in inputs:  # GAT
+            source_terms, target_terms = inputs["alpha"]
+        else:  # GATv2
+            source_terms, target_terms = inputs["x"]
         scores = source_terms.index_select(0, source) + target_terms.index_select(0, target)
         scores = functional.leaky_relu(scores, layer.negative_slope)
         if "x" in inputs:  # GATv2 applies its attention vector after the nonlinearity
             scores = (scores * layer.att).sum(-1)
         if layer.add_self_loops:  # the layer added a loop to every replica, but only one may count
-            scores = scores.masked_fill(((source == target) & ~is_root[target]).unsqueeze(1), -torch.inf)
+            is_extra_loop = (source == target) & ~is_root[target]
+            scores = scores.masked_fill(is_extra_loop.unsqueeze(1), -torch.inf)
+
+        # A softmax over each node's edges, whose maximum and denominator both span the partitions.
         maxima = scores.new_full((len(is_root), layer.heads), -torch.inf)
         maxima.scatter_reduce_(0, target.unsqueeze(1).expand_as(scores), scores.detach(), "amax")
         weights = (scores - self.reducer.max(maxima)[target]).exp()

@@ -40,17 +40,20 @@ def find_subgraph_output_mismatch(
         model = build_dry_run_model(task, training)
         with DropoutDisabled():
             expected = _compute_reference_outputs(task, reference, graph)
-            is_random = training and not torch.equal(
-                expected, reference(graph.features, graph.edge_index, **graph.edge_inputs)
-            )
+            is_random = False
+            if training:
+                repeated = reference(graph.features, graph.edge_index, **graph.edge_inputs)
+                is_random = not torch.equal(expected, repeated)
             try:
                 nodes, actual = forward(model, graph)
             except StrategyError as error:
                 return str(error)
             except (RuntimeError, IndexError, TypeError, ValueError) as error:
                 return f"it fails on a subgraph ({error})"
-    is_close = (actual - expected[nodes]).abs().max() <= _RELATIVE_TOLERANCE * expected.abs().max()
-    return None if is_random or is_close else likely_cause
+    max_error = (actual - expected[nodes]).abs().max()
+    if is_random or max_error <= _RELATIVE_TOLERANCE * expected.abs().max():
+        return None
+    return likely_cause
 
 
 def _compute_reference_outputs(task: Task, model: nn.Module, graph: NodeGraph) -> Tensor:

@@ -72,15 +72,21 @@ class SymSGD(SparseLinearStrategy):
 
     def num_tracked_jacobians(self, problem: SparseLinearProblem) -> int:
         """Return how many Jacobians a worker tracks: one per output, or none if they are the identity."""
-        return 0 if self.combiner == "identity" or problem.loss == "hinge" else problem.num_outputs
+        if self.combiner == "identity" or problem.loss == "hinge":
+            return 0
+        return problem.num_outputs
 
     def estimate_max_stable_sync_period(self, problem: SparseLinearProblem, lr: float, num_workers: int) -> int:
         """Return the samples per worker at which the error of merging parallel SGD runs about equals the update."""
         has_full_jacobian = self.combiner == "full" or problem.num_columns <= self.projection_dim
-        if num_workers == 1 or (problem.loss == "squared" and self.combiner != "identity" and has_full_jacobian):
+        is_exact = problem.loss == "squared" and self.combiner != "identity" and has_full_jacobian
+        if num_workers == 1 or is_exact:
             return problem.num_samples
-        class_frequency = 1 / max(problem.num_outputs, 2)
-        step_size = lr * (class_frequency * (1 - class_frequency) if problem.loss == "logistic" else 1)
+
+        step_size = lr
+        if problem.loss == "logistic":  # its curvature is p (1 - p), where p is the predicted probability
+            class_frequency = 1 / max(problem.num_outputs, 2)
+            step_size *= class_frequency * (1 - class_frequency)
         periods = np.arange(1.0, problem.num_samples + 1)
         # J - I is about -step_size * sum(outer(x, x)) over the samples. Its norm follows from their dot products.
         shared_part = periods**2 * problem.pair_overlap
@@ -88,7 +94,9 @@ class SymSGD(SparseLinearStrategy):
             squared_error = (num_workers - 1) * (shared_part + periods * problem.self_overlap) / self.projection_dim
         else:  # the omitted corrections add up, in the directions that the workers share
             squared_error = (num_workers - 1) ** 2 * shared_part
-        return max(1, int(np.count_nonzero(step_size**2 * squared_error <= 1)))
+        # The error grows with the period, so the number of stable periods is also the longest.
+        is_stable = step_size**2 * squared_error <= 1
+        return max(1, int(np.count_nonzero(is_stable)))
 
     def check_task(self, task: Task, num_workers: int) -> None:
         problem = task.unwrap(SparseLinearTask).problem
@@ -106,7 +114,8 @@ class SymSGD(SparseLinearStrategy):
 
 def sample_sparse_projection(rng: np.random.Generator, rows: int, columns: int) -> NDArray[np.float64]:
     """Return a random matrix `A` for which `A @ A.T` is the identity on average (Achlioptas 2003)."""
-    return rng.choice(math.sqrt(3 / columns) * np.array([-1.0, 0, 0, 0, 0, 1]), (rows, columns))
+    values = math.sqrt(3 / columns) * np.array([-1.0, 0, 0, 0, 0, 1])
+    return rng.choice(values, (rows, columns))
 
 
 def estimate_jacobian_product(projected: NDArray[Any], projection: NDArray[Any], vectors: NDArray[Any]) -> NDArray[Any]:
@@ -117,8 +126,10 @@ def estimate_jacobian_product(projected: NDArray[Any], projection: NDArray[Any],
         projection: Shape `(features, k)`.
         vectors: Shape `(outputs, features)`, like the result.
     """
+    # J v = v + (J - I) v, and only the small second term is estimated, as (J A - A) A^T v.
     coefficients = vectors @ projection
-    return np.asarray(vectors + (projected @ coefficients[..., None])[..., 0] - coefficients @ projection.T)
+    through_jacobian = (projected @ coefficients[..., None])[..., 0]
+    return np.asarray(vectors + through_jacobian - coefficients @ projection.T)
 
 
 def _drop_empty_columns(shard: SparseBatchShard) -> SparseBatchShard:
@@ -136,28 +147,36 @@ class SymSGDWorker(SparseLinearWorker):
     def __init__(self, ctx: Context, task: Task, options: SymSGD) -> None:
         super().__init__(ctx, task)
         self._options = options
-        self._num_jacobians = options.num_tracked_jacobians(self._problem) if ctx.rank > 0 else 0
-        base_lr = self._optimizer.optimizer.defaults["lr"] * task.lr_scale
-        self._period = options.period or options.estimate_max_stable_sync_period(
-            self._problem, base_lr, ctx.num_workers
-        )
+        self._num_jacobians = 0
+        if ctx.rank > 0:  # no worker comes before rank 0, so its result needs no correction
+            self._num_jacobians = options.num_tracked_jacobians(self._problem)
+        if options.period:
+            self._period = options.period
+        else:
+            base_lr = self._optimizer.optimizer.defaults["lr"] * task.lr_scale
+            self._period = options.estimate_max_stable_sync_period(self._problem, base_lr, ctx.num_workers)
         self._projection_rows = np.empty((0, 0))
 
     def _local_sample_ranges(self, global_batch_size: int) -> list[range]:
         num_workers = self._ctx.num_workers
-        count = num_workers * math.ceil(global_batch_size / (num_workers * self._period))
-        return [shard_range(global_batch_size, count, index) for index in range(self._ctx.rank, count, num_workers)]
+        num_rounds = math.ceil(global_batch_size / (num_workers * self._period))
+        # The workers take consecutive parts in turn, so that combining in rank order follows the batch's order.
+        num_parts = num_workers * num_rounds
+        own_parts = range(self._ctx.rank, num_parts, num_workers)
+        return [shard_range(global_batch_size, num_parts, part) for part in own_parts]
 
     def prepare_data(self, batches: Batches) -> None:
         super().prepare_data(batches)
         if self._ctx.num_workers == 1:
             return
+        most_nonzeros = 0
         for shards in self.shards:
-            shards[:] = map(_drop_empty_columns, shards)
+            for index, shard in enumerate(shards):
+                shards[index] = _drop_empty_columns(shard)
+                most_nonzeros = max(most_nonzeros, shard.num_nonzeros)
         self.notes = (f"results were combined every {len(self.shards[0][0].positions)} samples per worker",)
         if self._num_jacobians:
             # Drawing a projection takes longer than SGD itself, so each step uses a random window of these rows.
-            most_nonzeros = max(shard.num_nonzeros for shards in self.shards for shard in shards)
             num_rows = min(most_nonzeros, self._problem.num_columns) + _NUM_PROJECTION_OFFSETS
             rng = np.random.default_rng([self._ctx.seed, self._ctx.rank])
             self._projection_rows = sample_sparse_projection(rng, num_rows, self._options.projection_dim)
@@ -166,33 +185,37 @@ class SymSGDWorker(SparseLinearWorker):
         total_decay = rule.cumulative_weight_decay(shards[0].global_batch_size)
         loss = 0.0
         for shard in shards:
+            # Weight decay is deferred to the end of the batch, so a shard starts with that of the samples before it.
+            scale = rule.cumulative_weight_decay(shard.positions.start)
             if shard.columns is None:  # a single worker has nothing to combine
-                loss += self._run_per_sample_sgd(
-                    shard, self.weights, rule, rule.cumulative_weight_decay(shard.positions.start)
-                )
+                loss += self._run_per_sample_sgd(shard, self.weights, rule, scale)
             else:
                 with np.errstate(over="ignore", invalid="ignore"):  # the trainer reports divergence
-                    loss += self._run_local_sgd_and_merge(shard, shard.columns, rule)
+                    loss += self._run_local_sgd_and_merge(shard, shard.columns, rule, scale)
         self._scale_weights(total_decay)
         return loss
 
     def _run_local_sgd_and_merge(
-        self, shard: SparseBatchShard, features: NDArray[np.int64], rule: SgdHyperparameters
+        self, shard: SparseBatchShard, features: NDArray[np.int64], rule: SgdHyperparameters, scale: float
     ) -> float:
         initial = self.weights.take(features, axis=1)
         local = initial.copy()
         projection = self._choose_random_projection(len(features))
         jacobians = np.repeat(projection[None], self._num_jacobians, axis=0)
         add_simulated_op_time(compiled_cpu_loop_cost(local.size, jacobians.size))
-        loss = self._run_per_sample_sgd(
-            shard, local, rule, rule.cumulative_weight_decay(shard.positions.start), jacobians
-        )
+        loss = self._run_per_sample_sgd(shard, local, rule, scale, jacobians)
+
         changed = features
         if self._ctx.rank > 0:
+            # Wait for the combined result of all earlier ranks, and correct for not having started from it.
             received = self._receive_weights(dist.recv, self._ctx.rank - 1)
             shift = self.weights.take(features, axis=1) - initial
-            local += estimate_jacobian_product(jacobians, projection, shift) if self._num_jacobians else shift
-            changed = np.concatenate([received, features[np.isin(features, received, invert=True, kind="table")]])
+            if self._num_jacobians:
+                local += estimate_jacobian_product(jacobians, projection, shift)
+            else:
+                local += shift
+            is_new = np.isin(features, received, invert=True, kind="table")
+            changed = np.concatenate([received, features[is_new]])
             add_simulated_op_time(compiled_cpu_loop_cost(local.size + len(changed), 3 * jacobians.size))
         self._set_weights(features, local)
         self._send_weights_to_next_rank(changed)
@@ -216,9 +239,10 @@ class SymSGDWorker(SparseLinearWorker):
         """Send the weights of `features` to the next rank, and take the final weights from the last rank."""
         ctx = self._ctx
         last_rank = self._ctx.num_workers - 1
+        # The first row holds the features' indices, which float64 represents exactly.
         payload = np.vstack([features, self.weights.take(features, axis=1)])
         add_simulated_op_time(compiled_cpu_loop_cost(payload.size))
-        for array in (np.array([len(features)]), payload):
+        for array in (np.array([len(features)]), payload):  # the size first, which the receiver cannot know
             message = torch.from_numpy(array).to(ctx.device)
             if ctx.rank == last_rank:
                 dist.broadcast(message, group=ctx.workers, group_src=last_rank)

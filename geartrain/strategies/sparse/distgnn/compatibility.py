@@ -23,9 +23,10 @@ _LIKELY_CAUSE = (
 def check_model_can_be_partitioned(task: Task) -> None:
     """Raise `StrategyError` unless the task's model gives the same outputs on a partitioned graph."""
     for training in (False, True):
-        if reason := find_subgraph_output_mismatch(
+        reason = find_subgraph_output_mismatch(
             task, _forward_partitioned, training=training, likely_cause=_LIKELY_CAUSE
-        ):
+        )
+        if reason:
             raise StrategyError(f"distgnn cannot train this model: {reason}.\n  try neighbor_sampling, or use single")
 
 
@@ -58,12 +59,17 @@ def _forward_partitioned(model: nn.Module, graph: NodeGraph) -> tuple[Tensor, Te
     num_nodes = graph.num_nodes
     nodes = torch.arange(num_nodes)
     unrelated = select_rows(graph.features, torch.zeros_like(nodes))
-    features = torch.cat(
-        [graph.features, graph.features, unrelated * 10 if unrelated.is_floating_point() else unrelated]
-    )
-    edges = graph.edge_index + num_nodes * (torch.arange(graph.edge_index.shape[1]) % 2)
+    if unrelated.is_floating_point():
+        unrelated = unrelated * 10  # large enough to change any statistic over the nodes
+    features = torch.cat([graph.features, graph.features, unrelated])
     node_ids = torch.cat([nodes, nodes, nodes + num_nodes])
+
+    # The edges alternate between the partitions, and the second holds the roots.
+    edge_parts = torch.arange(graph.edge_index.shape[1]) % 2
+    edges = graph.edge_index + num_nodes * edge_parts
+    is_root = torch.arange(3 * num_nodes) >= num_nodes
     degrees = compute_gcn_degrees(replace(graph, features=features))[node_ids]
-    subgraph = LocalGraph(edges, graph.edge_inputs, degrees, is_root=torch.arange(3 * num_nodes) >= num_nodes)
+    subgraph = LocalGraph(edges, graph.edge_inputs, degrees, is_root)
     with patch_layers_for_subgraph(model, subgraph, _InProcessReplicaReducer(node_ids)):
-        return node_ids[: 2 * num_nodes], model(features, edges, **graph.edge_inputs)[: 2 * num_nodes]
+        outputs = model(features, edges, **graph.edge_inputs)
+    return node_ids[: 2 * num_nodes], outputs[: 2 * num_nodes]

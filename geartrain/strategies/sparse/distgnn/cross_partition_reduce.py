@@ -42,7 +42,8 @@ class _BoundaryNodeExchange:
         self.roots, self._roots_per_peer = self._select_node_subset(partition.root_links, index, num_bins)
 
     def _select_node_subset(self, links: Tensor, index: int, num_bins: int) -> tuple[Tensor, list[int]]:
-        nodes, peers, _ = links[links[:, 2] % num_bins == index].T
+        is_in_bin = links[:, 2] % num_bins == index
+        nodes, peers, _ = links[is_in_bin].T
         return nodes.contiguous(), torch.bincount(peers, minlength=self._group.size()).tolist()
 
     def send_to_owners(self, values: Tensor) -> _PendingAllToAll:
@@ -53,8 +54,10 @@ class _BoundaryNodeExchange:
 
     def sum_between_two_ranks(self, values: Tensor) -> Tensor:
         """Sum the features of shared graph nodes over exactly two ranks, with one exchange instead of two."""
-        counts = [sum(pair) for pair in zip(self._leaves_per_peer, self._roots_per_peer, strict=True)]
-        incoming = self._start_all_to_all(values.index_select(0, torch.cat([self.leaves, self.roots])), counts, counts)
+        counts = [leaves + roots for leaves, roots in zip(self._leaves_per_peer, self._roots_per_peer, strict=True)]
+        # The peer also sends its leaves first. They are this rank's roots, so the rows arrive in the other order.
+        outgoing = values.index_select(0, torch.cat([self.leaves, self.roots]))
+        incoming = self._start_all_to_all(outgoing, counts, counts)
         totals = values.clone()  # overlaps the transfer
         return totals.index_add_(0, torch.cat([self.roots, self.leaves]), incoming.wait())
 
@@ -93,10 +96,16 @@ class BlockingCrossPartitionReducer:
     def __init__(self, partition: GraphPartition, group: dist.ProcessGroup, exchange_gradients: bool = True) -> None:
         self._routes = _BoundaryNodeExchange(partition, group)
         self._num_ranks = group.size()
-        self._reduce_grad = self._sum_over_replicas if exchange_gradients else partition.num_replicas.unsqueeze(1).mul
+        self._num_replicas = partition.num_replicas.unsqueeze(1)
+        self._exchange_gradients = exchange_gradients
 
     def sum(self, values: Tensor) -> Tensor:
         return _substitute_totals(values, self._sum_over_replicas(values.detach()), self._reduce_grad)
+
+    def _reduce_grad(self, grad: Tensor) -> Tensor:
+        if self._exchange_gradients:
+            return self._sum_over_replicas(grad)
+        return self._num_replicas * grad
 
     def max(self, values: Tensor) -> Tensor:
         received = self._routes.send_to_owners(values).wait()
@@ -110,7 +119,8 @@ class BlockingCrossPartitionReducer:
         return self._copy_from_owners_to_replicas(values.index_add(0, self._routes.roots, received))
 
     def _copy_from_owners_to_replicas(self, values: Tensor) -> Tensor:
-        return values.index_copy_(0, self._routes.leaves, self._routes.send_to_replicas(values).wait())
+        totals = self._routes.send_to_replicas(values).wait()
+        return values.index_copy_(0, self._routes.leaves, totals)
 
 
 class DelayedCrossPartitionReducer:
@@ -131,7 +141,9 @@ class DelayedCrossPartitionReducer:
     def sum(self, values: Tensor) -> Tensor:
         routes = self._bins[self._step % len(self._bins)]
         totals = values.detach().clone()
+        # A node that gets a total assumes that all its replicas have the same gradient as itself.
         grad_scale = torch.ones_like(self._num_replicas)
+        # Each direction takes `delay` steps, so roots get their first sums after one cycle, and leaves after two.
         from_leaves = self._swap_pending_all_to_all("to_roots", routes.send_to_owners(totals))
         if from_leaves is not None:
             totals.index_add_(0, routes.roots, from_leaves)
@@ -155,7 +167,7 @@ class DelayedCrossPartitionReducer:
 
     def end_step(self) -> None:
         """Advance to the next subset of shared graph nodes to synchronize."""
-        self._step = self._step + 1
+        self._step += 1
         self._layer = 0
 
     def wait_for_transfers(self) -> dict[str, Tensor]:
@@ -166,5 +178,6 @@ class DelayedCrossPartitionReducer:
         return {"step": self._step, "received": self.wait_for_transfers()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._step, device = state["step"], self._num_replicas.device
+        self._step = state["step"]
+        device = self._num_replicas.device
         self._in_flight = {key: _PendingAllToAll(rows.to(device)) for key, rows in state["received"].items()}

@@ -61,11 +61,17 @@ def assign_edges_libra(edges: NDArray[np.int64], num_nodes: int, num_parts: int)
     order = np.random.default_rng(0).permutation(edges.shape[1])
     for start in range(0, len(order), _EDGES_PER_CHUNK):
         chunk = order[start : start + _EDGES_PER_CHUNK]
-        for edge, source, target in zip(chunk.tolist(), *edges[:, chunk].tolist(), strict=True):
-            low_degree, high_degree = (source, target) if degrees[source] < degrees[target] else (target, source)
-            preferred = parts_by_node[low_degree]
-            other = parts_by_node[high_degree]
-            part = min(preferred & other or preferred or other or range(num_parts), key=loads.__getitem__)
+        sources, targets = edges[:, chunk].tolist()
+        for edge, source, target in zip(chunk.tolist(), sources, targets, strict=True):
+            # `preferred` holds the partitions of the node of lower degree, which should not get another replica.
+            if degrees[source] < degrees[target]:
+                preferred = parts_by_node[source]
+                other = parts_by_node[target]
+            else:
+                preferred = parts_by_node[target]
+                other = parts_by_node[source]
+            candidates = (preferred & other) or preferred or other or range(num_parts)  # the first that is not empty
+            part = min(candidates, key=loads.__getitem__)
             preferred.add(part)
             other.add(part)
             loads[part] += 1
@@ -84,7 +90,9 @@ def assign_edges_metis(edges: NDArray[np.int64], num_nodes: int, num_parts: int)
     without_loops = torch.from_numpy(edges[:, source != target])
     rows, columns = import_graph_library().utils.to_undirected(without_loops).numpy()
     adjacency = pymetis.CSRAdjacency(np.searchsorted(rows, np.arange(num_nodes + 1)), columns.copy())
-    _, node_parts = pymetis.part_graph(num_parts, adjacency, vweights=np.bincount(owners, minlength=num_nodes) + 1)
+    # A node weighs as much as the edges that follow it, so that METIS balances edges.
+    node_weights = np.bincount(owners, minlength=num_nodes) + 1
+    _, node_parts = pymetis.part_graph(num_parts, adjacency, vweights=node_weights)
     return np.asarray(np.take(node_parts, owners), dtype=np.int64)
 
 
@@ -94,16 +102,22 @@ def partition_graph(graph: NodeGraph, num_parts: int, partitioner: Partitioner =
     if num_parts > 1 and len(edge_parts):
         assign_edges = assign_edges_libra if partitioner == "libra" else assign_edges_metis
         edge_parts = torch.from_numpy(assign_edges(graph.edge_index.numpy(), graph.num_nodes, num_parts))
+
+    # `nodes`, `parts` and `root_parts` have one entry per replica. Each node's root is a random one of its replicas.
     nodes, parts = _list_node_replicas(graph, edge_parts, num_parts)
     num_replicas = torch.bincount(nodes)
+    first_replica = num_replicas.cumsum(0) - num_replicas
     root_choice = torch.from_numpy(np.random.default_rng(0).integers(num_replicas.numpy()))
-    root_parts = parts[num_replicas.cumsum(0) - num_replicas + root_choice][nodes]
+    root_part_by_node = parts[first_replica + root_choice]
+    root_parts = root_part_by_node[nodes]
     replicated_index = (num_replicas > 1).cumsum(0) - 1
     full_degrees = compute_gcn_degrees(graph)
 
     def list_links(node_ids: Tensor, selected: Tensor, peers: Tensor) -> Tensor:
         linked = nodes[selected]
-        links = torch.stack([torch.searchsorted(node_ids, linked), peers[selected], replicated_index[linked]], 1)
+        local_nodes = torch.searchsorted(node_ids, linked)
+        links = torch.stack([local_nodes, peers[selected], replicated_index[linked]], 1)
+        # Both ends of a link then list it at the same position of their all-to-all, so node numbers are never sent.
         return links[links[:, 1].argsort(stable=True)]
 
     for part in range(num_parts):

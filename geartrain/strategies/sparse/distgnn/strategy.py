@@ -70,7 +70,7 @@ class DistGNN(Strategy):
 
     @property
     def effect(self) -> TrainingEffect:
-        return "subgraph" if self.exchange != "exact" else "exact"
+        return "exact" if self.exchange == "exact" else "subgraph"
 
     @property
     def has_layout_independent_state(self) -> bool:
@@ -84,8 +84,10 @@ class DistGNN(Strategy):
         if self.partitioner == "metis":
             import_graph_library("pymetis")
         check_model_can_be_partitioned(task)
-        if self.exchange == "delayed" and any(map(is_attention_layer, task.build_model(0).modules())):
-            raise StrategyError("attention needs the current softmax over all edges of a node; use exchange=exact")
+        if self.exchange == "delayed":
+            modules = task.build_model(0).modules()
+            if any(is_attention_layer(module) for module in modules):
+                raise StrategyError("attention needs the current softmax over all edges of a node; use exchange=exact")
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         return ("each step uses all training nodes, whatever the batch size",)
@@ -101,4 +103,6 @@ class DistGNN(Strategy):
         return {key: value for key, value in states[0].items() if key != "delayed"}
 
     def equivalences(self) -> tuple[Equivalence, ...]:
-        return () if self.exchange == "exact" else (Equivalence(self, "equals", DistGNN(), num_workers=1),)
+        if self.exchange == "exact":
+            return ()
+        return (Equivalence(self, "equals", DistGNN(), num_workers=1),)

@@ -47,7 +47,8 @@ class GraphPartitionWorker(TaskWorker):
             )
             self._create_reducers(exchange, delay)
             self._train_batch = self._build_train_batch()
-            self.notes = (self._describe_partitions(partitioner),) if ctx.num_workers > 1 else ()
+            if ctx.num_workers > 1:
+                self.notes = (self._describe_partitions(partitioner),)
 
     def _create_reducers(self, exchange: AggregateExchange, delay: int) -> None:
         self._train_reducer: CrossPartitionReducer | None = None
@@ -62,7 +63,8 @@ class GraphPartitionWorker(TaskWorker):
         if exchange == "delayed":
             group = ctx.group(range(ctx.num_workers))  # so that the gradient all-reduce does not queue behind it
             assert group is not None
-            self._train_reducer = self._delayed = DelayedCrossPartitionReducer(self.partition, group, delay)
+            self._delayed = DelayedCrossPartitionReducer(self.partition, group, delay)
+            self._train_reducer = self._delayed
         elif exchange != "none":
             self._train_reducer = self._eval_reducer
 
@@ -72,17 +74,19 @@ class GraphPartitionWorker(TaskWorker):
         data = NodeBatch.from_mask(partition, partition.train_mask)
         shares = partition.num_replicas[data.nodes].double().reciprocal()
         self._loss_items = shares.sum().item()
-        num_roots = int(partition.is_root[data.nodes].sum())
+        num_roots = int(partition.is_root[data.nodes].sum())  # counts each node on exactly one rank
         (num_train_nodes,) = self._sum_over_workers(num_roots)
-        return Batch(replace(data, loss_weights=shares / shares.sum()), num_roots, self._loss_items / num_train_nodes)
+        data = replace(data, loss_weights=shares / shares.sum())
+        return Batch(data, num_roots, self._loss_items / num_train_nodes)
 
     def _describe_partitions(self, partitioner: str) -> str:
         partition = self.partition
         ctx = self._ctx
-        edge_counts = [partition.edge_index.shape[1] * (rank == ctx.rank) for rank in range(ctx.num_workers)]
-        replicas, nodes, *edges = self._sum_over_workers(
-            partition.num_nodes, int(partition.is_root.sum()), *edge_counts
-        )
+        # Each rank fills in its own entry, so the sum gathers them.
+        edge_counts = [0] * ctx.num_workers
+        edge_counts[ctx.rank] = partition.edge_index.shape[1]
+        num_roots = int(partition.is_root.sum())
+        replicas, nodes, *edges = self._sum_over_workers(partition.num_nodes, num_roots, *edge_counts)
         edge_range = f"{min(edges):,.0f} to {max(edges):,.0f}"
         return f"{partitioner}: {replicas / nodes:.2f} replicas per node, {edge_range} edges per worker"
 
@@ -106,10 +110,15 @@ class GraphPartitionWorker(TaskWorker):
             batch = NodeBatch.from_mask(self.partition, self.partition.eval_mask & self.partition.is_root)
             sums = self._task.unwrap(GraphTask).sum_metrics(self.model, batch)
             count, *totals = self._sum_over_workers(len(batch.nodes), *sums.values())
-        self.distributed_metrics = {name: total / count for name, total in zip(sums, totals, strict=True) if count}
+        self.distributed_metrics = {}
+        if count > 0:
+            self.distributed_metrics = {name: total / count for name, total in zip(sums, totals, strict=True)}
 
     def state_dict(self) -> dict[str, Any]:
-        return super().state_dict() | ({"delayed": self._delayed.state_dict()} if self._delayed else {})
+        state = super().state_dict()
+        if self._delayed:
+            state["delayed"] = self._delayed.state_dict()
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
@@ -145,5 +154,6 @@ def _receive_partition(ctx: Context) -> GraphPartition:
     dist.recv(size, group=ctx.workers, group_src=0)
     payload = torch.empty(int(size), dtype=torch.uint8, device=ctx.device)
     dist.recv(payload, group=ctx.workers, group_src=0)
+    buffer = io.BytesIO(payload.cpu().numpy().data)
     with torch.sparse.check_sparse_tensor_invariants():
-        return GraphPartition(**torch.load(io.BytesIO(payload.cpu().numpy().data), weights_only=True))
+        return GraphPartition(**torch.load(buffer, weights_only=True))

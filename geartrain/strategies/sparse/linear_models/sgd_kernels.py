@@ -24,7 +24,8 @@ _Array = NDArray[Any]
 _Csr = tuple[_Array, _Array, _Array]
 _Rule = tuple[int, float, float]
 
-_SQUARED, _HINGE = map(list(LINEAR_LOSSES).index, ("squared", "hinge"))
+_SQUARED = list(LINEAR_LOSSES).index("squared")
+_HINGE = list(LINEAR_LOSSES).index("hinge")
 _CSR_TYPE = "Tuple((u8[::1], u4[::1], f8[::1]))"
 _SGD_ARGUMENT_TYPES = f"{_CSR_TYPE}, f8[:, ::1], f8[:, ::1], Tuple((i8, f8, f8)), f8"
 
@@ -40,9 +41,15 @@ def _loss_and_derivatives(loss: int, score: float, target: float) -> tuple[float
         return (score - target) ** 2 / 2, score - target, 1.0
     margin = score * target
     if loss == _HINGE:
-        return (0.0, 0.0, 0.0) if margin > 1 else (1 - margin, -target, 0.0)
+        if margin > 1:
+            return 0.0, 0.0, 0.0
+        return 1 - margin, -target, 0.0
+    # Logistic loss. The exponent is never positive, so nothing overflows.
     odds = math.exp(-abs(margin))
-    error = (odds if margin > 0 else 1.0) / (1 + odds)
+    if margin > 0:
+        error = odds / (1 + odds)
+    else:
+        error = 1.0 / (1 + odds)
     return math.log(1 + odds) + max(-margin, 0.0), -target * error, error * (1 - error)
 
 
@@ -124,6 +131,7 @@ def compute_scores_and_gram_matrix(csr: _Csr, weights: _Array, bounds: _Array, z
                 products[position] = _dot_with_row(csr, row, weights[output])
                 position += 1
             if step > 0:
+                # Spread the row into a dense vector, so that each dot product costs only the other row's nonzeros.
                 _add_scaled_row(csr, row, 1.0, zeros)
                 for earlier_row in range(bounds[0], bounds[step]):
                     products[position] = _dot_with_row(csr, earlier_row, zeros)
@@ -147,6 +155,8 @@ def run_sgd_from_gram_matrix(
             start = bounds[step]
             stop = bounds[step + 1]
             for row in range(start, stop):
+                # The score is for the weights before these steps. An earlier update added a multiple of its row to
+                # them, which changes the score by that multiple of the two rows' dot product.
                 score = products[position + output]
                 position += len(weights)
                 for earlier in range(start - bounds[0]):

@@ -22,4 +22,5 @@ class SparseLinearStrategy(Strategy):
 
     def samples_per_step(self, task: Task, batch: int) -> int:
         num_samples = task.unwrap(SparseLinearTask).problem.num_samples
-        return round(num_samples / math.ceil(num_samples / batch))
+        batches_per_epoch = math.ceil(num_samples / batch)
+        return round(num_samples / batches_per_epoch)

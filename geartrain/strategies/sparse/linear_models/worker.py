@@ -38,7 +38,11 @@ def count_sgd_multiply_adds(samples: float, nonzeros: float, outputs: int) -> fl
 
 
 class SgdHyperparameters(NamedTuple):
-    """SGD settings of a linear model: the loss function's index, the learning rate and the weight decay factor."""
+    """SGD settings of a linear model: the loss function's index, the learning rate and the weight decay factor.
+
+    An update multiplies the weights by `decay = 1 - lr * weight_decay`. To keep updates sparse, the kernels track that
+    product as one scale, and the worker applies it to the weights after the batch.
+    """
 
     loss: int
     lr: float
@@ -122,6 +126,7 @@ class SparseLinearWorker(Worker):
         for positions in position_ranges:
             stop = start + len(positions)
             part = matrix[start:stop, self._columns]
+            # The kernels are compiled for exactly these dtypes.
             csr = (part.indptr.astype(np.uint64), part.indices.astype(np.uint32), part.data)
             yield SparseBatchShard(csr, targets[:, start:stop].copy(), positions, len(batch_rows))
             start = stop
@@ -136,13 +141,15 @@ class SparseLinearWorker(Worker):
             self.prepare_data(batches)
         options = self._optimizer.optimizer.param_groups[0]
         lr = float(options["lr"])
-        rule = SgdHyperparameters(list(LINEAR_LOSSES).index(self._problem.loss), lr, 1 - lr * options["weight_decay"])
+        loss_index = list(LINEAR_LOSSES).index(self._problem.loss)
+        rule = SgdHyperparameters(loss_index, lr, decay=1 - lr * options["weight_decay"])
         shards = self.shards[batches.advance_batch_index()]
         total_loss = self._train_on_batch(shards, rule)
         self._optimizer.advance_lr_schedule()
         samples = sum(len(shard.positions) for shard in shards)
         counted = shard_range(samples, self._feature_shards, self._columns.start)  # count shared samples once
-        return StepResult(total_loss / samples if samples else None, len(counted))
+        mean_loss = total_loss / samples if samples else None
+        return StepResult(mean_loss, len(counted))
 
     @abstractmethod
     def _train_on_batch(self, shards: list[SparseBatchShard], rule: SgdHyperparameters) -> float:
@@ -158,9 +165,8 @@ class SparseLinearWorker(Worker):
     ) -> float:
         """Call the kernel `run_per_sample_sgd`, and advance a simulated clock by its estimated time."""
         scattered = count_sgd_multiply_adds(len(shard.positions), shard.num_nonzeros, len(weights))
-        add_simulated_op_time(
-            compiled_cpu_loop_cost(scattered, 2 * shard.num_nonzeros * len(jacobians) * jacobians.shape[2])
-        )
+        contiguous = 2 * shard.num_nonzeros * len(jacobians) * jacobians.shape[2]
+        add_simulated_op_time(compiled_cpu_loop_cost(scattered, contiguous))
         return float(self._kernels.run_per_sample_sgd(shard.csr, shard.targets, weights, tuple(rule), scale, jacobians))
 
     def _scale_weights(self, factor: float) -> None:
@@ -174,10 +180,13 @@ class SparseLinearWorker(Worker):
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
-        return torch.from_numpy(self.weights) if self.weights.size else torch.zeros(1)
+        if self.weights.size == 0:  # there are more feature shards than features
+            return torch.zeros(1)
+        return torch.from_numpy(self.weights)
 
     def gather_full_model(self) -> None:
         weight_and_bias = np.hsplit(self._gather_weights(), [self._problem.num_features])
+        # Not strict, since a model without an intercept has no bias.
         for parameter, values in zip(self.model.parameters(), weight_and_bias, strict=False):
             parameter.detach().numpy()[:] = values.reshape(parameter.shape)
 

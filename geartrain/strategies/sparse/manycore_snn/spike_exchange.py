@@ -46,7 +46,9 @@ class SparseSpikes:
 class SpikeExchange:
     """Gives every rank the active neurons of one layer, and returns their gradients to the ranks that hold them.
 
-    An active neuron travels as one integer key, which sorts by row, then spikes first, then by neuron.
+    An active neuron travels as one integer key, which sorts by row, then spikes first, then by neuron:
+
+        key = (2 * row + (0 for a spike, else 1)) * width + (neuron + rotation of the row) % width
 
     Args:
         group: The ranks that share the layer. Their random number generators must agree.
@@ -64,24 +66,29 @@ class SpikeExchange:
         self._owned = owned
         self._capacity = capacity
         self.width = width
-        self.num_spikes = self.num_dropped = 0
+        self.num_spikes = 0
+        self.num_dropped = 0
 
     def __call__(self, potentials: Tensor) -> SparseSpikes:
         """Return the spikes of the whole layer, given this rank's potentials of shape `(rows, owned neurons)`."""
         # Rotating the order of the neurons in each row spreads the drops evenly.
-        rotations = torch.randint(self.width if self._capacity < self.width else 1, (len(potentials),))
-        rotations = rotations.to(potentials.device)
+        num_rotations = self.width if self._capacity < self.width else 1
+        rotations = torch.randint(num_rotations, (len(potentials),)).to(potentials.device)
         keys, self.num_spikes = self._encode_active_neurons(potentials.detach(), rotations)
         if self._group.size() > 1:
             keys, self.num_spikes = self._all_gather_active_neurons(keys, self.num_spikes)
+
         rows = keys.long() // (2 * self.width)
         neurons = (keys - rotations[rows]) % self.width
         is_spike = keys % (2 * self.width) < self.width
         self.num_dropped = self.num_spikes - int(is_spike.sum())
 
-        (local,) = ((neurons >= self._owned.start) & (neurons < self._owned.stop)).nonzero(as_tuple=True)
+        # This rank's neurons fire again, now with a gradient. Those of the other ranks are constants here.
+        is_owned = (neurons >= self._owned.start) & (neurons < self._owned.stop)
+        (local,) = is_owned.nonzero(as_tuple=True)
         local_spikes = self._neuron.fire(potentials[rows[local], neurons[local] - self._owned.start])
         values = is_spike.to(potentials.dtype).index_copy(0, local, local_spikes)
+        # Each rank holds only some of the next layer's neurons, and so computes only a part of a spike's gradient.
         if self._group.size() > 1 and values.requires_grad and len(values):
             values.register_hook(self._all_reduce_gradient)
         return SparseSpikes(rows, neurons, values, len(potentials))
@@ -90,9 +97,12 @@ class SpikeExchange:
         """Return this rank's spiking or nearly spiking neurons as integer keys, and its uncapped spike count."""
         rows, neurons = (potentials > self._neuron.grad_threshold).nonzero(as_tuple=True)
         is_spike = potentials[rows, neurons] > self._neuron.threshold
-        keys = (2 * rows + ~is_spike) * self.width + (neurons + self._owned.start + rotations[rows]) % self.width
-        fits_int32 = 2 * self.width * len(potentials) < 2**31
-        return self._limit_spikes_to_capacity(keys.int() if fits_int32 else keys), int(is_spike.sum())
+        rotated_neurons = (neurons + self._owned.start + rotations[rows]) % self.width
+        is_silent = ~is_spike
+        keys = (2 * rows + is_silent) * self.width + rotated_neurons
+        if 2 * self.width * len(potentials) < 2**31:  # halves the traffic
+            keys = keys.int()
+        return self._limit_spikes_to_capacity(keys), int(is_spike.sum())
 
     def _limit_spikes_to_capacity(self, keys: Tensor) -> Tensor:
         """Sort the integer-encoded active neurons, keeping at most `capacity` per sample and time step."""
@@ -100,6 +110,7 @@ class SpikeExchange:
         if self._capacity >= self.width:
             return keys
         rows = keys // (2 * self.width)
+        # A key is beyond the capacity if the one that many places before it is in the same row.
         keep = torch.ones_like(keys, dtype=torch.bool)
         keep[self._capacity :] = rows[self._capacity :] != rows[: -self._capacity]
         return keys[keep]

@@ -78,7 +78,7 @@ class ManycoreSNN(Strategy):
         super().check_task(task, num_workers)
 
     def data_shard(self, rank: int, num_workers: int) -> tuple[int, int]:
-        return 0, 1
+        return 0, 1  # every rank computes its neurons for the whole batch
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         return NeuronShardWorker(ctx, task, self.max_activity)

@@ -36,13 +36,15 @@ class ShardedSpikingNetwork(nn.Module):
         self.readout: Any = network.readout
         mesh = ctx.mesh(("neurons", ctx.num_workers))
         for layer in (*self.layers, self.readout):
-            layer.weight = nn.Parameter(distribute_tensor(layer.weight.detach(), mesh, [Shard(0)], src_data_rank=None))
-        self._exchanges = [
-            SpikeExchange(
-                ctx.workers, self._neuron, width, self._local_neuron_range(width), max(1, round(max_activity * width))
-            )
-            for width in (len(weight) for weight in self.layers.parameters())
-        ]
+            # All ranks built the same weights, so each takes its rows without communication.
+            weight = distribute_tensor(layer.weight.detach(), mesh, [Shard(0)], src_data_rank=None)
+            layer.weight = nn.Parameter(weight)
+        self._exchanges = []
+        for weight in self.layers.parameters():
+            width = len(weight)
+            capacity = max(1, round(max_activity * width))
+            owned = self._local_neuron_range(width)
+            self._exchanges.append(SpikeExchange(ctx.workers, self._neuron, width, owned, capacity))
         self.spike_counts: dict[str, int] = {}
 
     def _local_neuron_range(self, num_rows: int) -> range:
@@ -63,13 +65,15 @@ class ShardedSpikingNetwork(nn.Module):
             "fired": sum(exchange.num_spikes for exchange in self._exchanges),
             "dropped": sum(exchange.num_dropped for exchange in self._exchanges),
         }
+        # Giving all time steps of a sample the same row makes the readout sum over time.
         spikes_by_sample = replace(spikes, rows=spikes.rows // time_steps, num_rows=batch)
         return self._gather_logits(spikes_by_sample.apply_linear(self.readout.weight.to_local()))
 
     def _gather_logits(self, local_logits: Tensor) -> Tensor:
         classes = self._local_neuron_range(self.readout.out_features)
         logits = functional.pad(local_logits, (classes.start, self.readout.out_features - classes.stop))
-        # Every rank computes the whole loss, so backward needs no communication here.
+        # The other ranks' classes are zero, so the sum gathers them. It works in place, unseen by autograd: every rank
+        # computes the whole loss, so backward needs no communication here.
         dist.all_reduce(logits.detach(), group=self._group)
         return logits
 
@@ -83,16 +87,17 @@ class NeuronShardWorker(Worker):
         network = task.build_model(ctx.seed)
         assert isinstance(network, SpikingNetwork)
         self._meta_network = copy.deepcopy(network).to("meta")
-        self.model = self._sharded = ShardedSpikingNetwork(network, ctx, max_activity)
+        self._sharded = ShardedSpikingNetwork(network, ctx, max_activity)
+        self.model = self._sharded
         self._optimizer = OptimizerStep(task, self._sharded)
-        self._spike_totals = Counter[str]()
+        self._spike_totals: Counter[str] = Counter()
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
         return torch.zeros(1)  # all workers compute the same loss, so each detects divergence itself
 
     def step(self, batches: Batches) -> StepResult:
-        self.model = self._sharded
+        self.model = self._sharded  # `gather_full_model` may have replaced it with a dense copy
         batch = batches.take().to(self._ctx.device)
         self._optimizer.zero_grad()
         loss = self._task.compute_loss(self._sharded, batch).mean
@@ -105,11 +110,12 @@ class NeuronShardWorker(Worker):
         return StepResult(loss.item(), len(samples), values=values)
 
     def finish(self) -> None:
-        if totals := self._spike_totals:
-            self.notes = (
-                f"{totals['fired'] / totals['possible']:.1%} of the neurons spiked per time step; "
-                f"{totals['dropped'] / max(totals['fired'], 1):.1%} of the spikes were dropped",
-            )
+        totals = self._spike_totals
+        if not totals:
+            return
+        activity = totals["fired"] / totals["possible"]
+        dropped = totals["dropped"] / max(totals["fired"], 1)
+        self.notes = (f"{activity:.1%} of the neurons spiked per time step; {dropped:.1%} of the spikes were dropped",)
 
     def gather_full_model(self) -> None:
         weights = {name: weight.full_tensor() for name, weight in self.model_state_dict().items()}

@@ -25,11 +25,13 @@ class NeighborSampler:
 
     def __init__(self, edge_index: Tensor, num_nodes: int, fanouts: Sequence[int]) -> None:
         source, target = edge_index
+        # The edges sorted by target, as in a CSR matrix: those into node v begin at `_offsets[v]`.
         self._edge_ids = target.argsort(stable=True).numpy()
         self._sources = source.numpy()[self._edge_ids]
         self._degrees = np.bincount(target.numpy(), minlength=num_nodes)
         self._offsets = self._degrees.cumsum() - self._degrees
         self._fanouts = [min(fanout, int(self._degrees.max())) for fanout in fanouts]
+        # Each node's position in the current sample, or -1. It is reused, since filling it takes time per node.
         self._local_ids = np.full(num_nodes, -1)
 
     def sample(self, seeds: Tensor, rng: np.random.Generator) -> tuple[Tensor, Tensor, Tensor]:
@@ -37,7 +39,8 @@ class NeighborSampler:
 
         The nodes are ordered by hop, beginning with the distinct `seeds`. Each node's edges are sampled at most once.
         """
-        nodes = frontier = seeds.numpy()
+        nodes = seeds.numpy()
+        frontier = nodes
         self._local_ids[nodes] = np.arange(len(nodes))
         edges = []
         edge_ids = []
@@ -45,7 +48,8 @@ class NeighborSampler:
             positions, targets = self._sample_hop(frontier, fanout, rng)
             sources = self._sources[positions]
             edge_ids.append(self._edge_ids[positions])
-            frontier = np.unique(sources[self._local_ids[sources] < 0])
+            is_new = self._local_ids[sources] < 0
+            frontier = np.unique(sources[is_new])
             self._local_ids[frontier] = len(nodes) + np.arange(len(frontier))
             nodes = np.concatenate([nodes, frontier])
             edges.append(self._local_ids[np.stack([sources, targets])])
@@ -57,11 +61,13 @@ class NeighborSampler:
         degrees = self._degrees[nodes]
         counts = np.minimum(degrees, fanout)
         targets = np.repeat(nodes, counts)
-        positions = np.arange(len(targets)) - np.repeat(counts.cumsum() - counts, counts)
-        if (has_excess := degrees > fanout).any():
-            positions[np.repeat(has_excess, counts)] = _sample_without_replacement(
-                degrees[has_excess], fanout, rng
-            ).ravel()
+        # A node takes its edges 0, 1, ..., unless it has more than `fanout` and must choose.
+        first_of_node = np.repeat(counts.cumsum() - counts, counts)
+        positions = np.arange(len(targets)) - first_of_node
+        has_excess = degrees > fanout
+        if has_excess.any():
+            chosen = _sample_without_replacement(degrees[has_excess], fanout, rng)
+            positions[np.repeat(has_excess, counts)] = chosen.ravel()
         return self._offsets[targets] + positions, targets
 
 
@@ -71,5 +77,6 @@ def _sample_without_replacement(limits: _IndexArray, count: int, rng: np.random.
     for index in range(count):
         largest = limits - count + index
         drawn = rng.integers(largest + 1)
-        chosen[index] = np.where((chosen[:index] == drawn).any(0), largest, drawn)
+        is_duplicate = (chosen[:index] == drawn).any(0)
+        chosen[index] = np.where(is_duplicate, largest, drawn)
     return chosen.T

@@ -71,7 +71,7 @@ class NeighborSampling(Strategy):
 
     @property
     def fanout_per_hop(self) -> tuple[int, ...]:
-        return tuple(map(int, self.fanouts.split("-")))
+        return tuple(int(fanout) for fanout in self.fanouts.split("-"))
 
     def check_task(self, task: Task, num_workers: int) -> None:
         too_wide = (
@@ -79,12 +79,14 @@ class NeighborSampling(Strategy):
             f"fanouts={self.fanouts}. Give one fanout per layer; pooling over nodes and layers other than GCNConv that "
             "compute degrees are not supported"
         )
+        # First check the patched layers alone, and then whether the sampled hops cover all that the model reads.
         reason = find_subgraph_output_mismatch(
             task, _forward_whole_graph, training=True, likely_cause=_UNSUPPORTED_OPTIONS
         )
-        reason = reason or find_subgraph_output_mismatch(
-            task, self._forward_on_full_neighborhoods, training=False, likely_cause=too_wide
-        )
+        if not reason:
+            reason = find_subgraph_output_mismatch(
+                task, self._forward_on_full_neighborhoods, training=False, likely_cause=too_wide
+            )
         if reason:
             raise StrategyError(f"neighbor_sampling cannot train this model: {reason}.\n  single trains any model")
 
@@ -99,7 +101,8 @@ class NeighborSampling(Strategy):
             nodes, edges, edge_ids = sampler.sample(seed, np.random.default_rng(0))
             edge_inputs = graph.select_edge_attributes(edge_ids)
             with patch_layers_for_subgraph(model, LocalGraph(edges, edge_inputs, degrees[nodes])):
-                outputs.append(model(select_rows(graph.features, nodes), edges, **edge_inputs)[0])
+                node_outputs = model(select_rows(graph.features, nodes), edges, **edge_inputs)
+            outputs.append(node_outputs[0])  # the seed is the first node
         return seeds, torch.stack(outputs)
 
     def samples_per_step(self, task: Task, batch: int) -> int:
@@ -114,5 +117,7 @@ class NeighborSampling(Strategy):
 
 def _forward_whole_graph(model: nn.Module, graph: NodeGraph) -> tuple[Tensor, Tensor]:
     """Return all nodes and their outputs from GNN layers adapted to subgraphs, with unchanged batch norm inputs."""
-    with patch_layers_for_subgraph(model, LocalGraph(graph.edge_index, graph.edge_inputs, compute_gcn_degrees(graph))):
-        return torch.arange(graph.num_nodes), model(graph.features, graph.edge_index, **graph.edge_inputs)
+    whole_graph = LocalGraph(graph.edge_index, graph.edge_inputs, compute_gcn_degrees(graph))
+    with patch_layers_for_subgraph(model, whole_graph):
+        outputs = model(graph.features, graph.edge_index, **graph.edge_inputs)
+    return torch.arange(graph.num_nodes), outputs

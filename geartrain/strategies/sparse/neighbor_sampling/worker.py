@@ -29,7 +29,7 @@ class NodeFeatureCache:
         degrees = torch.bincount(graph.edge_index[0], minlength=graph.num_nodes)
         cached = degrees.argsort(descending=True, stable=True)[: round(fraction * graph.num_nodes)]
         self._features = select_rows(graph.features, cached).to(device)
-        self._row_by_node = torch.full((graph.num_nodes,), -1)
+        self._row_by_node = torch.full((graph.num_nodes,), -1)  # -1: not cached
         self._row_by_node[cached] = torch.arange(len(cached))
 
     def find_uncached_nodes(self, nodes: Tensor) -> Tensor:
@@ -42,8 +42,11 @@ class NodeFeatureCache:
             return missed_features
         rows = self._row_by_node[nodes].to(missed_features.device)
         is_hit = rows >= 0
+        # Rows cannot be assigned in a sparse tensor, so the two parts are concatenated and then put in order.
         misses_then_hits = torch.cat([missed_features, select_rows(self._features, rows[is_hit])])
-        positions = torch.where(is_hit, len(missed_features) + is_hit.cumsum(0), (~is_hit).cumsum(0)) - 1
+        hit_numbers = len(missed_features) + is_hit.cumsum(0)  # counted from 1
+        miss_numbers = (~is_hit).cumsum(0)
+        positions = torch.where(is_hit, hit_numbers, miss_numbers) - 1
         return select_rows(misses_then_hits, positions)
 
 
@@ -54,11 +57,13 @@ class SampledGraphWorker(TaskWorker):
     """
 
     def __init__(self, ctx: Context, task: Task, fanouts: Sequence[int], cache_fraction: float) -> None:
+        # `step` samples the batch before the base class asks for it, since the layers must be patched for its edges.
         super().__init__(ctx, task, DDP().attach, lambda batches: self._sampled_batch)
         self._sampled_batch = Batch(None, 0)
         self._step_values: dict[str, float] = {}
         with uncharged():
-            self._graph = graph = task.unwrap(GraphTask).graph_source.load()
+            graph = task.unwrap(GraphTask).graph_source.load()
+            self._graph = graph
             self._sampler = NeighborSampler(graph.edge_index, graph.num_nodes, fanouts)
             self._degrees = compute_gcn_degrees(graph)
             self._cache = NodeFeatureCache(graph, cache_fraction, ctx.device)
@@ -82,21 +87,24 @@ class SampledGraphWorker(TaskWorker):
             with uncharged():
                 missed = select_rows(self._graph.features, self._cache.find_uncached_nodes(nodes))
                 edge_inputs = self._graph.select_edge_attributes(edge_ids)
-                on_host = (missed, edges, self._degrees[nodes], self._graph.labels[seeds])
+                degrees = self._degrees[nodes]
+                labels = self._graph.labels[seeds]
             add_simulated_op_time(host_memory_copy_cost(stored_bytes([missed, *edge_inputs.values()])))
         with self._timed_phase("copy"):
-            missed, edges, degrees, labels = (tensor.to(self._ctx.device) for tensor in on_host)
-            edge_inputs = {name: values.to(self._ctx.device) for name, values in edge_inputs.items()}
-            add_simulated_op_time(host_device_copy_cost(stored_bytes([*on_host, *edge_inputs.values()])))
+            device = self._ctx.device
+            copied_bytes = stored_bytes([missed, edges, degrees, labels, *edge_inputs.values()])
+            missed = missed.to(device)
+            edges = edges.to(device)
+            degrees = degrees.to(device)
+            labels = labels.to(device)
+            edge_inputs = {name: values.to(device) for name, values in edge_inputs.items()}
+            add_simulated_op_time(host_device_copy_cost(copied_bytes))
+
         self._step_values["feature_bytes"] = stored_bytes([missed])
         self._step_values["cache_hit_rate"] = (len(nodes) - len(missed)) / max(len(nodes), 1)
-        data = NodeBatch(
-            self._cache.merge_cached_and_fetched_features(nodes, missed),
-            edges,
-            edge_inputs,
-            torch.arange(len(seeds)),
-            labels,
-        )
+        features = self._cache.merge_cached_and_fetched_features(nodes, missed)
+        seed_positions = torch.arange(len(seeds))  # the sampler lists the seeds first
+        data = NodeBatch(features, edges, edge_inputs, seed_positions, labels)
         return Batch(data, len(seeds), weight), LocalGraph(edges, edge_inputs, degrees)
 
     @contextmanager

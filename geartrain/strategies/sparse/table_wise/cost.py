@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
@@ -44,25 +44,43 @@ class EmbeddingTableSpec:
 
     def gradient_numel(self, batch: int) -> int:
         """Return the elements of the gradient. A sparse one has a row for every index, even for repeated ones."""
-        return round(batch * self.indices) * self.width if self.is_sparse else self.weight.numel
+        if self.is_sparse:
+            return round(batch * self.indices) * self.width
+        return self.weight.numel
 
 
 def embedding_table_specs(workload: Workload, sparse_gradients: bool = False) -> list[EmbeddingTableSpec]:
     """Return the trainable, untied `nn.EmbeddingBag` tables of a workload, in the order of its parameters."""
-    calls = dict[str, list[Layer]]()
-    tables = []
+    layers_by_weight: dict[str, list[Layer]] = {}
     for layer in workload.layers:
-        calls.setdefault(f"{layer.name.partition('#')[0]}.weight", []).append(layer)
-    tied = {name for block in workload.blocks for name in block.tied_parameters}
+        module_name, _, _ = layer.name.partition("#")  # "#" numbers the repeated calls of a module
+        layers_by_weight.setdefault(f"{module_name}.weight", []).append(layer)
+    tied: set[str] = set()
+    for block in workload.blocks:
+        tied.update(block.tied_parameters)
+
+    tables = []
     for weight in workload.parameters:
-        layers = tuple(calls.get(weight.name, ()))
-        kernels = [kernel for layer in layers for kernel in layer.forward_kernels if "embedding_bag" in kernel.op]
+        layers = tuple(layers_by_weight.get(weight.name, ()))
+        kernels = []
+        for layer in layers:
+            kernels += [kernel for kernel in layer.forward_kernels if "embedding_bag" in kernel.op]
         if kernels and weight.name not in tied:
             indices = sum(kernel.lookup.per_sample for kernel in kernels if kernel.lookup)
-            bags = sum(kernel.shapes[2][0][1] for kernel in kernels)
+            bags = sum(kernel.shapes[2][0][1] for kernel in kernels)  # per sample, of the third argument: the offsets
             is_sparse = sparse_gradients or layers[0].name in workload.sparse_gradient_modules
             tables.append(EmbeddingTableSpec(weight, layers, indices, bags, is_sparse))
     return tables
+
+
+@dataclass(frozen=True)
+class _AllToAllBytes:
+    """The bytes of the four all-to-alls of a step, in their order. Each array is indexed by `[sender, receiver]`."""
+
+    headers: NDArray[np.int64]
+    requests: NDArray[np.int64]
+    vectors: NDArray[np.int64]
+    gradients: NDArray[np.int64]
 
 
 @dataclass(frozen=True)
@@ -89,26 +107,46 @@ class TableWiseCostModel:
     @cached_property
     def workload_without_tables(self) -> Workload:
         """The workload without its embedding tables. Its activation memory is the sum of the saved tensors."""
-        removed = {layer.name for table in self.tables for layer in table.layers}
+        removed: set[str] = set()
+        for table in self.tables:
+            removed.update(layer.name for layer in table.layers)
         kept = [layer for layer in self.workload.layers if layer.name not in removed]
-        indices = sorted(parameter.index for layer in kept for parameter in layer.parameters)
-        layers = tuple(
-            replace(layer, parameters=tuple(replace(p, index=indices.index(p.index)) for p in layer.parameters))
-            for layer in kept
-        )
-        return replace(self.workload, layers=layers, blocks=(), memory=None, update_operations=())
 
-    def all_to_all_bytes(self, local_batches: Sequence[int]) -> list[NDArray[np.int64]]:
-        """Return the bytes `[sender, receiver]` of the request sizes, requests, pooled vectors and their gradients."""
-        by_rank = [self.tables_on_rank(rank) for rank in range(self.num_workers)]
-        sizes = np.tile([NUM_REQUEST_PARTS * len(tables) for tables in by_rank], (self.num_workers, 1))
-        requests = np.outer(local_batches, [sum(t.bags + t.indices for t in tables) for tables in by_rank])
-        gradients = np.outer(local_batches, [sum(t.bags * t.width for t in tables) for tables in by_rank])
-        gradients *= self.workload.element_size
-        return [_INDEX_BYTES * sizes, _INDEX_BYTES * requests.round().astype(np.int64), gradients.T, gradients]
+        # Renumber the remaining parameters without gaps.
+        indices: list[int] = []
+        for layer in kept:
+            indices += [parameter.index for parameter in layer.parameters]
+        indices.sort()
+        layers = []
+        for layer in kept:
+            parameters = tuple(replace(p, index=indices.index(p.index)) for p in layer.parameters)
+            layers.append(replace(layer, parameters=parameters))
+        return replace(self.workload, layers=tuple(layers), blocks=(), memory=None, update_operations=())
+
+    def all_to_all_bytes(self, local_batches: Sequence[int]) -> _AllToAllBytes:
+        """Return the bytes that the ranks exchange in a step, given each rank's number of samples."""
+        # By owner: the elements of a header, and those of one sample's requests and results.
+        header_numels = []
+        request_numels = []
+        vector_numels = []
+        for rank in range(self.num_workers):
+            tables = self.tables_on_rank(rank)
+            header_numels.append(NUM_REQUEST_PARTS * len(tables))
+            request_numels.append(sum(table.bags + table.indices for table in tables))
+            vector_numels.append(sum(table.bags * table.width for table in tables))
+        gradients = np.outer(local_batches, vector_numels) * self.workload.element_size
+        return _AllToAllBytes(
+            headers=_INDEX_BYTES * np.tile(header_numels, (self.num_workers, 1)),
+            requests=_INDEX_BYTES * np.outer(local_batches, request_numels).round().astype(np.int64),
+            vectors=gradients.T,
+            gradients=gradients,
+        )
 
     def forward_op_costs(self, rank: int, batch: int) -> list[OpCost]:
-        return [forward_op_cost(self.workload, layer, batch) for t in self.tables_on_rank(rank) for layer in t.layers]
+        ops = []
+        for table in self.tables_on_rank(rank):
+            ops += [forward_op_cost(self.workload, layer, batch) for layer in table.layers]
+        return ops
 
     def backward_and_update_op_costs(self, rank: int, batch: int) -> list[OpCost]:
         ops = []
@@ -126,15 +164,22 @@ class TableWiseCostModel:
         tables = self.tables_on_rank(rank)
         workload = self.workload
         size = self.workload.element_size
-        weights = sum(t.weight.numel for t in tables)
-        gradients = sum(t.gradient_numel(batch) for t in tables)
-        saved = sum(layer.activation for table in tables for layer in table.layers)
+        weights = sum(table.weight.numel for table in tables)
+        gradients = sum(table.gradient_numel(batch) for table in tables)
+        layers: list[Layer] = []
+        for table in tables:
+            layers += table.layers
+        saved = sum(layer.activation for layer in layers)
+        vectors = sum(table.bags * table.width for table in tables)
+        temporaries = 0
+        if workload.memory:
+            temporaries = workload.memory.update * gradients // workload.num_parameters
         return Counter(
             parameters=size * weights,
             gradients=size * gradients,
             optimizer=round(size * weights * workload.optimizer_state),
-            activations=round(batch * (saved + 2 * size * sum(t.bags * t.width for t in tables))),
-            temporaries=workload.memory.update * gradients // workload.num_parameters if workload.memory else 0,
+            activations=round(batch * (saved + 2 * size * vectors)),
+            temporaries=temporaries,
         )
 
     def predict_cost(self, placement: Placement, batch: int, compute_model: ComputeModel) -> Cost:
@@ -142,21 +187,32 @@ class TableWiseCostModel:
         self.check_optimizer_is_modeled()
         dense = DDP().cost(self.workload_without_tables, placement, batch, compute_model)
         ranks = set(self.owners)
-        table_seconds = sum(
-            max(
-                sum(cost_terms.op_time(op, placement, rank, compute_model) for op in ops(rank, batch)) for rank in ranks
-            )
-            for ops in (self.forward_op_costs, self.backward_and_update_op_costs)
-        )
-        local_batches = cost_terms.local_batch_sizes(placement, batch)
-        exchanges = [_all_to_all_cost(placement, nbytes) for nbytes in self.all_to_all_bytes(local_batches)]
+
+        def slowest_owner_seconds(list_ops: Callable[[int, int], list[OpCost]]) -> float:
+            seconds = []
+            for rank in ranks:
+                ops = list_ops(rank, batch)
+                seconds.append(sum(cost_terms.op_time(op, placement, rank, compute_model) for op in ops))
+            return max(seconds)
+
+        table_seconds = slowest_owner_seconds(self.forward_op_costs)
+        table_seconds += slowest_owner_seconds(self.backward_and_update_op_costs)
+
+        step_bytes = self.all_to_all_bytes(cost_terms.local_batch_sizes(placement, batch))
+        exchange_seconds = []
+        traffic: list[Sequence[Traffic]] = [dense.sent]
+        for nbytes in (step_bytes.headers, step_bytes.requests, step_bytes.vectors, step_bytes.gradients):
+            seconds, sent = _all_to_all_cost(placement, nbytes)
+            exchange_seconds.append(seconds)
+            traffic.append(sent)
+
         memory = max((self._table_memory(rank, batch) for rank in ranks), key=Counter.total)
-        memory.update(dense.memory)
+        memory.update(dense.memory)  # adds, since it is a Counter
         return replace(
             dense,
             compute=dense.compute + table_seconds,
-            exposed_communication=dense.exposed_communication + sum(seconds for seconds, _ in exchanges),
-            sent=cost_terms.sum_traffic([dense.sent, *(sent for _, sent in exchanges)], placement.num_ranks),
+            exposed_communication=dense.exposed_communication + sum(exchange_seconds),
+            sent=cost_terms.sum_traffic(traffic, placement.num_ranks),
             memory=dict(memory),
             notes=("assumes unweighted bags, all looked up before any result is used",),
         )
@@ -189,12 +245,13 @@ class SimulatedTableWiseWorker(TaskWorker):
         sizes = [len(shard_range(self._global_batch, ctx.num_workers, rank)) for rank in range(ctx.num_workers)]
         if sizes[ctx.rank] != batch.num_samples:
             raise StrategyError("table_wise cannot simulate a workload whose batch is split by speed; use predict")
-        headers, requests, vectors, self._gradient_bytes = self._table_step.all_to_all_bytes(sizes)
-        self._all_to_all(headers)
-        self._all_to_all(requests)
+        step_bytes = self._table_step.all_to_all_bytes(sizes)
+        self._gradient_bytes = step_bytes.gradients
+        self._all_to_all(step_bytes.headers)
+        self._all_to_all(step_bytes.requests)
         for op in self._table_step.forward_op_costs(ctx.rank, self._global_batch):
             add_simulated_op_time(op)
-        self._all_to_all(vectors)
+        self._all_to_all(step_bytes.vectors)
         return batch
 
     def step(self, batches: Batches) -> StepResult:
@@ -207,5 +264,6 @@ class SimulatedTableWiseWorker(TaskWorker):
     def _all_to_all(self, nbytes: NDArray[np.int64]) -> None:
         receive = nbytes[:, self._ctx.rank].tolist()
         send = nbytes[self._ctx.rank].tolist()
-        output, input = (torch.empty(sum(sizes), dtype=torch.uint8, device="meta") for sizes in (receive, send))
+        output = torch.empty(sum(receive), dtype=torch.uint8, device="meta")
+        input = torch.empty(sum(send), dtype=torch.uint8, device="meta")
         dist.all_to_all_single(output, input, receive, send, group=self._ctx.workers)

@@ -88,22 +88,31 @@ class TableWise(Strategy):
         """Return each embedding table's rank, balancing `loads`. Raises `StrategyError` for invalid `owners`."""
         if self.owners:
             ranks = self.owners.split("+")
-            if len(ranks) != len(loads) or not set(ranks) <= set(map(str, range(num_workers))):
+            valid_ranks = {str(rank) for rank in range(num_workers)}
+            if len(ranks) != len(loads) or not valid_ranks.issuperset(ranks):
                 raise StrategyError(
                     f"owners={self.owners} must give a rank below {num_workers} for each of {len(loads)} table(s)"
                 )
-            return list(map(int, ranks))
-        owners = [index % num_workers for index in range(len(loads))]
-        totals = [0.0] * num_workers
-        if self.sharder != "round_robin":
-            for index in sorted(range(len(loads)), key=lambda index: -loads[index]):
-                owners[index] = totals.index(min(totals))
-                totals[owners[index]] += loads[index]
+            return [int(rank) for rank in ranks]
+        if self.sharder == "round_robin":
+            return [index % num_workers for index in range(len(loads))]
+
+        owners = [0] * len(loads)
+        load_by_rank = [0.0] * num_workers
+        largest_first = sorted(range(len(loads)), key=lambda index: -loads[index])
+        for index in largest_first:
+            owner = load_by_rank.index(min(load_by_rank))
+            owners[index] = owner
+            load_by_rank[owner] += loads[index]
         return owners
 
     def _build_step_cost_model(self, workload: Workload, num_workers: int) -> TableWiseCostModel:
         tables = embedding_table_specs(workload, self.sparse_gradients)
-        loads = [t.indices * t.width if self.sharder == "lookup" else t.weight.numel for t in tables]
+        loads: list[float]
+        if self.sharder == "lookup":
+            loads = [table.indices * table.width for table in tables]
+        else:
+            loads = [table.weight.numel for table in tables]
         return TableWiseCostModel(workload, tables, self.assign_tables_to_ranks(loads, num_workers), num_workers)
 
     def resolve_options(
@@ -116,24 +125,26 @@ class TableWise(Strategy):
     ) -> TableWise:
         if self.sharder != "lookup" or workload is None or not embedding_table_specs(workload):
             return self
+        # Workers have no trace from which to count lookups, so the result is stored as `owners`.
         owners = self._build_step_cost_model(workload, placement.num_workers).owners
-        return replace(self, sharder="size", owners="+".join(map(str, owners)))
+        return replace(self, sharder="size", owners="+".join(str(owner) for owner in owners))
 
     def check_task(self, task: Task, num_workers: int) -> None:
         if isinstance(task, TimingOnlyTask):
             self._build_step_cost_model(task.workload, num_workers).check_optimizer_is_modeled()
             return
         model = build_meta_model(task)
-        self.assign_tables_to_ranks([0] * len(find_embedding_tables(model)), num_workers)
+        self.assign_tables_to_ranks([0] * len(find_embedding_tables(model)), num_workers)  # validates `owners`
         check_task_supports_table_sharding(task, copy_to_meta(model), self.sparse_gradients)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
-        is_traced = isinstance(task, TimingOnlyTask) and embedding_table_specs(task.workload)
-        return () if is_traced or find_embedding_tables(build_meta_model(task)) else (_NO_TABLES_NOTE,)
+        if _has_tables(task):
+            return ()
+        return (_NO_TABLES_NOTE,)
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         with uncharged():
-            has_tables = not self.warnings_for_task(task)
+            has_tables = _has_tables(task)
         if not has_tables:
             return DDP().bind(ctx, task)
         if ctx.uses_meta_tensors:
@@ -141,9 +152,8 @@ class TableWise(Strategy):
             return SimulatedTableWiseWorker(ctx, self._build_step_cost_model(workload, ctx.num_workers))
         if self.sharder == "lookup":
             raise StrategyError("sharder=lookup needs a trace of the task, and there is none; give owners instead")
-        return TableWiseWorker(
-            ctx, task, partial(self.assign_tables_to_ranks, num_workers=ctx.num_workers), self.sparse_gradients
-        )
+        assign_tables = partial(self.assign_tables_to_ranks, num_workers=ctx.num_workers)
+        return TableWiseWorker(ctx, task, assign_tables, self.sparse_gradients)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
@@ -155,3 +165,9 @@ class TableWise(Strategy):
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (Equivalence(TableWise(), "close", DDP()),)
+
+
+def _has_tables(task: Task) -> bool:
+    if isinstance(task, TimingOnlyTask) and embedding_table_specs(task.workload):
+        return True
+    return bool(find_embedding_tables(build_meta_model(task)))

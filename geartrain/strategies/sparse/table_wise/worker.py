@@ -26,12 +26,12 @@ from geartrain.training.task.batch import Batches
 
 def find_embedding_tables(model: nn.Module) -> dict[str, nn.EmbeddingBag]:
     """Return the model's trainable, untied `nn.EmbeddingBag` modules by name, without subclasses."""
-    uses = Counter[Tensor](parameter for _, parameter in model.named_parameters(remove_duplicate=False))
-    return {
-        name: module
-        for name, module in model.named_modules()
-        if type(module) is nn.EmbeddingBag and module.weight.requires_grad and uses[module.weight] == 1
-    }
+    uses: Counter[Tensor] = Counter(parameter for _, parameter in model.named_parameters(remove_duplicate=False))
+    tables = {}
+    for name, module in model.named_modules():
+        if type(module) is nn.EmbeddingBag and module.weight.requires_grad and uses[module.weight] == 1:
+            tables[name] = module
+    return tables
 
 
 def check_task_supports_table_sharding(task: Task, model: nn.Module, sparse_gradients: bool) -> None:
@@ -40,8 +40,12 @@ def check_task_supports_table_sharding(task: Task, model: nn.Module, sparse_grad
     reject_sparse_gradients(model, "table_wise", exempt=tables)
     if not tables:
         return
-    if len(tables) == len(trainable_parameters(model)) or len({t.weight.dtype for t in tables.values()}) > 1:
+    has_only_tables = len(tables) == len(trainable_parameters(model))
+    dtypes = {table.weight.dtype for table in tables.values()}
+    if has_only_tables or len(dtypes) > 1:
         raise StrategyError("table_wise needs tables of one dtype and another trainable layer; use parallel with ep")
+
+    # Try the optimizer on tables of a single row, since the real ones may not fit in memory.
     for table in tables.values():
         table.weight = nn.Parameter(table.weight[:1])
     optimizer = task.build_optimizer(model.to_empty(device="cpu"))
@@ -93,33 +97,47 @@ class TableWiseWorker(TaskWorker):
     def __init__(
         self, ctx: Context, task: Task, assign_tables_to_ranks: Callable[[list[int]], list[int]], sparse_gradients: bool
     ) -> None:
+        # Import lazily: predictions do not need these modules.
         from geartrain.distributed.parallel.layout.deferred_init import DeferredInitModel
         from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer
 
+        self._ctx = ctx
+
+        # The model is built without storage, so that no rank ever holds the tables of the others.
         deferred = DeferredInitModel(lambda: task.build_model(ctx.seed))
         model = deferred.model
-        tables = find_embedding_tables(deferred.model)
+        tables = find_embedding_tables(model)
         self._tables = list(tables.values())
-        self._owners, self._dtype = (
-            assign_tables_to_ranks([t.weight.numel() for t in self._tables]),
-            self._tables[0].weight.dtype,
-        )
-        self._remote_names = {f"{name}.weight" for name, r in zip(tables, self._owners, strict=True) if r != ctx.rank}
+        self._owners = assign_tables_to_ranks([table.weight.numel() for table in self._tables])
+        self._dtype = self._tables[0].weight.dtype
+        self._remote_names = set()
+        for name, owner in zip(tables, self._owners, strict=True):
+            if owner != ctx.rank:
+                self._remote_names.add(f"{name}.weight")
         slots = ParameterReplacer(model)
-        for name, load in deferred.loaders.items():  # the task's optimizer may refer to any table
-            slots[name] = torch.empty(0, slots[name].shape[1]) if name in self._remote_names else load().clone()
+        for name, load in deferred.loaders.items():
+            if name in self._remote_names:
+                # A weight without rows, for now, because the task's optimizer may refer to any table.
+                slots[name] = torch.empty(0, slots[name].shape[1])
+            else:
+                slots[name] = load().clone()
         model.to(ctx.device)
+
         weights = {table.weight for table in self._tables}
         replicated = [parameter for parameter in trainable_parameters(model) if parameter not in weights]
-        optimizer = OptimizerStep(task, model, norm_group=ctx.workers, norm_exclude=replicated if ctx.rank else ())
-        for table in self._tables:
-            table.sparse |= sparse_gradients
-        self._ctx, self._lookups = ctx, ShardedTableLookups(ctx, self._tables, self._owners, self._dtype)
+        # The gradient norm is summed over the ranks, so only rank 0 counts the replicated parameters.
+        norm_exclude = replicated if ctx.rank > 0 else ()
+        optimizer = OptimizerStep(task, model, norm_group=ctx.workers, norm_exclude=norm_exclude)
+        if sparse_gradients:
+            for table in self._tables:
+                table.sparse = True
+
+        self._lookups = ShardedTableLookups(ctx, self._tables, self._owners, self._dtype)
         self._release_remote_tables()
+        # Drop the weights of the remote tables from the optimizer.
         optimizer.replace_parameters({parameter: [parameter] for parameter in trainable_parameters(model)})
-        super().__init__(
-            ctx, task, partial(_TableWiseHooks, replicated, self._lookups), model=model, optimizer=optimizer
-        )
+        make_hooks = partial(_TableWiseHooks, replicated, self._lookups)
+        super().__init__(ctx, task, make_hooks, model=model, optimizer=optimizer)
         self._nonfinite_flag_param = replicated[-1]
 
     @property
@@ -134,11 +152,14 @@ class TableWiseWorker(TaskWorker):
                 table.__class__ = RemoteEmbeddingBag
 
     def step(self, batches: Batches) -> StepResult:
-        self._release_remote_tables()
+        self._release_remote_tables()  # undoes `gather_full_model`
         return super().step(batches)
 
     def _clear_unused_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
-        weights = {weight for table in self._tables for weight in table.parameters()}
+        # The tables are left out, since `backward_into_tables` gives no gradient to one that no rank used.
+        weights: set[nn.Parameter] = set()
+        for table in self._tables:
+            weights.update(table.parameters())
         super()._clear_unused_gradients([parameter for parameter in parameters if parameter not in weights])
 
     def gather_full_model(self) -> None:
