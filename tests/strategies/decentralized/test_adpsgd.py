@@ -64,7 +64,8 @@ class Targets:
 
     def __init__(self, rank, num_workers, batch, size):
         self._random = torch.Generator().manual_seed(rank)
-        self._shape, self._weight = (batch // num_workers, size), 1 / num_workers
+        self._shape = (batch // num_workers, size)
+        self._weight = 1 / num_workers
 
     def take(self, num_samples=None):
         targets = torch.randn(self._shape, generator=self._random, dtype=torch.float64)
@@ -73,7 +74,8 @@ class Targets:
 
 def histories(strategy, task, workers, steps, start=None, cluster=CLUSTER):
     """Models [step, worker, element] and gradients [step, worker, element] of a D-PSGD run, simulated."""
-    models, gradients = np.zeros((steps + 1, workers, task.size)), np.zeros((steps, workers, task.size))
+    models = np.zeros((steps + 1, workers, task.size))
+    gradients = np.zeros((steps, workers, task.size))
 
     def main(ctx):
         worker = strategy.bind(ctx, task)
@@ -147,7 +149,9 @@ def test_step_matches_mixing_matrix(graph):
 @pytest.mark.parametrize("workers", [2, 5, 6])
 def test_exchanges_of_pairs_keep_the_sum_of_the_models(text, workers):
     """Also when gradients come in between: on small integers nothing is rounded, so the sum is exact."""
-    sums, strategy, task = {}, parse(text), QuadraticTask(size=4, pull=0.0)
+    sums = {}
+    strategy = parse(text)
+    task = QuadraticTask(size=4, pull=0.0)
 
     def main(ctx):
         worker = strategy.bind(ctx, task)
@@ -236,7 +240,9 @@ def test_random_delays_do_not_deadlock(text, workers):
 
 
 def test_straggler_does_not_slow_other_workers():
-    workers, steps, ends = 8, 12, {}
+    workers = 8
+    steps = 12
+    ends = {}
     for text in ("dpsgd", "adpsgd"):
         for cluster in (CLUSTER, slow("node-3", speed=0.1)):
             main = Trainer(strategy=parse(text), task=CurveFitTask(), steps=steps, batch=workers)
@@ -253,7 +259,8 @@ def test_straggler_does_not_slow_other_workers():
 
 def test_gradient_uses_snapshot_and_applies_to_current_model():
     """An exchange ends while gradients are computed: x <- (x_0 + x_1)/2 - lr * g(x as it was read)."""
-    task, found = QuadraticTask(size=1), {}
+    task = QuadraticTask(size=1)
+    found = {}
 
     def main(ctx):
         worker = ADPSGD(averages_per_step=1).bind(ctx, task)
@@ -364,7 +371,8 @@ def test_an_exchange_sends_the_model_once_each_way(text, workers):
 
 
 def test_exchange_time_matches_formula_and_simulation():
-    place, workload = Placement(CLUSTER, 2), task_workload(Digits())
+    place = Placement(CLUSTER, 2)
+    workload = task_workload(Digits())
     nbytes = workload.gradient_bytes
     assert exchange_time(place, [0, 1], nbytes) == pytest.approx(2 * 50e-6 + 2 * nbytes / 1.25e9)
     record = SIMULATED.run(
@@ -377,7 +385,8 @@ def test_exchange_time_matches_formula_and_simulation():
 
 def test_exchange_time_is_averaged_over_pairs():
     """Nine workers on two nodes: four active workers share a node with the passive ones, one does not."""
-    place, nbytes = Placement(NODES_OF_8, 9), 1 << 20
+    place = Placement(NODES_OF_8, 9)
+    nbytes = 1 << 20
     inside = exchange_time(place, [0, 1], nbytes)
     between = exchange_time(place, [8, 1], nbytes)
     assert between > 5 * inside
@@ -390,7 +399,8 @@ def test_exchange_time_is_averaged_over_pairs():
     "text", ["dpsgd", "dpsgd:order=adapt_then_combine", "dpsgd:graph=exponential", "dpsgd:graph=uniform"]
 )
 def test_cost_model_matches_simulation(text):
-    strategy, workload = parse(text), task_workload(Digits())
+    strategy = parse(text)
+    workload = task_workload(Digits())
     engine = SimulatedEngine(ConstantCompute(1e-6))
     record = engine.run(Trainer(strategy=strategy, task=Digits(), steps=4, batch=16), CLUSTER, workers=8)
     cost = strategy.cost(workload, Placement(CLUSTER, 8), 16, ConstantCompute(1e-6))
@@ -420,7 +430,8 @@ def test_hierarchical_adpsgd_on_one_node_equals_plain_loop():
 @pytest.mark.parametrize("text", ["dpsgd:hierarchical=true", "adpsgd:hierarchical=true,averages_per_step=1"])
 def test_node_shares_model_and_only_leaders_use_inter_node_links(text):
     models = {}
-    task, strategy = QuadraticTask(), parse(text)
+    task = QuadraticTask()
+    strategy = parse(text)
 
     def main(ctx):
         worker = strategy.bind(ctx, task)
@@ -442,7 +453,8 @@ def test_node_shares_model_and_only_leaders_use_inter_node_links(text):
 
 @pytest.mark.parametrize("graph", GRAPHS)
 def test_hierarchical_traffic_matches_cost_model(graph):
-    strategy, task = DPSGD(graph=graph, hierarchical=True), IntegerGradTask()
+    strategy = DPSGD(graph=graph, hierarchical=True)
+    task = IntegerGradTask()
     record = SIMULATED.run(StepRunner(strategy, task, steps=2, batch=16), NODES_OF_8, workers=12)
     cost = strategy.cost(task_workload(task), Placement(NODES_OF_8, 12), 16)
     for log, sent in zip(record.logs, cost.sent, strict=True):
@@ -548,7 +560,8 @@ class CrashingDigits(Digits):
 
 class CrashingBatches:
     def __init__(self, batches, step):
-        self._batches, self._left = batches, step
+        self._batches = batches
+        self._left = step
 
     def take(self, num_samples=None):
         if self._left == 0:

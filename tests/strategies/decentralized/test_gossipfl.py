@@ -73,10 +73,12 @@ def test_consensus_rate_matches_random_matchings(density):
     """A step shrinks the squared distance only in the exchanged coordinates."""
     peers = PeerSelector(np.ones((8, 8), dtype=bool), window=20, seed=0)
     draws = np.random.default_rng(0)
-    x, left = draws.normal(size=(8, 64)), []
+    x = draws.normal(size=(8, 64))
+    left = []
     x -= x.mean(0)
     for step in range(300):
-        places, mixed = draws.permutation(64)[: int(density * 64)], x.copy()
+        places = draws.permutation(64)[: int(density * 64)]
+        mixed = x.copy()
         mixed[:, places] = pairwise_mixing_matrix(peers.pairs(step), 8) @ x[:, places]
         left.append(np.square(mixed).sum() / np.square(x).sum())
     expected = 1 - density + density * squared_consensus_rate(graph="matching", ranks=8)
@@ -129,5 +131,6 @@ def test_times_are_measured_between_all_pairs():
 
     times = SimulatedEngine().run(main, parse_cluster(TWO_NODES), workers=4).results
     assert all(np.array_equal(one, times[0]) for one in times)
-    inside, between = times[0][[0, 2], [1, 3]], times[0][[0, 0, 1, 1], [2, 3, 2, 3]]
+    inside = times[0][[0, 2], [1, 3]]
+    between = times[0][[0, 0, 1, 1], [2, 3, 2, 3]]
     assert (inside < 1e-4).all() and (between >= 0.02).all()

@@ -46,7 +46,9 @@ def test_zero_delay_equals_dpsgd(theta):
 
 def reference_step(run, worker, step, *, delay, theta, turn, late):
     """Compute a worker's next model directly from the update rule and all earlier models."""
-    x, lr, others = run.x, run.task.rate, ((worker - 1) % 4, (worker + 1) % 4)
+    x = run.x
+    lr = run.task.rate
+    others = ((worker - 1) % 4, (worker + 1) % 4)
     now = x[worker][step]
     punctual = [now, *(x[k][step] for k in others if k not in late(worker))]
     predicted = list(punctual)
@@ -192,11 +194,10 @@ def test_traffic_is_model_plus_update_for_delayed_neighbors(settings, sent):
 @pytest.mark.multi
 def test_real_processes_train():
     """Without delay, losses equal the simulated ones. With adaptive delays, the final models agree."""
-    exact, free = (
-        StepRunner(parse("pc_asgd:delay=0"), CurveFitTask(), 4, 9),
-        StepRunner(parse("pc_asgd"), CurveFitTask(), 40, 60),
-    )
-    real, simulated = run(real_engine(), exact, 3).results, run(SIMULATED, exact, 3).results
+    exact = StepRunner(parse("pc_asgd:delay=0"), CurveFitTask(), 4, 9)
+    free = StepRunner(parse("pc_asgd"), CurveFitTask(), 40, 60)
+    real = run(real_engine(), exact, 3).results
+    simulated = run(SIMULATED, exact, 3).results
     assert [one["losses"] for one in real] == [one["losses"] for one in simulated]
     first, *others = results = run(real_engine(), free, 3).results
     before, after = (sum(result["losses"][step] for result in results) for step in (0, -1))  # of all data

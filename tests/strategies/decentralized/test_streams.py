@@ -34,7 +34,9 @@ def test_exact_averaging_depends_only_on_global_batch():
 
 def test_cost_model_finds_smallest_lossless_batch():
     """No samples are dropped at or above that batch size."""
-    place, workload, free = Placement(CLUSTER, 4), get_workload("resnet50"), parse("streams")
+    place = Placement(CLUSTER, 4)
+    workload = get_workload("resnet50")
+    free = parse("streams")
     rate = 0.5 * 64 / free.cost(workload, place, 64).step_time + 0.5 * 4096 / free.cost(workload, place, 4096).step_time
     strategy = parse(f"streams:arrival_rate={rate!r}")
     least = strategy.min_batch_without_dropped_samples(workload, place)
@@ -118,7 +120,8 @@ def test_acceleration_matches_reference_rule():
 def test_krasulina_step_matches_formula():
     task = KrasulinaPCATask(c=2.0, samples=40)
     after = train(SIMULATED, parse("streams"), task, 4, steps=1, batch=40)[0]["weights"][0]
-    x, v = task.batches(0, 1, 40, 0).take().inputs, PrincipalDirection(0).v.detach()
+    x = task.batches(0, 1, 40, 0).take().inputs
+    v = PrincipalDirection(0).v.detach()
     along = x @ v
     step = (x * along[:, None]).mean(0) - along.square().mean() / v.square().sum() * v
     torch.testing.assert_close(after, v + 2.0 * step)

@@ -42,7 +42,8 @@ def test_weighted_mean_model_follows_sgd():
 
 
 def test_period_one_averages_with_one_step_delay():
-    run, ddp = history("cocod_sgd:period=1", UNEQUAL, 6), history("ddp", UNEQUAL, 6)
+    run = history("cocod_sgd:period=1", UNEQUAL, 6)
+    ddp = history("ddp", UNEQUAL, 6)
     for t in range(1, 7):
         for worker, x in enumerate(run.x):
             late = run.mean(t - 1) - UNEQUAL.rate * run.gradient(worker, t - 1)
@@ -93,7 +94,8 @@ HALF_SPEED = [{"node": 0, "speed": 0.5}]
 
 def test_proportional_batches_remove_waiting():
     """One of two workers at half speed: the other one waits half of its time, unless it takes twice as much."""
-    slow, t_c = cluster(0.5, 2, HALF_SPEED), local_step_time(cluster(0.5, 2), 2)
+    slow = cluster(0.5, 2, HALF_SPEED)
+    t_c = local_step_time(cluster(0.5, 2), 2)
     still = wait_times("cocod_sgd:period=4", slow, 2)
     # The copies that are merged and sent take a thousandth of a step.
     assert still[0] == 0 and still[1] == pytest.approx((2 - 1) * 4 * t_c - 0.5 * t_c, rel=1e-3)
@@ -119,7 +121,8 @@ def test_proportional_split_uses_largest_remainder():
 
 
 def test_proportional_sampling_resumes_exactly():
-    strategy, task = parse("cocod_sgd:period=2,sampling=proportional"), CurveFitTask()
+    strategy = parse("cocod_sgd:period=2,sampling=proportional")
+    task = CurveFitTask()
     for before in (1, 3):
         whole = simulated(StepRunner(strategy, task, 6, 8))
         saved = simulated(StepRunner(strategy, task, before, 8))
@@ -138,7 +141,8 @@ def test_proportional_sampling_costs_one_all_gather():
         main = StepRunner(parse(f"cocod_sgd:period=2,sampling={sampling}"), CurveFitTask(), 6, 8)
         return SimulatedEngine(DEFAULT_COMPUTE).run(main, load_cluster("ethernet-10g"), workers=2)
 
-    dealt, equal = sent("proportional"), sent("equal")
+    dealt = sent("proportional")
+    equal = sent("equal")
     assert [op.size for op in dealt.logs[0].ops if op.kind == "all_gather"] == [32]
     # 44 parameters, one message to the other worker, every second step.
     assert sent_per_step(dealt, 6, 2) == sent_per_step(equal, 6, 2) == [Traffic(nbytes=4 * 44 / 2, messages=1 / 2)] * 2

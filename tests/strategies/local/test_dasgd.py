@@ -17,13 +17,15 @@ EXACT = {"rtol": 1e-13, "atol": 1e-13}
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_averaging_every_step_equals_synchronous(momentum):
     task = Quadratic(weights=THREE.weights, momentum=momentum, decay=0.01)
-    ours, ddp = history("dasgd:period=1,delay=0,local_weight=0.0", task, 8), history("ddp", task, 8)
+    ours = history("dasgd:period=1,delay=0,local_weight=0.0", task, 8)
+    ddp = history("ddp", task, 8)
     for mine, other in zip(ours.x, ddp.x, strict=True):
         torch.testing.assert_close(mine, other, **EXACT)
 
 
 def test_zero_delay_and_local_weight_equals_local_sgd():
-    ours, local = history("dasgd:period=3,delay=0,local_weight=0.0", THREE, 8), history("local_sgd:period=3", THREE, 8)
+    ours = history("dasgd:period=3,delay=0,local_weight=0.0", THREE, 8)
+    local = history("local_sgd:period=3", THREE, 8)
     assert all(torch.equal(a, b) for a, b in zip(sum(ours.x, ours.end), sum(local.x, local.end), strict=True))
 
 
@@ -36,7 +38,8 @@ def test_local_weight_one_trains_independently():
 @pytest.mark.parametrize("kept", [0.0, 0.25, 0.5])
 @pytest.mark.parametrize("delay", [0, 1, 3])
 def test_single_worker_slowdown_matches_formula(kept, delay):
-    task, period = Quadratic(weights=(1.0,), spread=0.0), 4
+    task = Quadratic(weights=(1.0,), spread=0.0)
+    period = 4
     x = history(f"dasgd:period={period},delay={delay},local_weight={kept}", task, 4 * period).x[0]
     if delay == 0:
         torch.testing.assert_close(x, plain_trajectory(task, 4 * period), **EXACT)

@@ -39,7 +39,8 @@ FOUR = Quadratic(weights=(1 / 4,) * 4)
 @pytest.mark.parametrize("text", ["daso:period=1,delay=0", "daso:warmup=4,cooldown=5"])
 def test_averaging_every_step_equals_synchronous(text, machines):
     task = Quadratic(weights=(1 / 4, 1 / 8, 1 / 2, 1 / 8), momentum=0.9, decay=0.01)
-    ours, ddp = history(text, task, 8, machines), history("ddp", task, 8)
+    ours = history(text, task, 8, machines)
+    ddp = history("ddp", task, 8)
     for mine, other in zip(ours.x, ddp.x, strict=True):
         torch.testing.assert_close(mine, other, **EXACT)
 
@@ -48,7 +49,8 @@ def test_averaging_every_step_equals_synchronous(text, machines):
 def test_merge_matches_formula(delay):
     """The local model has weight 2 * delay, and each sent model, including its own, has weight 1."""
     run = history(f"daso:period=3,delay={delay}", FOUR, 9, PAIRS)
-    sent, merged = 3, 3 + delay
+    sent = 3
+    merged = 3 + delay
     for first, second in ((0, 1), (2, 3)):
         mean = (run.gradient(first, merged - 1) + run.gradient(second, merged - 1)) / 2
         own = run.x[first][merged - 1] - FOUR.rate * mean
@@ -82,7 +84,8 @@ def test_local_skip_saves_the_predicted_traffic_and_time():
 
 
 def test_one_machine_equals_synchronous():
-    ours, ddp = history("daso:local_skip=4", FOUR, 8, ONE_NODE), history("ddp", FOUR, 8, ONE_NODE)
+    ours = history("daso:local_skip=4", FOUR, 8, ONE_NODE)
+    ddp = history("ddp", FOUR, 8, ONE_NODE)
     assert all(map(torch.equal, sum(ours.x, ours.end), sum(ddp.x, ddp.end)))
 
 
@@ -103,7 +106,8 @@ def test_node_leaders_rotate():
 
 def test_schedule_changes_on_loss_plateau():
     """One epoch to see the first loss, then a change after every third in which it does not fall."""
-    schedule, seen = LossAdaptiveSyncSchedule(period=4, delay=1), []
+    schedule = LossAdaptiveSyncSchedule(period=4, delay=1)
+    seen = []
     for _ in range(22):
         schedule = schedule.after_epoch(1.0, max_period=8)
         seen.append((schedule.period, schedule.delay, schedule.local_skip))
@@ -121,7 +125,8 @@ def test_machines_average_more_often_on_loss_plateau():
     task = Quadratic(weights=(1 / 4,) * 4, rate=0.0, spread=0.0)
 
     def main(ctx):
-        worker, batches = parse("daso:steps_per_epoch=8").bind(ctx, task), task.batches(ctx.rank, 4, 4, 0)
+        worker = parse("daso:steps_per_epoch=8").bind(ctx, task)
+        batches = task.batches(ctx.rank, 4, 4, 0)
         begun = []
         for _ in range(40):
             worker.step(batches)
@@ -141,7 +146,8 @@ def test_models_agree_after_each_epoch(machines):
 @pytest.mark.parametrize("says", [True, False])
 def test_attached_loop_must_report_loss(says):
     def main(ctx):
-        model, batches = CurveFitTask().build_model(0), CurveFitTask().batches(ctx.rank, 4, 8, seed=3)
+        model = CurveFitTask().build_model(0)
+        batches = CurveFitTask().batches(ctx.rank, 4, 8, seed=3)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
         with geartrain.attach(parse("daso:steps_per_epoch=2,period=2"), model, optimizer, ctx) as stepper:
             for _ in range(8):
@@ -215,7 +221,8 @@ def test_delay_hides_inter_node_average(ratio):
 
 
 def test_more_machines_add_no_time_while_average_is_hidden():
-    place, exposed = cluster(0.5), {}
+    place = cluster(0.5)
+    exposed = {}
     for text in ("daso:delay=2", "ddp:overlap=false"):
         cycle = parse(text).steps_per_period
         exposed[text] = [

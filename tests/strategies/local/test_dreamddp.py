@@ -33,7 +33,8 @@ WEIGHTS = (1 / 4, 1 / 8, 1 / 2, 1 / 8)
 
 def test_blocking_period_one_equals_synchronous():
     task = Quadratic(weights=WEIGHTS, momentum=0.9, decay=0.01)
-    ours, ddp = history("dreamddp:period=1,schedule=waited", task, 8), history("ddp", task, 8)
+    ours = history("dreamddp:period=1,schedule=waited", task, 8)
+    ddp = history("ddp", task, 8)
     for mine, other in zip(ours.x, ddp.x, strict=True):
         torch.testing.assert_close(mine, other, **EXACT)
 
@@ -65,7 +66,9 @@ def test_only_scheduled_layers_are_averaged():
     """Of two layers and a period of 2, the last one goes first."""
 
     def main(ctx):
-        model, batches, seen = CurveFitTask().build_model(0), CurveFitTask().batches(ctx.rank, 3, 9, seed=3), []
+        model = CurveFitTask().build_model(0)
+        batches = CurveFitTask().batches(ctx.rank, 3, 9, seed=3)
+        seen = []
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with geartrain.attach(parse("dreamddp:period=2,schedule=even"), model, optimizer, ctx) as stepper:
             for _ in range(4):
@@ -99,7 +102,8 @@ def test_step_times_match_authors_estimates(backward, wire, plain, local):
     assert unit * round_time("local_sgd:period=10", place) / 10 == pytest.approx(local, rel=0.01)
 
 
-LAYERS, PERIOD = 20, 5
+LAYERS = 20
+PERIOD = 5
 
 
 def expected_period_time(ratio, schedule):
@@ -129,7 +133,10 @@ def loss_and_drift(text):
 
     def main(ctx):
         task = Digits()
-        model, batches, losses, models = task.build_model(0), task.batches(ctx.rank, 4, 64, seed=0), [], []
+        model = task.build_model(0)
+        batches = task.batches(ctx.rank, 4, 64, seed=0)
+        losses = []
+        models = []
         optimizer = task.build_optimizer(model)
         with geartrain.attach(parse(text), model, optimizer, ctx) as stepper:
             for number in range(70):
@@ -149,10 +156,8 @@ def loss_and_drift(text):
 
 
 def test_loss_and_drift_are_comparable_to_local_sgd():
-    (ours, apart), (local, further) = (
-        loss_and_drift("dreamddp:period=5,schedule=even"),
-        loss_and_drift("local_sgd:period=5"),
-    )
+    (ours, apart) = loss_and_drift("dreamddp:period=5,schedule=even")
+    (local, further) = loss_and_drift("local_sgd:period=5")
     assert ours <= 1.1 * local
     assert apart <= further
 

@@ -54,7 +54,8 @@ def test_plain_averaging_reduces_to_sgd_and_synchronous():
         )
     )
     task = Quadratic(weights=(1 / 4, 1 / 4, 1 / 2))
-    every, together = history("kaldi_ng_sgd:period=1,natural_gradient=false", task, 5), history("ddp", task, 5)
+    every = history("kaldi_ng_sgd:period=1,natural_gradient=false", task, 5)
+    together = history("ddp", task, 5)
     for mine, other in zip(every.x, together.x, strict=True):
         torch.testing.assert_close(mine, other, **EXACT)
 
@@ -79,8 +80,10 @@ def test_basis_stays_orthonormal():
 
 
 def test_estimate_preserves_trace_and_applies_smoothed_inverse():
-    fisher, rows = warmed_up_fisher(8), random_values(64, 12, seed=99)
-    before, eta = scatter(fisher), 1 - torch.exp(torch.tensor(-64 / 2000, dtype=torch.float64))
+    fisher = warmed_up_fisher(8)
+    rows = random_values(64, 12, seed=99)
+    before = scatter(fisher)
+    eta = 1 - torch.exp(torch.tensor(-64 / 2000, dtype=torch.float64))
     natural = fisher.precondition(rows)[0]
     smoothed = before + 4.0 / 12 * before.trace() * torch.eye(12, dtype=torch.float64)
     expected = rows @ smoothed.inverse()
@@ -102,7 +105,8 @@ def test_estimate_finds_top_eigenvalues_of_stationary_data():
 
 
 def test_zero_rows_and_single_column_are_unchanged():
-    fisher, zeros = OnlineFisherEstimate(4, 4.0), torch.zeros(8, 12, dtype=torch.float64)
+    fisher = OnlineFisherEstimate(4, 4.0)
+    zeros = torch.zeros(8, 12, dtype=torch.float64)
     for _ in range(12):
         assert torch.equal(fisher.precondition(zeros)[0], zeros)
     assert fisher.residual >= 1e-10
@@ -158,7 +162,8 @@ def test_beats_tuned_sgd_on_ill_conditioned_task():
 
 
 def test_four_workers_with_scaled_learning_rate_match_one():
-    one, four = final_loss("kaldi_ng_sgd", 0.1, 64), final_loss("kaldi_ng_sgd:period=4", 0.4, 16, workers=4)
+    one = final_loss("kaldi_ng_sgd", 0.1, 64)
+    four = final_loss("kaldi_ng_sgd:period=4", 0.4, 16, workers=4)
     assert four == pytest.approx(one, rel=0.02)
     assert final_loss("kaldi_ng_sgd:period=4", 0.1, 16, workers=4) > 1.1 * one
 
@@ -187,13 +192,16 @@ def test_single_row_update_reaches_max_change():
 
 def test_gradient_matches_preconditioned_rows():
     """Weight and bias, over two calls of the layer in one backward, against the sum over rows written out."""
-    model, x = nn.Linear(6, 4).double(), random_values(20, 6)
+    model = nn.Linear(6, 4).double()
+    x = random_values(20, 6)
     optimizer = NaturalGradient(torch.optim.SGD(model.parameters(), lr=0.1), model, max_change=None)
     seeds = random_values(20, 4, seed=1)
     torch.autograd.backward([model(x[:8]), model(x[8:])], [seeds[:8], seeds[8:]])
     rows = torch.cat([x, torch.ones(20, 1).double()], 1)
     order = [*range(8, 20), *range(8)]  # backward begins with the last call
-    inputs, outputs = OnlineFisherEstimate(3, 4.0), OnlineFisherEstimate(2, 4.0)  # of half of the columns
+    # of half of the columns
+    inputs = OnlineFisherEstimate(3, 4.0)
+    outputs = OnlineFisherEstimate(2, 4.0)
     natural = outputs.precondition(20 * seeds[order])[0].T / 20 @ inputs.precondition(rows[order])[0]
     torch.testing.assert_close(torch.cat([model.weight.grad, model.bias.grad[:, None]], 1), natural, **EXACT)
     optimizer.close()

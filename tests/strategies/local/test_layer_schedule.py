@@ -14,7 +14,8 @@ from geartrain.strategies.local.dreamddp.layer_schedule import (
     search_layer_to_step_assignment,
 )
 
-READY, COMM_TIMES = [1, 2, 3, 4, 5, 6], [4, 1, 3, 1, 2, 2]
+READY = [1, 2, 3, 4, 5, 6]
+COMM_TIMES = [4, 1, 3, 1, 2, 2]
 
 
 def total_exposed_time(turns, ready, wire):
@@ -33,14 +34,16 @@ def cases():
     """Yield random cases with up to eight layers, small integer times and up to five steps."""
     drawn = random.Random(0)
     for _ in range(300):
-        count, period = drawn.randint(1, 8), drawn.randint(1, 5)
+        count = drawn.randint(1, 8)
+        period = drawn.randint(1, 5)
         ready = list(itertools.accumulate(drawn.randint(0, 4) for _ in range(count)))
         yield ready, [drawn.randint(0, 6) for _ in range(count)], period
 
 
 def test_search_matches_exhaustive_optimum():
     for ready, wire, period in cases():
-        turns, count = search_layer_to_step_assignment(ready, wire, period), len(ready)
+        turns = search_layer_to_step_assignment(ready, wire, period)
+        count = len(ready)
         assert len(turns) == period and [*itertools.chain(*turns)] == [*range(count)]
         cuts = itertools.combinations_with_replacement(range(count + 1), period - 1)
         rows = ([range(*ends) for ends in itertools.pairwise((0, *cut, count))] for cut in cuts)
@@ -87,7 +90,8 @@ def test_merged_layers_reach_minimum_duration():
 @pytest.mark.parametrize(("start", "sizes"), [(0.0, {1}), (0.05, {1, 2}), (3.0, {20})])
 def test_higher_latency_merges_more_layers(start, sizes):
     """The wait never exceeds that of one message for the full model. The 20 layers take 10 s in total."""
-    ready, wire = [0.1 * (layer + 1) for layer in range(20)], [0.5 + start] * 20
+    ready = [0.1 * (layer + 1) for layer in range(20)]
+    wire = [0.5 + start] * 20
     turns = assign_buckets_to_steps(ready, wire, start, 5, fill=False)
     messages = [message for turn in turns for message in turn]
     assert {len(message) for message in messages} <= sizes

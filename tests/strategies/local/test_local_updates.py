@@ -54,7 +54,8 @@ def test_local_sgd_and_fedavg_weight_models_correctly(weights, shares):
 
 def test_post_local_sgd_is_synchronous_during_warmup():
     task = Quadratic(weights=(1 / 2, 1 / 2), momentum=0.5)
-    ours, ddp = history("local_sgd:period=3,warmup=4", task, 8), history("ddp", task, 8)
+    ours = history("local_sgd:period=3,warmup=4", task, 8)
+    ddp = history("ddp", task, 8)
     for t in range(5):
         assert all(torch.equal(ours.x[worker][t], ddp.x[worker][t]) for worker in (0, 1))
     differs = [not torch.equal(ours.x[0][t], ours.x[1][t]) for t in range(9)]
@@ -89,7 +90,8 @@ def test_diloco_takes_final_outer_step_for_partial_period():
 
 @pytest.mark.parametrize("text", ["local_sgd:period=4", "local_sgd:period=2,warmup=1", "diloco:period=4"])
 def test_round_time_is_compute_plus_all_reduce(text):
-    place, strategy = cluster(1.5), parse(text)
+    place = cluster(1.5)
+    strategy = parse(text)
     expected = (strategy.steps_per_period + 1.5) * local_step_time(place)
     assert round_time(text, place) == pytest.approx(expected, rel=1e-3)
     cost = strategy.cost(workload(), Placement(place, 4), BATCH)
@@ -231,7 +233,8 @@ def test_different_weights_at_the_start_are_detected_on_real_processes():
 def test_counters_survive_a_restart_in_mid_period():
     """Saved after every number of steps: averages come when they would have come."""
     for text in [*ALL, "local_sgd:period=3,warmup=2", "dasgd:period=4,delay=3"]:
-        strategy, task = parse(text), CurveFitTask()
+        strategy = parse(text)
+        task = CurveFitTask()
         whole = train(SimulatedEngine(), strategy, task, 2, steps=9)
         for before in range(1, 9):
             saved = train(SimulatedEngine(), strategy, task, 2, steps=before)
@@ -283,13 +286,15 @@ def attached(text, steps=6, optimizer=torch.optim.SGD, **settings):
 
 
 def test_attached_local_sgd_of_period_1_is_attached_synchronous():
-    ours, ddp = attached("local_sgd:period=1"), attached("ddp")
+    ours = attached("local_sgd:period=1")
+    ddp = attached("ddp")
     for worker in (0, 1):
         torch.testing.assert_close(ours[worker], ddp[worker], rtol=1e-6, atol=1e-6)
 
 
 def test_attached_post_local_sgd_equals_synchronous_during_warmup():
-    ours, ddp = attached("local_sgd:warmup=6"), attached("ddp")
+    ours = attached("local_sgd:warmup=6")
+    ddp = attached("ddp")
     assert all(map(torch.equal, ours[1], ddp[1]))
 
 
@@ -316,7 +321,8 @@ def test_step_before_first_backward_is_no_op(text):
     def main(ctx):
         results = []
         for early in (False, True):
-            model, batches = CurveFitTask().build_model(0), CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
+            model = CurveFitTask().build_model(0)
+            batches = CurveFitTask().batches(ctx.rank, 2, 8, seed=3)
             optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
             with geartrain.attach(parse(text), model, optimizer, ctx) as stepper:
                 if early:

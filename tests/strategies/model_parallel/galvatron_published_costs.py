@@ -9,7 +9,9 @@ import numpy as np
 from geartrain.strategies.model_parallel.galvatron.layer_parallelism import enumerate_layer_parallelism
 from geartrain.strategies.model_parallel.layout_search.knapsack import PerLayerKnapsackSolver
 
-NUM_LAYERS, LAYER_MB, HIDDEN_SIZE = 32, 76.98, 1280
+NUM_LAYERS = 32
+LAYER_MB = 76.98
+HIDDEN_SIZE = 1280
 MS_PER_MB = {  # by number of stages and group size: for strided and for adjacent ranks
     (1, 8): (0.215309, 0.215309),
     (1, 4): (0.220139, 0.226519),
@@ -85,7 +87,8 @@ def best_plans(model, allowed, budgets_gb=(8, 12, 16, 20)):
     """Return `(samples per second, batch, layers per choice in a stage)` per budget, among `allowed(pp, leaf)`."""
     best = dict.fromkeys(budgets_gb, (0.0, 0, None))
     for pp in (1, 2, 4, 8):
-        leaves, layers = [leaf for leaf in enumerate_layer_parallelism(8 // pp) if allowed(pp, leaf)], NUM_LAYERS // pp
+        leaves = [leaf for leaf in enumerate_layer_parallelism(8 // pp) if allowed(pp, leaf)]
+        layers = NUM_LAYERS // pp
         for batch in range(8, 1024, 8) if leaves else ():
             other_mb = 1024 + model.other_state_mb + model.other_activation_mb * batch * pp / 8
             room = 1024 * max(budgets_gb) - other_mb

@@ -45,7 +45,9 @@ class Wired(nn.Module):
 
     def __init__(self, connect):
         super().__init__()
-        self.first, self.cell, self.last = nn.Linear(8, 8), nn.LSTMCell(8, 8), nn.LSTMCell(8, 8)
+        self.first = nn.Linear(8, 8)
+        self.cell = nn.LSTMCell(8, 8)
+        self.last = nn.LSTMCell(8, 8)
         self.connect = connect
 
     def forward(self, x):
@@ -95,13 +97,16 @@ def test_real_processes_equal_plain_minibatch_sgd():
 @pytest.mark.parametrize("max_in_flight", [2, 8])
 @pytest.mark.parametrize("make_task", TASKS)
 def test_any_interleaving_gives_autograd_gradients_and_answers_every_message(make_task, max_in_flight):
-    task, rng = make_task(), random.Random(max_in_flight)
-    model, batch = task.build_model(0), task.example_batch(12)
+    task = make_task()
+    rng = random.Random(max_in_flight)
+    model = task.build_model(0)
+    batch = task.example_batch(12)
     if make_task is sequences:
         assert any(len(digits) == 0 for digits, _ in batch.data)
     placement = SubmodulePlacement(task, model)
     placement.assign_to_ranks(3, 1, CPU)
-    in_transit, delivered = [], []
+    in_transit = []
+    delivered = []
     options = {
         "graphs": [trace_submodule_calls(task, model, placement.module_names, part) for part in batch.split(8)],
         "max_in_flight": max_in_flight,
@@ -154,7 +159,8 @@ def test_staleness_rises_with_microbatches_in_flight_and_falls_with_rarer_update
 
 
 def test_backward_first_lowers_staleness_and_saved_activations():
-    default, fifo = step_statistics("max_in_flight=8"), step_statistics("max_in_flight=8,backward_first=false")
+    default = step_statistics("max_in_flight=8")
+    fifo = step_statistics("max_in_flight=8,backward_first=false")
     assert default["staleness"] < fifo["staleness"]
     assert default["peak_saved_calls"] < fifo["peak_saved_calls"]
 

@@ -40,7 +40,8 @@ def pairings(devices):
 
 @pytest.mark.parametrize("size", range(1, 8))
 def test_matching_and_path_equal_brute_force(size):
-    costs, orders = np.random.default_rng(size).random((size, size)), list(permutations(range(size)))
+    costs = np.random.default_rng(size).random((size, size))
+    orders = list(permutations(range(size)))
     bottleneck, columns = bottleneck_matching(costs)
     assert bottleneck == costs[range(size), columns].max() == costs[range(size), orders].max(axis=1).min()
     distances = random_symmetric(size, size)
@@ -58,7 +59,8 @@ def test_all_placements_cost_the_same_on_a_homogeneous_network():
 
 @pytest.mark.parametrize("seed", range(4))
 def test_search_reaches_the_exhaustive_optimum_under_any_labels(seed):
-    latency, bandwidth = random_symmetric(8, seed), random_symmetric(8, seed + 10, np.inf)
+    latency = random_symmetric(8, seed)
+    bandwidth = random_symmetric(8, seed + 10, np.inf)
     original = StagePlacementCost(latency, bandwidth, 4, 3.0, 1.0)
     optimum = min(original.total_seconds(np.array(stages)) for stages in pairings(list(range(8))))
     for labels in (np.arange(8), np.random.default_rng(seed).permutation(8)):
@@ -85,7 +87,8 @@ def test_reference_costs_of_the_published_scenarios(scenario, gigabits_in_code, 
     latency, bandwidth = pairwise_latency_and_bandwidth(Placement(load_cluster(f"dtfm-{scenario}"), 64))
     for text, code in gigabits_in_code.items():
         bandwidth[bandwidth == text * 125e6] = code * 125e6
-    cost, blocks = StagePlacementCost(latency, bandwidth, 8, 0.65e9, 0.4712e9), np.arange(64).reshape(8, 8)
+    cost = StagePlacementCost(latency, bandwidth, 8, 0.65e9, 0.4712e9)
+    blocks = np.arange(64).reshape(8, 8)
     assert [cost.total_seconds(blocks), cost.total_seconds(blocks.T)] == pytest.approx(
         [as_stages, as_pipelines], rel=0.005
     )

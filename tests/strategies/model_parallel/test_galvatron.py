@@ -91,7 +91,8 @@ def test_search_beats_uniform_layouts_and_is_close_to_brute_force_over_the_step_
         strategy = build_per_layer_strategy(gt.Parallel(), dict(zip(LAYERS, plan, strict=True)), zero_stage)
         cost = strategy.cost(*arguments)
         costs[strategy] = cost.step_time, sum(cost.memory.values())
-    sizes, times = [size for plan, (_, size) in costs.items() if not plan.overrides], []
+    sizes = [size for plan, (_, size) in costs.items() if not plan.overrides]
+    times = []
     for limit in np.linspace(min(sizes), max(sizes), 5).astype(int).tolist():
         result = gt.Galvatron(memory_limit=limit, pp=1, num_microbatches=1, extended=False).search(*arguments)
         fitting = {plan: seconds for plan, (seconds, size) in costs.items() if size <= limit}

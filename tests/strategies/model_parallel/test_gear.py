@@ -51,12 +51,15 @@ def close(left, right):
 def reference_loop(task, ratio, *, steps=3, batch=BATCH, replay=0, slow_top=False, train_bottom=True):
     """Train two gears in one process with two optimizers, following the pseudo-code directly."""
     model = task.build_model(0)
-    bottom, top = model.part0, model.part1
+    bottom = model.part0
+    top = model.part1
     slow, fast = (top, bottom) if slow_top else (bottom, top)
-    opt_slow, opt_fast = task.build_optimizer(slow), task.build_optimizer(fast)
+    opt_slow = task.build_optimizer(slow)
+    opt_fast = task.build_optimizer(fast)
     batches = task.batches(0, 1, batch, seed=3)
     for _ in range(steps):
-        whole, old = batches.take(), copy.deepcopy(bottom)
+        whole = batches.take()
+        old = copy.deepcopy(bottom)
         rows = list(zip(whole.inputs.chunk(ratio), whole.targets.chunk(ratio), strict=True))
         opt_slow.zero_grad()
         features = []
@@ -115,7 +118,8 @@ def test_equal_speeds_equal_plain_adam():
 
 def test_updates_follow_speeds_and_send_each_microbatch_once():
     def main(ctx):
-        worker, batches = parse("gear:speeds=1-4").bind(ctx, MLPTask()), MLPTask().batches(0, 1, BATCH, 0)
+        worker = parse("gear:speeds=1-4").bind(ctx, MLPTask())
+        batches = MLPTask().batches(0, 1, BATCH, 0)
         return [(result.updates, result.samples) for result in (worker.step(batches) for _ in range(3))]
 
     record = ENGINE.run(main, CLUSTER, workers=2)
@@ -127,7 +131,8 @@ def test_updates_follow_speeds_and_send_each_microbatch_once():
 
 def test_frozen_top_gives_bottom_one_full_batch_step():
     task = MLPTask()
-    ours, model = weights("gear:speeds=1-0", task, steps=1), task.build_model(0)
+    ours = weights("gear:speeds=1-0", task, steps=1)
+    model = task.build_model(0)
     task.batch_loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
     task.build_optimizer(model.part0).step()
     assert same(ours, [p.detach() for p in model.parameters()])
@@ -136,7 +141,8 @@ def test_frozen_top_gives_bottom_one_full_batch_step():
 def test_zero_lr_top_gives_bottom_mean_microbatch_gradient():
     """The top gear updates four times with a learning rate of zero, instead of having speed 0."""
     task = MLPTask()
-    ours, model = weights("gear:speeds=1-4", FrozenTopTask(rate=task.rate), steps=1), task.build_model(0)
+    ours = weights("gear:speeds=1-4", FrozenTopTask(rate=task.rate), steps=1)
+    model = task.build_model(0)
     task.batch_loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
     task.build_optimizer(model.part0).step()
     close(ours, [p.detach() for p in model.parameters()])
@@ -158,8 +164,10 @@ def test_frozen_bottom_trains_head_on_fixed_features():
 
 
 def test_bottom_gradient_matches_finite_differences():
-    task, ratio = MLPTask(rate=0.1), 4
-    ours, model = weights("gear:speeds=1-4", task, steps=1), task.build_model(0)
+    task = MLPTask(rate=0.1)
+    ratio = 4
+    ours = weights("gear:speeds=1-4", task, steps=1)
+    model = task.build_model(0)
     whole = task.batches(0, 1, BATCH, 3).take()
     rows = list(zip(whole.inputs.chunk(ratio), whole.targets.chunk(ratio), strict=True))
     tops = []
@@ -181,7 +189,8 @@ def test_bottom_gradient_matches_finite_differences():
     applied = (weight.detach() - ours[0]) / task.rate
     torch.testing.assert_close(applied, exact, rtol=1e-10, atol=1e-12)
     with torch.no_grad():
-        step, found = 1e-6, []
+        step = 1e-6
+        found = []
         for sign in (1, -1):
             weight[1, 2] += sign * step
             found.append(mean_loss().item())
@@ -215,7 +224,8 @@ def fast_cluster(rate="100 GB/s"):
 
 def timed(text, workers, cluster):
     """Simulate on meta tensors. Return the steady-state step time, the predicted time and the record."""
-    strategy, model = parse(text), SLOW
+    strategy = parse(text)
+    model = SLOW
     training = Trainer(strategy=strategy, task=DEEP, steps=7, batch=256, evaluate=False)
     record = run(SimulatedEngine(model), training, workers, meta=True, cluster=cluster)
     ends = [max(log.steps[index].end for log in record.logs) for index in (-2, -1)]
@@ -314,10 +324,8 @@ def test_small_batch_reduces_microbatch_count():
 
 def test_linear_scaling_multiplies_the_rate_of_the_slow_gear():
     for scale in (2, 3):
-        slow, scaled = (
-            weights("gear:speeds=1-4", MLPTask(), steps=1),
-            weights(f"gear:speeds=1-4,max_scale={scale}", MLPTask(), steps=1),
-        )
+        slow = weights("gear:speeds=1-4", MLPTask(), steps=1)
+        scaled = weights(f"gear:speeds=1-4,max_scale={scale}", MLPTask(), steps=1)
         start = list(MLPTask().build_model(0).part0.parameters())
         close(
             [scale * (a - b) for a, b in zip(slow, start, strict=False)],
@@ -330,7 +338,8 @@ def test_linear_scaling_multiplies_the_rate_of_the_slow_gear():
 def test_tied_llama_with_padding_and_clipping_matches_plain_loop_with_three_optimizers(workers):
     recipe = Recipe.of("llama", batch=8, tie_word_embeddings=True)
     model = recipe.task().build_model(0)
-    first, tied = list(model.model.layers[0].parameters()), [model.lm_head.weight]
+    first = list(model.model.layers[0].parameters())
+    tied = [model.lm_head.weight]
     last = [*model.model.layers[1:].parameters(), model.model.norm.weight]
 
     def update(parameters, tokens):
@@ -360,7 +369,8 @@ def test_tied_llama_with_padding_and_clipping_matches_plain_loop_with_three_opti
 
 
 def test_default_gets_faster_with_more_workers_on_a_fast_network():
-    workload, cluster = get_workload("resnet50"), load_cluster("ethernet-100g")
+    workload = get_workload("resnet50")
+    cluster = load_cluster("ethernet-100g")
     times = [parse("gear").cost(workload, Placement(cluster, n), 128, Roofline(0.1)).step_time for n in (1, 2, 4, 8)]
     assert all(more < 0.75 * fewer for fewer, more in pairwise(times))
 
@@ -444,7 +454,8 @@ def mean_sent(record, steps):
 
 def test_free_mode_is_deterministic_and_matches_predicted_traffic():
     main = StepRunner(parse(FREE), MLPTask(), steps=6, batch=BATCH)
-    first, second = run(ENGINE, main, 2), run(ENGINE, main, 2)
+    first = run(ENGINE, main, 2)
+    second = run(ENGINE, main, 2)
     assert first.logs == second.logs
     assert mean_sent(first, 6) == list(predicted_traffic(parse(FREE), MLPTask(), 2))
 
@@ -492,11 +503,13 @@ def test_free_mode_drops_stale_activations_and_bounds_update_ratio():
 
 
 def test_free_mode_resumes_exactly():
-    task, strategy = MLPTask(momentum=0.5), parse(FREE)
+    task = MLPTask(momentum=0.5)
+    strategy = parse(FREE)
     states = {}
 
     def main(ctx, state=None):
-        worker, batches = strategy.bind(ctx, task), task.batches(0, 1, BATCH, 0)
+        worker = strategy.bind(ctx, task)
+        batches = task.batches(0, 1, BATCH, 0)
         if state:
             worker.load_state_dict(state[ctx.rank][0])
             batches.load_state_dict(state[ctx.rank][1])
@@ -521,7 +534,8 @@ def test_free_mode_resumes_exactly():
 
 @pytest.mark.parametrize("text", ["gear", "gear:speeds=1-2,replay=1", "gear:mode=free", "gear:workers=2-1"])
 def test_nonfinite_loss_stops_all_gears(text):
-    ends, workers = {}, 3 if "workers" in text else 2
+    ends = {}
+    workers = 3 if "workers" in text else 2
     training = Trainer(strategy=parse(text), task=MLPTask(explode=20), steps=8, batch=BATCH)
 
     def main(ctx):
@@ -544,9 +558,11 @@ def test_nonfinite_loss_stops_all_gears(text):
 @pytest.mark.multi
 def test_real_run_matches_simulation_and_predicted_traffic():
     """With zero compute time, the simulated top gear's last send would count towards the next step."""
-    strategy, task = parse("gear:gears=3,speeds=1-2-4"), SequentialIntegerGradTask()
+    strategy = parse("gear:gears=3,speeds=1-2-4")
+    task = SequentialIntegerGradTask()
     main = StepRunner(strategy, task, steps=3, batch=8)
-    record, simulated = run(real_engine(), main, 3), run(ENGINE, main, 3)
+    record = run(real_engine(), main, 3)
+    simulated = run(ENGINE, main, 3)
     for mine, other in zip(record.results, simulated.results, strict=True):
         assert same(mine["weights"], other["weights"])
     assert sent_per_step(record, 3) == list(predicted_traffic(strategy, task, 3))

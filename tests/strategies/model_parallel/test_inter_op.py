@@ -44,7 +44,9 @@ class OrderSensitiveNet(nn.Module):
     def __init__(self):
         super().__init__()
         self.stem, self.left, self.right = (nn.Conv2d(2, 2, 3, padding=1) for _ in range(3))
-        self.norm, self.unused, self.count = nn.BatchNorm2d(2), nn.Linear(1, 1), 0
+        self.norm = nn.BatchNorm2d(2)
+        self.unused = nn.Linear(1, 1)
+        self.count = 0
 
     def forward(self, images):
         features = self.stem(images).relu_()
@@ -71,7 +73,8 @@ def random_schedule(graph, rng):
 
 
 def run_in_random_order(execution, rng):
-    sorter, ready = TopologicalSorter({i: op.dependencies for i, op in enumerate(execution.graph.operators)}), []
+    sorter = TopologicalSorter({i: op.dependencies for i, op in enumerate(execution.graph.operators)})
+    ready = []
     sorter.prepare()
     while ready := [*ready, *sorter.get_ready()]:
         index = ready.pop(rng.randrange(len(ready)))
@@ -81,7 +84,9 @@ def run_in_random_order(execution, rng):
 
 def assert_replays_equal_eager(run, device="cpu", tolerance=0):
     task = make_task()
-    model, reference, batches = task.build_model(0).to(device), task.build_model(0).to(device), task.batches(0, 1, 4, 0)
+    model = task.build_model(0).to(device)
+    reference = task.build_model(0).to(device)
+    batches = task.batches(0, 1, 4, 0)
     graph = record_training_step(task, model, batches.take().to(device))
     for seed in range(20):
         batch = batches.take().to(device)
@@ -142,7 +147,8 @@ def test_cuda_events_cover_every_dependency(monkeypatch):
             DeferredStream.current.finished.add(index)
             super().run_operator(index)
 
-    task, caller = make_task(), DeferredStream()
+    task = make_task()
+    caller = DeferredStream()
     graph = record_training_step(task, task.build_model(0), task.example_batch(4))
     monkeypatch.setattr(torch, "Stream", DeferredStream)
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda: caller)
@@ -152,9 +158,12 @@ def test_cuda_events_cover_every_dependency(monkeypatch):
 
 
 def test_failed_operator_stops_all_threads():
-    table, first, second = torch.ones(2), torch.tensor([0]), torch.tensor([1])
+    table = torch.ones(2)
+    first = torch.tensor([0])
+    second = torch.tensor([1])
     graph = record_operators(lambda: table[first] + table[second], [first, second])
-    streams, schedule = ThreadedGraphRunner(THREAD_CONTEXT, 3), random_schedule(graph, random.Random(0))
+    streams = ThreadedGraphRunner(THREAD_CONTEXT, 3)
+    schedule = random_schedule(graph, random.Random(0))
     for inputs in ([first + 9, second], [first, second + 9]):
         with pytest.raises(IndexError):
             streams.run(GraphExecution(graph, inputs), schedule)
@@ -197,14 +206,16 @@ def resnet50_with_stride_in_first_convolution():
     model = resnet50()
     for block in model.modules():
         if isinstance(block, Bottleneck):
-            block.conv1.stride, block.conv2.stride = block.conv2.stride, (1, 1)
+            block.conv1.stride = block.conv2.stride
+            block.conv2.stride = (1, 1)
     return model
 
 
 def analyze_convolutions(make_model, backward):
     """Return each operator's dependencies, and its billions of multiply-adds if it is a convolution."""
     with torch.device("meta"):
-        model, images = make_model(), torch.empty(1, 3, 224, 224, requires_grad=True)
+        model = make_model()
+        images = torch.empty(1, 3, 224, 224, requires_grad=True)
     operators = gt.analyze_operators(model, images, backward=backward).graph.operators
     return [op.dependencies for op in operators], [op.cost.flop / 2e9 * ("conv" in op.cost.name) for op in operators]
 
@@ -237,7 +248,8 @@ def test_estimated_gain_shrinks_as_kernels_fill_the_gpu():
 
 @pytest.mark.parametrize(("max_workspace", "algorithm"), [(0, "gemm"), (2**33, "winograd")])
 def test_workspace_limit_decides_convolution_algorithm(max_workspace, algorithm):
-    conv, images = nn.Conv2d(256, 256, 3, padding=1), torch.empty(8, 256, 16, 16)
+    conv = nn.Conv2d(256, 256, 3, padding=1)
+    images = torch.empty(8, 256, 16, 16)
     analysis = gt.analyze_operators(conv, images, backward=False, max_workspace=max_workspace)
     assert [kernel.demand.algorithm for kernel in analysis.schedule] == [algorithm]
 
@@ -290,7 +302,8 @@ def test_joint_schedule_is_valid_and_no_slower_than_fastest_algorithms(max_works
 
 
 def seconds_in_order(order, dependencies, durations, streams):
-    free, ends = [0.0] * streams, {}
+    free = [0.0] * streams
+    ends = {}
     for index in order:
         if not dependencies[index] <= ends.keys():
             return float("inf")
@@ -302,7 +315,8 @@ def seconds_in_order(order, dependencies, durations, streams):
 @pytest.mark.parametrize("streams", [2, 3])
 def test_list_schedule_is_within_grahams_bound_of_the_optimum(streams):
     for rng in map(random.Random, range(5)):
-        dependencies, durations = random_dependencies(rng, 8), [rng.random() for _ in range(8)]
+        dependencies = random_dependencies(rng, 8)
+        durations = [rng.random() for _ in range(8)]
         optimum = min(
             seconds_in_order(order, dependencies, durations, streams) for order in itertools.permutations(range(8))
         )

@@ -81,7 +81,8 @@ def test_one_worker_equals_plain_loop_bitwise():
 )
 def test_updates_between_rounds_equal_sequential_reference(exchange, lr_scale, rounds):
     task = cnn_task()
-    model, batches = task.build_model(0), task.batches(0, 1, 7, seed=3)
+    model = task.build_model(0)
+    batches = task.batches(0, 1, 7, seed=3)
     head = sgd([*model.fc1.parameters(), *model.fc2.parameters()], lr=0.1 * (lr_scale or 0.5))
     backbone = sgd([*model.conv.parameters(), *model.between.parameters()])
     for _ in range(3):

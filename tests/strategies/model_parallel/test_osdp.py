@@ -62,7 +62,9 @@ def test_sharded_operator_sends_three_halves_of_a_replicated_one():
         return totals
 
     task = mlp_recipe(lambda: nn.Sequential(*(nn.Linear(8, 8) for _ in range(3))), width=8).task()
-    sharded, mixed, one_pass = sent(None), sent("1:shard=off"), 3 / 4 * 4 * (8 * 8 + 8)
+    sharded = sent(None)
+    mixed = sent("1:shard=off")
+    one_pass = 3 / 4 * 4 * (8 * 8 + 8)
     assert mixed - sharded == {"all_reduce": 2 * one_pass}
     assert sharded - mixed == {"all_gather": 2 * one_pass, "reduce_scatter": one_pass}
 
@@ -84,7 +86,8 @@ def test_splitting_handles_transposed_and_tied_weights():
 
 @pytest.mark.extended
 def test_splitting_and_replicated_operators_work_in_bfloat16():
-    recipe, options = small_llama()[0], {"optimizer": lambda model: torch.optim.SGD(model.parameters(), 0.1)}
+    recipe = small_llama()[0]
+    options = {"optimizer": lambda model: torch.optim.SGD(model.parameters(), 0.1)}
     plain = "parallel:dp_shard=2,param_dtype=bf16,num_microbatches=2"
     mixed = recipe.train(f"{plain},weight_slices=2,overrides=*.1.mlp.up_proj+*.2:shard=off", 2, **options)
     torch.testing.assert_close(mixed, recipe.train(plain, 2, **options), rtol=0, atol=3e-4)

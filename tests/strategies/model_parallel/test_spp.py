@@ -84,7 +84,8 @@ def random_times(draw, stages, *, duplex):
 def test_list_ordering_is_within_its_bounds(duplex):
     draw = random.Random(4)
     for _ in range(300):
-        stages, count = draw.randint(2, 6), draw.randint(1, 16)
+        stages = draw.randint(2, 6)
+        count = draw.randint(1, 16)
         given = random_times(draw, stages, duplex=duplex)
         total = build_greedy_list_schedule(given, count).total
         assert count * given.bottleneck <= total + 1e-9
@@ -97,7 +98,9 @@ def test_list_ordering_is_within_its_bounds(duplex):
 def rows(stage, count):
     """Yield every schedule of a stage that runs the interchangeable micro-batches in order."""
     for places in itertools.combinations(range(2 * count), count):
-        row, forward, backward = [], 0, 0
+        row = []
+        forward = 0
+        backward = 0
         for index in range(2 * count):
             if index in places:
                 row.append(ScheduleOp("F", stage, forward))
@@ -127,7 +130,8 @@ def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order()
     draw = random.Random(7)
     for stages, count in [(2, 2), (2, 3), (3, 2), (3, 3)] * 3:
         given = random_times(draw, stages, duplex=True)
-        best, total = best_total(given, count), build_greedy_list_schedule(given, count).total
+        best = best_total(given, count)
+        total = build_greedy_list_schedule(given, count).total
         assert best <= total + 1e-9 and total <= given.makespan_bound(count) + 1e-9
 
 
@@ -143,7 +147,8 @@ def test_list_ordering_is_the_best_order_for_equal_stages(stages, count):
 
 
 def random_costs(draw):
-    parts, devices = draw.randint(1, 6), draw.randint(1, 4)
+    parts = draw.randint(1, 6)
+    devices = draw.randint(1, 4)
     rates = [[0.0] * devices for _ in range(devices)]
     for a, b in itertools.combinations(range(devices), 2):
         rates[a][b] = rates[b][a] = draw.choice([1.0, 3.0, 10.0])
@@ -162,20 +167,24 @@ def objective(prices, order, sizes, replicas, count):
     part = device = 0
     before = None
     for size, r in zip(sizes, replicas, strict=True):
-        span, ranks = range(part, part + size), tuple(order[device : device + r])
+        span = range(part, part + size)
+        ranks = tuple(order[device : device + r])
         bottleneck = max(bottleneck, sum(prices.compute_times(span, ranks)))
         summed = max(summed, prices.all_reduce_time(span, ranks))
         if before:
             channel = prices.stage_transfer_times(part, before, ranks)
             bottleneck = max(bottleneck, channel.forward + channel.backward)
-        before, part, device = ranks, part + size, device + r
+        before = ranks
+        part = part + size
+        device = device + r
     return count * bottleneck + summed
 
 
 def test_dynamic_programming_equals_exhaustive_search():
     draw = random.Random(1)
     for _ in range(40):
-        prices, count = random_costs(draw), draw.randint(1, 8)
+        prices = random_costs(draw)
+        count = draw.randint(1, 8)
         order = min_cut_order(prices.bandwidths)
         for stages in range(1, min(prices.num_blocks, prices.num_devices) + 1):
             plan, found = partition_stages(prices, order, stages, count)
@@ -186,7 +195,8 @@ def test_dynamic_programming_equals_exhaustive_search():
                 for replicas in compositions(used, stages)
             )
             assert found == pytest.approx(least)
-            sizes, ranks = [s.blocks_per_chunk[0] for s in plan.stages], [rank for s in plan.stages for rank in s.ranks]
+            sizes = [s.blocks_per_chunk[0] for s in plan.stages]
+            ranks = [rank for s in plan.stages for rank in s.ranks]
             replicas = [len(stage.ranks) for stage in plan.stages]
             assert sorted(ranks) == sorted(order[: len(ranks)])
             assert objective(prices, order, sizes, replicas, count) == pytest.approx(found)
@@ -293,7 +303,9 @@ def test_every_plan_matches_single_process_and_predicted_traffic(text, workers):
 
 
 def plain_losses(task, *, steps, batch):
-    model, batches, losses = task.build_model(0), task.batches(0, 1, batch, 3), []
+    model = task.build_model(0)
+    batches = task.batches(0, 1, batch, 3)
+    losses = []
     optimizer = task.build_optimizer(model)
     for _ in range(steps):
         optimizer.zero_grad()
@@ -331,7 +343,8 @@ class PyTorchPipeline:
         stage = PipelineStage(half, ctx.rank, 2, ctx.device, group=ctx.workers)
         kind = {"gpipe": ScheduleGPipe, "1f1b": Schedule1F1B}[self.schedule]
         schedule = kind(stage, 4, loss_fn=nn.functional.mse_loss)
-        optimizer, batches = task.build_optimizer(half), task.batches(0, 1, 16, 3)
+        optimizer = task.build_optimizer(half)
+        batches = task.batches(0, 1, 16, 3)
         for _ in range(4):
             batch = batches.take()
             optimizer.zero_grad()
@@ -420,7 +433,8 @@ def predicted_time(strategy, place):
 
 def simulated_time(strategy, place):
     main = Trainer(strategy=strategy, task=Digits(hidden_size=256), steps=4, batch=128, evaluate=False)
-    workers, cluster = place.num_workers, place.cluster
+    workers = place.num_workers
+    cluster = place.cluster
     return mean_step_statistics(
         compute_run_time_breakdown(ENGINE.run(with_resolved_strategy(main, cluster, workers), cluster, workers=workers))
     ).step_time
@@ -465,8 +479,10 @@ def test_transformer_plan_round_trips_and_is_stable():
 
 def test_planned_pipeline_crosses_slow_links_once():
     """Ranks alternate between two sites, so stages in rank order would cross at every boundary."""
-    place, workload = Placement(sites(*"abab"), 4), traced()
-    strategy, blind = SPP(pp=4, num_microbatches=8), SPP(pp=4, num_microbatches=8, device_order="given")
+    place = Placement(sites(*"abab"), 4)
+    workload = traced()
+    strategy = SPP(pp=4, num_microbatches=8)
+    blind = SPP(pp=4, num_microbatches=8, device_order="given")
     stages = parse_stage_plan(strategy.resolve_options(workload, place, 128).plan).stages
     assert sum(a.ranks[0] % 2 != b.ranks[0] % 2 for a, b in itertools.pairwise(stages)) == 1
     assert blind.resolve_options(workload, place, 128).plan == "1@0/1@1/1@2/1@3"
@@ -483,7 +499,9 @@ def test_mid_run_evaluation_sees_all_stages():
         strategy=strategy, task=DeepMLPTask(), steps=4, batch=16, targets=StoppingTargets(evaluate_every=2), seed=3
     )
     result = run(ENGINE, main, 3).results[0]
-    model, batches, found = DeepMLPTask().build_model(0), DeepMLPTask().batches(0, 1, 16, 3), []
+    model = DeepMLPTask().build_model(0)
+    batches = DeepMLPTask().batches(0, 1, 16, 3)
+    found = []
     optimizer = DeepMLPTask().build_optimizer(model)
     for _ in range(4):
         optimizer.zero_grad()

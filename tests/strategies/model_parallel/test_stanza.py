@@ -44,10 +44,13 @@ def test_replicas_hold_identical_layers_and_match_plain_loop(dense_workers):
     [("alexnet", 128, 9216, 2_469_696), ("vgg16", 64, 25088, 14_714_688), ("resnet50", 64, 2048, 23_508_032)],
 )
 def test_simulated_bytes_match_formulas(name, local_batch, features, conv_parameters):
-    workload, strategy, batch = get_workload(name), gt.Stanza(dense_workers=1), 7 * local_batch
+    workload = get_workload(name)
+    strategy = gt.Stanza(dense_workers=1)
+    batch = 7 * local_batch
     strategy = strategy.resolve_options(workload, Placement(CLUSTER, 8), batch)
     record = ENGINE.run(StepRunner(strategy, TimingOnlyTask(workload), 2, batch), CLUSTER, workers=8, meta=True)
-    activations, ring = 4 * local_batch * features, 4 * conv_parameters * 2 * 6 / 7
+    activations = 4 * local_batch * features
+    ring = 4 * conv_parameters * 2 * 6 / 7
     sent = sent_per_step(record, 2)
     assert [rank.nbytes for rank in sent] == pytest.approx([activations + ring] * 7 + [7 * activations], abs=200)
     cost = strategy.cost(workload, Placement(CLUSTER, 8), batch, COMPUTE)

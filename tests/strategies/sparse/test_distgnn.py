@@ -29,7 +29,9 @@ def pyg():
 class TwoLayers(nn.Module):
     def __init__(self, layer, between=torch.tanh, **options):
         super().__init__()
-        self.first, self.between, self.second = layer(6, 8, **options), between, layer(8, 3, **options)
+        self.first = layer(6, 8, **options)
+        self.between = between
+        self.second = layer(8, 3, **options)
 
     def forward(self, x, edge_index, **edge_inputs):
         return self.second(self.between(self.first(x, edge_index, **edge_inputs)), edge_index, **edge_inputs)
@@ -93,7 +95,8 @@ def test_one_worker_matches_pyg(exchange):
 
 @pytest.mark.parametrize("partitioner", ["libra", "metis"])
 def test_partition_invariants(partitioner):
-    graph, replicas = build_node_graph(random_graph(500, 4000)), []
+    graph = build_node_graph(random_graph(500, 4000))
+    replicas = []
     for count in (2, 4, 8):
         parts = list(partition_graph(graph, count, partitioner))
         edges = torch.cat([part.node_ids[part.edge_index] for part in parts], 1)
@@ -117,7 +120,8 @@ def run_steps(text, steps, model="gcn"):
 
 def test_no_exchange_trains_on_independent_graphs():
     task = tiny_graph_task("sage")
-    model, graph = task.build_model(0), task.graph_source.load()
+    model = task.build_model(0)
+    graph = task.graph_source.load()
     for part in partition_graph(graph, 3):
         losses = nn.functional.cross_entropy(model(part.features, part.edge_index), part.labels, reduction="none")
         ((losses / part.num_replicas)[part.train_mask].sum() / graph.train_mask.sum()).backward()
@@ -144,7 +148,8 @@ def test_traffic_and_time_of_each_exchange():
 
 def test_delayed_aggregates_have_the_stated_age():
     """Each replica contributes a one-hot vector of the step, so a total shows the age of each of its summands."""
-    parts, delay = list(partition_graph(build_node_graph(random_graph()), 3)), 2
+    parts = list(partition_graph(build_node_graph(random_graph()), 3))
+    delay = 2
     replicated = torch.cat([part.node_ids[part.num_replicas > 1] for part in parts]).unique()
     one_hot = torch.eye(3 * delay)
 
@@ -157,7 +162,8 @@ def test_delayed_aggregates_have_the_stated_age():
             totals = reducer.sum(expected.clone())
             reducer.end_step()
             in_bin = torch.isin(part.node_ids, replicated[step % delay :: delay])
-            roots, leaves = in_bin & part.is_root, in_bin & ~part.is_root
+            roots = in_bin & part.is_root
+            leaves = in_bin & ~part.is_root
             if step >= delay:
                 expected[roots] += num_leaves[roots] * one_hot[step - delay]
             if step >= 2 * delay:

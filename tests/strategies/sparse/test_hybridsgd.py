@@ -17,7 +17,8 @@ from tests.sparse_tasks import random_sparse_data, simulate_steps, tiny_linear_t
 def fedavg_in_pytorch(features, labels, replicas, period):
     model = torch.nn.Linear(features.shape[1], 1).double()
     model.load_state_dict({name: 0 * value for name, value in model.state_dict().items()})
-    inputs, targets = torch.tensor(features.toarray()), torch.tensor(labels).double()[:, None]
+    inputs = torch.tensor(features.toarray())
+    targets = torch.tensor(labels).double()[:, None]
     for batch in torch.arange(96).view(2, replicas, period, -1):
         states = []
         for minibatches in batch:
@@ -53,7 +54,8 @@ def test_one_update_per_step_is_minibatch_sgd_even_with_empty_shards():
 def test_traffic_matches_the_formula(unroll):
     task = gt.SparseLinearTask(random_sparse_data(64, features=31))
     record = simulate_steps(task, f"hybridsgd:replicas=2,period=8,{unroll=}", 4, batch=32)
-    exchanges, rows = 8 // unroll, 2
+    exchanges = 8 // unroll
+    rows = 2
     values = exchanges * (unroll * rows + rows**2 * unroll * (unroll - 1) // 2) + 32 // 2
     # An all-reduce between two ranks sends each value once.
     sent = sent_per_step(record, 2)[0]
@@ -65,7 +67,8 @@ def test_traffic_matches_the_formula(unroll):
 def test_default_grid_is_the_fastest_in_simulation(width, best_replicas):
     features, labels = random_sparse_data(512)
     features.resize(512, width)
-    task, placement = gt.SparseLinearTask((features, labels)), Placement(CLUSTER, 4)
+    task = gt.SparseLinearTask((features, labels))
+    placement = Placement(CLUSTER, 4)
     seconds = {}
     for replicas in (1, 2, 4):
         strategy = gt.HybridSGD(replicas=replicas).resolve_options(None, placement, 512, task=task)
@@ -79,7 +82,8 @@ def test_default_grid_is_the_fastest_in_simulation(width, best_replicas):
 def test_best_grid_is_two_dimensional_and_gains_with_scale():
     features, labels = random_sparse_data(4096)
     features.resize(4096, 3 * 10**6)
-    task, speedups = gt.SparseLinearTask((features, labels)), []
+    task = gt.SparseLinearTask((features, labels))
+    speedups = []
     for workers in (16, 64):
         setting = (Placement(CLUSTER, workers), 4096)
         best, s_step = (gt.HybridSGD(replicas=count).resolve_options(None, *setting, task=task) for count in (None, 1))
@@ -96,7 +100,8 @@ def test_more_replicas_converge_more_slowly():
 
 
 def test_resume_on_another_grid(tmp_path):
-    task, options = tiny_linear_task(), {"strategy": "hybridsgd:replicas=1", "batch": 30, **SIMULATED}
+    task = tiny_linear_task()
+    options = {"strategy": "hybridsgd:replicas=1", "batch": 30, **SIMULATED}
     gt.train(task, workers=3, steps=2, out=tmp_path, **options)
     resumed = gt.train(task, workers=2, steps=5, out=tmp_path, resume=True, **options)
     torch.testing.assert_close(resumed.model.state_dict(), gt.train(task, steps=5, **options).model.state_dict())

@@ -69,12 +69,15 @@ def test_drops_are_reported_and_do_not_depend_on_the_workers(tmp_path):
 def test_only_indices_gradients_and_logits_are_sent(width, capacity):
     task = tiny_spiking_task((width,), neuron=gt.LIFNeuron(grad_threshold=-math.inf))  # fills the capacity
     record = simulate_steps(task, f"manycore_snn:max_activity={capacity / width}", 2, batch=8)
-    entries, counts, logits = 8 * 5 * capacity, 2, 8 * 3
+    entries = 8 * 5 * capacity
+    counts = 2
+    logits = 8 * 3
     assert sent_per_step(record, 2)[0].nbytes == 4 * entries + 8 * (entries + counts + logits)
 
 
 def test_chip_time_falls_with_activity_until_latency_dominates():
-    chip, shape = load_cluster("ipu-gc200"), SpikingStepShape()
+    chip = load_cluster("ipu-gc200")
+    shape = SpikingStepShape()
     busy, sparse, rare, silent = (shape.sparse_step_seconds(chip, activity) for activity in (0.5, 0.05, 1e-3, 1e-4))
     assert busy > 5 * sparse > 5 * rare and silent < rare < 1.2 * silent
     two_chips, eight_chips = (SpikingStepShape(num_layers=n).sparse_step_seconds(chip, 0.05) for n in (6, 24))

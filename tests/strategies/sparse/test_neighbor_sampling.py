@@ -88,7 +88,9 @@ def test_cache_saves_the_bytes_of_its_hits():
 
 
 def test_three_observations():
-    one, two, four = phases(1), phases(2), phases(4)
+    one = phases(1)
+    two = phases(2)
+    four = phases(4)
     assert all(step.data_loading_time > max(step.compute, step.all_reduce_time) for step in (one, two, four))
     assert one.all_reduce_time < two.all_reduce_time < four.all_reduce_time and one.wait < four.wait
     assert 1 > speedup(2) / 2 > speedup(4) / 4
@@ -97,8 +99,10 @@ def test_three_observations():
 
 
 def test_shared_host_link_limits_the_speedup():
-    slow, ample = 'total_link_bandwidth = "10 MB/s"', 'optimizer_bandwidth = "1000 TB/s"'
+    slow = 'total_link_bandwidth = "10 MB/s"'
+    ample = 'optimizer_bandwidth = "1000 TB/s"'
     assert speedup(4, host=slow) == pytest.approx(1, rel=0.15)
-    alone, four = phases(1, host=ample), phases(4, host=ample)
+    alone = phases(1, host=ample)
+    four = phases(4, host=ample)
     assert four.step_time - four.all_reduce_time == pytest.approx(alone.step_time, rel=0.15)
     assert phases(4, host=slow).compute == pytest.approx(four.compute)  # no loading is counted as compute

@@ -50,7 +50,8 @@ def run_logistic_sgd(initial, projection, samples=10):
     """Return the final weights, and their Jacobian times `projection`."""
     matrix, labels = random_sparse_data(samples)
     csr = (matrix.indptr.astype(np.uint64), matrix.indices.astype(np.uint32), matrix.data)
-    weights, jacobians = initial[None].copy(), projection[None].copy()
+    weights = initial[None].copy()
+    jacobians = projection[None].copy()
     import_sgd_kernels().run_per_sample_sgd(csr, 2.0 * labels[None] - 1, weights, (0, 0.2, 1.0), 1.0, jacobians)
     return weights[0], jacobians[0]
 
@@ -75,7 +76,8 @@ def test_logistic_error_is_second_order():
 
 @pytest.mark.parametrize(("columns", "length"), [(4, 1), (16, 3)])
 def test_projection_is_unbiased_with_the_published_variance(columns, length):
-    rng, trials = np.random.default_rng(0), 4000
+    rng = np.random.default_rng(0)
+    trials = 4000
     _, jacobian = run_logistic_sgd(np.zeros(30), np.eye(30))
     shift = length * rng.normal(size=(1, 30))
     projections = [sample_sparse_projection(rng, 30, columns) for _ in range(trials)]

@@ -41,13 +41,15 @@ def autoencoder_task(weight_decay=0.0, wrap=lambda layer: layer, **options):
 @pytest.mark.parametrize("kind", ["path", "grid", "shuffled"])
 def test_maps_are_orthonormal_and_restriction_inverts_them(kind):
     for size in (1, 2, 7, 9, 16, 32):
-        matrix, identity = dense_matrix(size, kind), torch.eye(-(-size // 2)).double()
+        matrix = dense_matrix(size, kind)
+        identity = torch.eye(-(-size // 2)).double()
         torch.testing.assert_close(matrix.T @ matrix, identity)
         torch.testing.assert_close(OrthonormalUpsampler(size, kind).downsample(matrix, 0), identity)
 
 
 def test_maps_equal_published_matrices():
-    kronecker, is_odd = torch.kron(path_matrix(6), path_matrix(6)), (torch.arange(36) % 2)[:, None]
+    kronecker = torch.kron(path_matrix(6), path_matrix(6))
+    is_odd = (torch.arange(36) % 2)[:, None]
     grid = 2**0.5 * torch.cat([kronecker * is_odd, kronecker * (1 - is_odd)], 1)
     torch.testing.assert_close(dense_matrix(36, "grid"), grid)
     torch.testing.assert_close(dense_matrix(8, "grid"), torch.eye(4).double().repeat(2, 1) / 2**0.5)
@@ -55,7 +57,8 @@ def test_maps_equal_published_matrices():
 
 
 def test_transfers_keep_effective_weight():
-    original, weight = SIGNALS.clone(), MultiResolutionWeight(SIGNALS, 2, "path")
+    original = SIGNALS.clone()
+    weight = MultiResolutionWeight(SIGNALS, 2, "path")
     weight.move_between_resolutions(original, 0, 1)
     torch.testing.assert_close(weight.corrections[0], path_matrix(32).T @ SIGNALS @ path_matrix(8))
     for source, target in [(1, 2), (2, 1), (1, 0)]:
@@ -79,7 +82,9 @@ def test_depth_zero_equals_plain_rmsprop_bitwise():
 def test_training_equals_plain_multigrid_loop():
     """The reference restricts the gradient with dense matrices, and prolongs each level's own RMSprop update."""
     task = autoencoder_task(lr_scheduler=partial(torch.optim.lr_scheduler.ExponentialLR, gamma=0.9))
-    model, batches, mean_squares = task.build_model(0), task.batches(0, 1, 8, seed=3), {}
+    model = task.build_model(0)
+    batches = task.batches(0, 1, 8, seed=3)
+    mean_squares = {}
     levels = [2, 1, 0, 0, 1, 2, 2, 1, 1, 0, 0, 0, 1]
     for step, level in enumerate(levels):
         model.zero_grad()

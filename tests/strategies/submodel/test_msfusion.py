@@ -101,7 +101,8 @@ def test_hard_coded_head_count_is_detected_and_left_whole():
 
 
 def test_windows_are_cyclic_cover_the_layer_and_visit_units_equally():
-    widths, visits = [2, 4, 6], torch.zeros(3, 12)
+    widths = [2, 4, 6]
+    visits = torch.zeros(3, 12)
     for round_index in range(12):
         windows = SPREAD_WINDOWS.neuron_indices_by_worker(12, widths, 1, round_index)
         assert sorted(torch.cat(windows).tolist()) == list(range(12))
@@ -154,7 +155,8 @@ def train_masked_round(task, model, previous, mask, batches, contrastive_weight)
 @pytest.mark.parametrize("contrastive_weight", [0.0, 1.0])
 def test_training_equals_masked_reference_on_all_workers(contrastive_weight):
     task = CurveFitTask(torch.float64, rate=0.1, linear=True)
-    model, loaders = task.build_model(0), [task.batches(rank, 2, 7, seed=3) for rank in range(2)]
+    model = task.build_model(0)
+    loaders = [task.batches(rank, 2, 7, seed=3) for rank in range(2)]
     local = [model, model]
     for round_index in range(3):
         masks = torch.tensor([[1, 1, 1, 1, 0, 0, 0], [1, 0, 0, 1, 1, 1, 1]]).double().roll(round_index, 1)

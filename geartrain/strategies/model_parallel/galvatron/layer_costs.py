@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import accumulate
 
 import numpy as np
 from numpy.typing import NDArray
@@ -47,43 +47,61 @@ class LayerCostModel:
         self._layout = replace(layout, mesh=(("pp", base.pp), *self._sub_axes.items()), default=BlockPlan())
         self._network = MeshCommCostModel(self._layout, placement)
         self._timer = OpTimeEstimator(placement, 0, evaluator.compute_model)
-        self._models = dict[LayerParallelism, PartitionedModel]()
-        self._blocks = analyze_structure(partition_workload(evaluator.workload, layout, base.framework).workload).blocks
-        untied = [
-            block for block in self._blocks if block.name and block.parameters and not block.block.tied_parameters
-        ]
-        self._layers = [block for block in untied if _supports_tp(block, 1)] or untied
+        self._models: dict[LayerParallelism, PartitionedModel] = {}
+
+        model = partition_workload(evaluator.workload, layout, base.framework)
+        self._blocks = analyze_structure(model.workload).blocks
+        untied = []
+        for block in self._blocks:
+            if block.name and block.parameters and not block.block.tied_parameters:
+                untied.append(block)
+        transformer_layers = [block for block in untied if _supports_tp(block, 1)]
+        self._layers = transformer_layers or untied
+
         self.layers_by_stage: list[list[ModelBlock]] = [[] for _ in range(base.pp)]
-        stages = accumulate(int(block.block.modules[0] in layout.split_points) for block in self._blocks)
-        for block, stage in zip(self._blocks, stages, strict=True):
+        stage = 0
+        for block in self._blocks:
+            if block.block.modules[0] in layout.split_points:
+                stage += 1
             if block in self._layers:
                 self.layers_by_stage[stage].append(block)
-        lengths = {block.seq_len for block in evaluator.workload.sequence_blocks}
-        divisible = [length % leaf.tp == 0 for length in lengths for leaf in self._supported_parallelisms()]
-        self.split_sequence = extended and bool(divisible) and all(divisible)
+
+        self.split_sequence = extended and self._every_tp_degree_divides_sequences()
+
+    def _every_tp_degree_divides_sequences(self) -> bool:
+        """Return whether sequence parallelism, which is chosen for the whole model, suits any choice for a layer."""
+        lengths = {block.seq_len for block in self.evaluator.workload.sequence_blocks}
+        if not lengths:
+            return False
+        common_multiple = math.lcm(*(choice.tp for choice in self._supported_parallelisms()))
+        return all(length % common_multiple == 0 for length in lengths)
 
     def _supported_parallelisms(self) -> list[LayerParallelism]:
-        return [
-            leaf
-            for leaf in enumerate_layer_parallelism(self._stage_size)
-            if leaf.tp == 1 or (self._layers and all(_supports_tp(block, leaf.tp) for block in self._layers))
-        ]
+        supported = []
+        for choice in enumerate_layer_parallelism(self._stage_size):
+            layers_can_split = bool(self._layers) and all(_supports_tp(block, choice.tp) for block in self._layers)
+            if choice.tp == 1 or layers_can_split:
+                supported.append(choice)
+        return supported
 
     def list_parallelism_choices(self, num_microbatches: int) -> list[LayerParallelism]:
         """Return the ways to parallelize a layer whose data-parallel degree suits the micro-batch size."""
         batch = self.evaluator.batch
-        leaves = self._supported_parallelisms()
-        choices = [leaf for leaf in leaves if batch % (leaf.dp * num_microbatches) == 0]
-        if len(set(self.evaluator.placement.speeds or ())) > 1 or (not choices and self.base.pp == 1):
+        supported = self._supported_parallelisms()
+        choices = [choice for choice in supported if batch % (choice.dp * num_microbatches) == 0]
+        is_split_by_speed = len(set(self.evaluator.placement.speeds or ())) > 1
+        if is_split_by_speed or (not choices and self.base.pp == 1):
             # Unequal local batches cannot be redistributed between layers.
-            choices = [leaf for leaf in leaves if leaf.tp == 1 and batch >= leaf.dp * num_microbatches]
-        if self._extended:
-            choices += [replace(leaf, zero_stage=1) for leaf in choices if leaf.zero_stage and self.base.pp == 1]
-            selective = [replace(leaf, activation_checkpoint="selective") for leaf in choices]
-            choices += [replace(leaf, activation_checkpoint="full") for leaf in choices]
-            if self.base.schedule != "zero_bubble":  # which cannot recompute selectively
-                choices += selective
-        return choices
+            choices = [choice for choice in supported if choice.tp == 1 and batch >= choice.dp * num_microbatches]
+        if not self._extended:
+            return choices
+
+        if self.base.pp == 1:
+            choices += [replace(choice, zero_stage=1) for choice in choices if choice.zero_stage]
+        checkpointed = [replace(choice, activation_checkpoint="full") for choice in choices]
+        if self.base.schedule != "zero_bubble":  # which cannot recompute selectively
+            checkpointed += [replace(choice, activation_checkpoint="selective") for choice in choices]
+        return choices + checkpointed
 
     def layer_costs(self, choice: LayerParallelism, num_microbatches: int) -> dict[BlockLayerCosts, MarginalBlockCost]:
         """Return the time and memory of each kind of layer when parallelized as `choice` says."""
@@ -91,12 +109,13 @@ class LayerCostModel:
             layout = replace(self._layout, default=self._to_sharding_plan(choice))
             self._models[choice] = partition_workload(self.evaluator.workload, layout, self.base.framework)
         model = self._models[choice]
-        samples = -(-self.evaluator.batch // choice.dp)
+        samples = math.ceil(self.evaluator.batch / choice.dp)
+        # Layers with the same template cost the same, so one stands for all.
         indices = {block.template: self._blocks.index(block) for block in self._layers}
-        return {
-            template: marginal_block_cost(model, index, samples, num_microbatches, self._timer, self._network)
-            for template, index in indices.items()
-        }
+        costs = {}
+        for template, index in indices.items():
+            costs[template] = marginal_block_cost(model, index, samples, num_microbatches, self._timer, self._network)
+        return costs
 
     def _to_sharding_plan(self, choice: LayerParallelism) -> BlockPlan:
         tensor = choice.tensor_parallel_axes(self._sub_axes)
@@ -118,14 +137,17 @@ class LayerCostModel:
         tensor_axes = [choice.tensor_parallel_axes(self._sub_axes) for choice in choices]
         forward = np.zeros((len(choices), len(choices)))
         for source, target in np.ndindex(forward.shape):
-            if gathered := exclude_axes(tensor_axes[target], tensor_axes[source]):
+            # Ranks that become tensor-parallel need each other's samples. The other direction only slices.
+            gathered = exclude_axes(tensor_axes[target], tensor_axes[source])
+            if gathered:
                 samples = self.evaluator.batch // (choices[target].dp * num_microbatches)
                 gather = MeshCollective("all_gather", gathered, samples * sample_bytes, 1)
                 forward[source, target] = self._network.seconds(gather, 0)
-        return num_microbatches * (forward + forward.T)
+        return num_microbatches * (forward + forward.T)  # gradients cross the same boundary in reverse
 
 
 def _supports_tp(block: ModelBlock, degree: int) -> bool:
     """Return whether `block` has column- and row-parallel linear layers, all shardable over `degree` ranks."""
     linears = [item for item in block.template.layers if item.role in ("columns", "rows")]
-    return len({item.role for item in linears}) == 2 and all(item.num_slices % degree == 0 for item in linears)
+    has_both_roles = {item.role for item in linears} == {"columns", "rows"}
+    return has_both_roles and all(item.num_slices % degree == 0 for item in linears)

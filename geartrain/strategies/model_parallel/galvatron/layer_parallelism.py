@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate
-from operator import mul
 from statistics import mode
 from typing import Any
 
@@ -34,10 +31,19 @@ class LayerParallelism:
     def tensor_parallel_axes(self, sub_axes: Mapping[str, int]) -> MeshAxes:
         """Return the mesh axes of a pipeline stage that are tensor-parallel, given all axis sizes, outermost first."""
         names = tuple(sub_axes)
-        sizes = list(sub_axes.values())
-        outer_size = self.tp if self.strided_tp else self.dp
-        count = next(count for count in range(len(sizes) + 1) if math.prod(sizes[:count]) == outer_size)
-        return names[:count] if self.strided_tp else names[count:]
+        outer_degree = self.tp if self.strided_tp else self.dp
+        num_outer_axes = _prefix_products(sub_axes).index(outer_degree)
+        if self.strided_tp:
+            return names[:num_outer_axes]
+        return names[num_outer_axes:]
+
+
+def _prefix_products(sub_axes: Mapping[str, int]) -> list[int]:
+    """Return the number of ranks that the outermost 0, 1, 2, ... axes span together."""
+    products = [1]
+    for size in sub_axes.values():
+        products.append(products[-1] * size)
+    return products
 
 
 def enumerate_layer_parallelism(stage_size: int) -> Iterator[LayerParallelism]:
@@ -47,15 +53,15 @@ def enumerate_layer_parallelism(stage_size: int) -> Iterator[LayerParallelism]:
         >>> [len(list(enumerate_layer_parallelism(size))) for size in (8, 4, 2, 1)]
         [11, 7, 3, 1]
     """
-    for outer in reversed(list(accumulate(factorize_mesh_axis("", stage_size).values(), mul, initial=1))):
+    for outer in reversed(_prefix_products(factorize_mesh_axis("", stage_size))):
         inner = stage_size // outer
         orders = [LayerParallelism(tp=inner, dp=outer)]
         if inner > 1 and outer > 1:
             orders.append(LayerParallelism(tp=outer, dp=inner, strided_tp=True))
-        for leaf in orders:
-            yield leaf
-            if leaf.dp > 1:
-                yield replace(leaf, zero_stage=3)
+        for choice in orders:
+            yield choice
+            if choice.dp > 1:
+                yield replace(choice, zero_stage=3)
 
 
 def build_per_layer_strategy(
@@ -70,16 +76,19 @@ def build_per_layer_strategy(
     if not layers:
         return replace(base, dp_shard=0 if zero_stage else 1)
     default = _model_wide_default_parallelism(list(layers.values()), zero_stage)
-    modules_by_choice = dict[LayerParallelism, list[str]]()
+    modules_by_choice: dict[LayerParallelism, list[str]] = {}
     for name, choice in layers.items():
         if choice != default:
             modules_by_choice.setdefault(choice, []).append(name)
-    overrides = {
-        format_module_pattern(names): _fields_differing_from_default(choice, default)
-        for choice, names in modules_by_choice.items()
-    }
-    needs_shard_axis = default.dp > 1 and bool(default.zero_stage or overrides)
-    state_axes = "off" if needs_shard_axis and default.zero_stage < 3 else Parallel.param_shard
+    overrides = {}
+    for choice, names in modules_by_choice.items():
+        overrides[format_module_pattern(names)] = _fields_differing_from_default(choice, default)
+
+    # Overrides refer to the `dp_shard` axis, so it must exist even if the default shards nothing over it.
+    needs_shard_axis = default.dp > 1 and (default.zero_stage > 0 or len(overrides) > 0)
+    state_axes = Parallel.param_shard
+    if needs_shard_axis and default.zero_stage < 3:
+        state_axes = "off"
     return replace(
         base,
         dp_shard=default.dp if needs_shard_axis else 1,
@@ -102,14 +111,17 @@ def _model_wide_default_parallelism(choices: Sequence[LayerParallelism], zero_st
     stage_size = choices[0].tp * choices[0].dp
     tp = max(stage_size if choice.strided_tp else choice.tp for choice in choices)
     checkpoint = mode(choice.activation_checkpoint for choice in choices)
-    return LayerParallelism(tp, stage_size // tp, False, zero_stage if tp < stage_size else 0, checkpoint)
+    dp = stage_size // tp
+    if dp == 1:  # there is nothing to shard over
+        zero_stage = 0
+    return LayerParallelism(tp=tp, dp=dp, zero_stage=zero_stage, activation_checkpoint=checkpoint)
 
 
 def _fields_differing_from_default(choice: LayerParallelism, default: LayerParallelism) -> dict[str, Any]:
     """Return the fields of a `BlockPlan` in which `choice` differs from `default`."""
     sub_axes = factorize_mesh_axis("dp_shard", default.dp) | factorize_mesh_axis("tp", default.tp)
     tensor = choice.tensor_parallel_axes(sub_axes)
-    fields = dict[str, Any]()
+    fields: dict[str, Any] = {}
     if tensor != default.tensor_parallel_axes(sub_axes):
         fields["tensor"] = _collapse_mesh_sub_axes(tensor, sub_axes)
     if fields or choice.zero_stage != default.zero_stage:
@@ -125,5 +137,11 @@ def _fields_differing_from_default(choice: LayerParallelism, default: LayerParal
 def _collapse_mesh_sub_axes(selected: MeshAxes, sub_axes: Mapping[str, int]) -> MeshAxes:
     """Replace sub-axes such as "tp.0" and "tp.1" by "tp" if all of them are selected."""
     incomplete = {name.partition(".")[0] for name in sub_axes if name not in selected}
-    parents = {name: name.partition(".")[0] for name in selected}
-    return tuple(dict.fromkeys(name if parent in incomplete else parent for name, parent in parents.items()))
+    collapsed = []
+    for name in selected:
+        parent, _, _ = name.partition(".")
+        if parent in incomplete:
+            collapsed.append(name)
+        elif parent not in collapsed:
+            collapsed.append(parent)
+    return tuple(collapsed)

@@ -57,32 +57,38 @@ class Galvatron(PipelineLayoutSearch):
     extended: bool = True
 
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
-        searches = [
-            search
-            for pp in self.candidate_pipeline_degrees(evaluator)
-            for search in self._build_per_layer_searches(pp, evaluator)
-        ]
+        searches = []
+        for pp in self.candidate_pipeline_degrees(evaluator):
+            searches += self._build_per_layer_searches(pp, evaluator)
+        # The estimates are optimistic, so a search that loses even by its own can be skipped.
         for search in sorted(searches, key=lambda search: search.estimated_seconds):
             if search.estimated_seconds < evaluator.best_step_seconds:
                 search.evaluate_uniform_layouts()
                 search.evaluate_per_layer_layouts()
-        if searches and not evaluator.best:
-            min(searches, key=lambda search: search.min_bytes).evaluate_per_layer_layouts()
+        if searches and not evaluator.best:  # nothing fits so far
+            leanest = min(searches, key=lambda search: search.min_bytes)
+            leanest.evaluate_per_layer_layouts()
 
     def _build_per_layer_searches(self, pp: int, evaluator: LayoutEvaluator) -> list[PerLayerSearch]:
         """Search for each layer's parallelism with `pp` pipeline stages and increasing numbers of micro-batches."""
-        base = self.base_layout(pp=pp, schedule=self.schedule if pp > 1 else "1f1b")
+        schedule = self.schedule if pp > 1 else "1f1b"
+        base = self.base_layout(pp=pp, schedule=schedule)
         costs = LayerCostModel(evaluator.with_balanced_pipeline_stages(base), evaluator, extended=self.extended)
-        counts = [
-            count
-            for count in self.candidate_microbatch_counts(evaluator.batch)
-            if costs.list_parallelism_choices(count)
-        ]
-        filling = [count for count in counts if count >= pp and schedule_accepts_microbatches(base.schedule, pp, count)]
-        searches = list[PerLayerSearch]()
-        for count in filling if filling or self.schedule == "zero_bubble" else counts[-1:]:
-            searches.append(PerLayerSearch(costs, count, costs.list_parallelism_choices(count)))
-            if sum(math.isfinite(search.estimated_seconds) for search in searches) == _MAX_COUNTS_PER_DEGREE:
+        candidates = self.candidate_microbatch_counts(evaluator.batch)
+        possible = [count for count in candidates if costs.list_parallelism_choices(count)]
+        # Prefer counts that fill the pipeline. If there is none, take the largest, which zero bubble cannot run.
+        counts = [count for count in possible if count >= pp and schedule_accepts_microbatches(schedule, pp, count)]
+        if not counts and self.schedule != "zero_bubble":
+            counts = possible[-1:]
+
+        searches = []
+        num_fitting = 0
+        for count in counts:
+            search = PerLayerSearch(costs, count, costs.list_parallelism_choices(count))
+            searches.append(search)
+            if math.isfinite(search.estimated_seconds):
+                num_fitting += 1
+            if num_fitting == _MAX_COUNTS_PER_DEGREE:
                 break
         return searches
 

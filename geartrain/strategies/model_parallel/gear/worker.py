@@ -114,7 +114,7 @@ class MultiratePipelineWorker(StageWorker):
 
     def _retrain_on_cached_activations(self, step: PipelineStepExecutor) -> None:
         """Retrain the last pipeline stage on this step's activations, leaving tied weights' gradients unchanged."""
-        tied_parameters = []
+        tied_parameters: list[torch.Tensor] = []
         for optimizer in self._tied_optimizers.values():
             tied_parameters.extend(optimizer.parameters)
         for parameter in tied_parameters:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import NamedTuple
+import math
+from dataclasses import dataclass, replace
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.comm.transfer_times import native_collective_cost
@@ -19,8 +19,13 @@ _MAX_CHOICES_PER_BLOCK = 48
 _MEMORY_LEVELS = 4096
 
 
-class _ReplicationChoice(NamedTuple):
-    """The submodules of a block to replicate instead of shard, and the block's resulting communication time."""
+@dataclass(frozen=True)
+class _ReplicationChoice:
+    """The submodules of a block to replicate instead of shard, and the block's resulting communication time.
+
+    Attributes:
+        suffixes: What follows the block's name in theirs, such as ".mlp.up". The empty string is the whole block.
+    """
 
     suffixes: tuple[str, ...]
     seconds: float
@@ -38,46 +43,51 @@ class PartiallyReplicatedLayouts:
         self._sharded = sharded
         self._workload = model.workload
         self._placement = placement
-        self._identical_blocks = dict[tuple[BlockLayerCosts, tuple[str, ...]], list[ModelBlock]]()
-        for block in (local.unsharded for local in model.blocks if local.units and not local.root_parameters):
-            self._identical_blocks.setdefault((block.template, tuple(self._linear_layers(block))), []).append(block)
-        self._choices = list[list[_ReplicationChoice]]()
+        self._identical_blocks: dict[tuple[BlockLayerCosts, tuple[str, ...]], list[ModelBlock]] = {}
+        for local in model.blocks:
+            if local.units and not local.root_parameters:
+                block = local.unsharded
+                key = (block.template, tuple(self._linear_layers(block)))
+                self._identical_blocks.setdefault(key, []).append(block)
+
+        self._choices: list[list[_ReplicationChoice]] = []  # by block, in the order of `_identical_blocks`
         for blocks in self._identical_blocks.values():
             self._choices += [self._list_replication_choices(blocks[0])] * len(blocks)
-        self._optimum = PerLayerKnapsackSolver(
-            [[choice.seconds for choice in row] for row in self._choices],
-            [[choice.replicated_bytes for choice in row] for row in self._choices],
-            max_levels=_MEMORY_LEVELS,
-        )
+        seconds = []
+        nbytes = []
+        for choices in self._choices:
+            seconds.append([choice.seconds for choice in choices])
+            nbytes.append([choice.replicated_bytes for choice in choices])
+        self._optimum = PerLayerKnapsackSolver(seconds, nbytes, max_levels=_MEMORY_LEVELS)
 
     def __len__(self) -> int:
         return len(self._optimum.budgets)
 
     def __getitem__(self, index: int) -> Parallel:
-        chosen = (
-            row[option] for row, option in zip(self._choices, self._optimum.best_option_per_layer(index), strict=True)
-        )
-        modules = list[str]()
+        options = self._optimum.best_option_per_layer(index)
+        chosen = [choices[option] for choices, option in zip(self._choices, options, strict=True)]
+        modules: list[str] = []
+        start = 0
         for blocks in self._identical_blocks.values():
-            # Replicate the last blocks, whose all-reduces the rest of backward can hide.
-            choices = sorted((next(chosen) for _ in blocks), key=lambda choice: choice.replicated_bytes)
+            # Identical blocks may trade choices. Replicate the last ones, whose all-reduces the rest of backward hides.
+            choices = sorted(chosen[start : start + len(blocks)], key=lambda choice: choice.replicated_bytes)
+            start += len(blocks)
             for block, choice in zip(blocks, choices, strict=True):
                 modules += [block.name + suffix for suffix in choice.suffixes]
-        return replace(self._sharded, overrides=f"{format_module_pattern(modules)}:shard=off" if modules else None)
+        if not modules:
+            return replace(self._sharded, overrides=None)
+        return replace(self._sharded, overrides=f"{format_module_pattern(modules)}:shard=off")
 
     def _linear_layers(self, block: ModelBlock) -> dict[str, list[ParameterSpec]]:
         """Return the parameters of each linear layer inside `block`, by the suffix of its name."""
         owners = analyze_structure(self._workload).layer_by_parameter
-        layers = dict[str, list[ParameterSpec]]()
+        layers: dict[str, list[ParameterSpec]] = {}
         for parameter in block.parameters:
-            module = parameter.name.rpartition(".")[0]
+            module, _, _ = parameter.name.rpartition(".")
             owner = owners.get(parameter.name)
-            if (
-                owner
-                and owner.layer.name == module
-                and module.startswith(f"{block.name}.")
-                and find_matmul(owner.layer)
-            ):
+            if owner is None or owner.layer.name != module:
+                continue
+            if module.startswith(f"{block.name}.") and find_matmul(owner.layer):
                 layers.setdefault(module.removeprefix(block.name), []).append(parameter)
         return layers
 
@@ -86,19 +96,25 @@ class PartiallyReplicatedLayouts:
         layers = self._linear_layers(block)
         subset_by_bytes: dict[float, tuple[str, ...]] = {0: ()}
         for suffix, parameters in layers.items():
-            extendable = (
-                sorted(subset_by_bytes) if len(subset_by_bytes) < _MAX_CHOICES_PER_BLOCK else [max(subset_by_bytes)]
-            )
-            larger = {size + self._state_bytes(parameters): (*subset_by_bytes[size], suffix) for size in extendable}
-            subset_by_bytes = larger | subset_by_bytes
+            # The subsets could double with each layer, so beyond a limit only the largest is extended.
+            if len(subset_by_bytes) < _MAX_CHOICES_PER_BLOCK:
+                extendable = sorted(subset_by_bytes)
+            else:
+                extendable = [max(subset_by_bytes)]
+            layer_bytes = self._state_bytes(parameters)
+            larger = {size + layer_bytes: (*subset_by_bytes[size], suffix) for size in extendable}
+            subset_by_bytes = larger | subset_by_bytes  # of two subsets of one size, the earlier stays
         layers[""] = list(block.parameters)
         subset_by_bytes[self._state_bytes(layers[""])] = ("",)
-        return [
-            _ReplicationChoice(subset, self._communication_seconds(block, [layers[key] for key in subset]), nbytes)
-            for nbytes, subset in subset_by_bytes.items()
-        ]
+
+        choices = []
+        for nbytes, subset in subset_by_bytes.items():
+            seconds = self._communication_seconds(block, [layers[suffix] for suffix in subset])
+            choices.append(_ReplicationChoice(subset, seconds, nbytes))
+        return choices
 
     def _state_bytes(self, parameters: list[ParameterSpec]) -> float:
+        """Return the bytes of the weights, gradients and optimizer state of unsharded `parameters`."""
         training_state = _trainable_numel(parameters) * (1 + self._workload.optimizer_state)
         return self._workload.element_size * (sum(parameter.numel for parameter in parameters) + training_state)
 
@@ -111,11 +127,19 @@ class PartiallyReplicatedLayouts:
         return (self._sharded.num_microbatches or 1) * (2 * gather + reduce) + all_reduces
 
     def _collective_seconds(self, kind: str, numel: int) -> float:
-        gradient_size = 2 if self._sharded.reduce_dtype in ("bf16", "fp16") else self._workload.element_size
-        size = self._workload.compute_element_size if kind == "all_gather" else gradient_size
-        padded = numel + -numel % self._placement.num_workers
-        return native_collective_cost(self._placement, kind, padded * size, size)[0] if numel else 0.0
+        if numel == 0:
+            return 0.0
+        if kind == "all_gather":
+            element_size = self._workload.compute_element_size
+        elif self._sharded.reduce_dtype in ("bf16", "fp16"):
+            element_size = 2
+        else:
+            element_size = self._workload.element_size
+        num_workers = self._placement.num_workers
+        padded_numel = math.ceil(numel / num_workers) * num_workers
+        seconds, _ = native_collective_cost(self._placement, kind, padded_numel * element_size, element_size)
+        return seconds
 
 
 def _trainable_numel(parameters: list[ParameterSpec]) -> int:
-    return sum(parameter.numel for parameter in parameters if parameter.index >= 0)
+    return sum(parameter.numel for parameter in parameters if parameter.index >= 0)  # a frozen one has no index

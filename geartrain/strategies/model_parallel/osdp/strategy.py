@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, with_microbatches
-from geartrain.strategies.model_parallel.osdp.partial_replication import (
-    PartiallyReplicatedLayouts,
-)
+from geartrain.strategies.model_parallel.osdp.partial_replication import PartiallyReplicatedLayouts
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Equivalence, Paper
@@ -57,6 +54,7 @@ class OSDP(CheckpointOptions, LayoutSearch):
 
     def propose_layouts(self, evaluator: LayoutEvaluator) -> None:
         base = self.base_layout(activation_checkpoint=self.activation_checkpoint)
+        # More micro-batches only save memory, so the search ends at the first count at which a replicated model fits.
         for count in self.candidate_microbatch_counts(evaluator.batch // evaluator.placement.num_workers):
             replicated = with_microbatches(base, count)
             sharded = replace(replicated, dp_shard=0, weight_slices=self.weight_slices or 1)
@@ -73,5 +71,13 @@ class OSDP(CheckpointOptions, LayoutSearch):
 
 
 def _search_max_replication_that_fits(sharded: Parallel, evaluator: LayoutEvaluator) -> None:
-    plans = PartiallyReplicatedLayouts(sharded, evaluator.workload, evaluator.placement)
-    bisect_left(plans, True, key=lambda plan: not evaluator.fits_in_memory(plan))
+    """Bisect for the most replicated layout that fits. The evaluator remembers the fastest of those that it sees."""
+    layouts = PartiallyReplicatedLayouts(sharded, evaluator.workload, evaluator.placement)
+    low = 0
+    high = len(layouts)
+    while low < high:
+        middle = (low + high) // 2
+        if evaluator.fits_in_memory(layouts[middle]):
+            low = middle + 1
+        else:
+            high = middle

@@ -37,8 +37,8 @@ class ShardedSpikingNetwork(nn.Module):
         mesh = ctx.mesh(("neurons", ctx.num_workers))
         for layer in (*self.layers, self.readout):
             # All ranks built the same weights, so each takes its rows without communication.
-            weight = distribute_tensor(layer.weight.detach(), mesh, [Shard(0)], src_data_rank=None)
-            layer.weight = nn.Parameter(weight)
+            sharded = distribute_tensor(layer.weight.detach(), mesh, [Shard(0)], src_data_rank=None)
+            layer.weight = nn.Parameter(sharded)
         self._exchanges = []
         for weight in self.layers.parameters():
             width = len(weight)
