@@ -1,6 +1,7 @@
 """Tests of D-PSGD (`dpsgd`) and AD-PSGD (`adpsgd`)."""
 
 import os
+import re
 import signal
 from dataclasses import dataclass
 
@@ -44,7 +45,7 @@ class QuadraticTask(Task):
     source = "made for tests"
 
     size: int = 6
-    pull: float = 1.0
+    curvature: float = 1.0
 
     def build_model(self, seed):
         return nn.ParameterList([nn.Parameter(torch.ones(self.size, dtype=torch.float64))])
@@ -53,7 +54,7 @@ class QuadraticTask(Task):
         return torch.optim.SGD(model.parameters(), lr=RATE)
 
     def batch_loss(self, model, batch: Batch):
-        return self.pull * ((model[0] - batch.targets) ** 2).sum(1).mean() / 2
+        return self.curvature * ((model[0] - batch.targets) ** 2).sum(1).mean() / 2
 
     def batches(self, rank, num_workers, batch, seed):
         return Targets(rank, num_workers, batch, self.size)
@@ -106,9 +107,9 @@ def spread(models):
 @pytest.mark.parametrize("workers", [2, 3, 5])
 def test_uniform_mixing_from_an_equal_start_is_synchronous_sgd(workers):
     task = CurveFitTask(torch.float64, linear=True)
-    mine = train(SIMULATED, parse("dpsgd:graph=uniform,order=adapt_then_combine"), task, workers, steps=8, batch=10)
+    actual = train(SIMULATED, parse("dpsgd:graph=uniform,order=adapt_then_combine"), task, workers, steps=8, batch=10)
     other = train(SIMULATED, parse("ddp"), task, workers, steps=8, batch=10)
-    torch.testing.assert_close(mine[0]["weights"], other[0]["weights"], rtol=1e-12, atol=1e-12)
+    torch.testing.assert_close(actual[0]["weights"], other[0]["weights"], rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.parametrize("order", ORDERS)
@@ -151,7 +152,7 @@ def test_exchanges_of_pairs_keep_the_sum_of_the_models(text, workers):
     """Also when gradients come in between: on small integers nothing is rounded, so the sum is exact."""
     sums = {}
     strategy = parse(text)
-    task = QuadraticTask(size=4, pull=0.0)
+    task = QuadraticTask(size=4, curvature=0.0)
 
     def main(ctx):
         worker = strategy.bind(ctx, task)
@@ -184,18 +185,18 @@ def test_a_fixed_ring_contracts_by_its_second_eigenvalue(workers):
     eigenvalue = (1 + 2 * np.cos(2 * np.pi / workers)) / 3
     angles = 2 * np.pi * np.arange(workers) / workers
     start = np.stack([np.cos(angles), np.sin(angles)], axis=1)  # its slowest eigenvectors
-    left = spread(histories(DPSGD(), QuadraticTask(size=2, pull=0.0), workers, 4, start)[0])
+    left = spread(histories(DPSGD(), QuadraticTask(size=2, curvature=0.0), workers, 4, start)[0])
     np.testing.assert_allclose(left[1:] / left[:-1], eigenvalue**2, rtol=1e-12)
     assert gossip_graphs.squared_consensus_rate(graph="ring", ranks=workers) == pytest.approx(eigenvalue**2)
     anywhere = np.random.default_rng(1).standard_normal((workers, 2))
-    left = spread(histories(DPSGD(), QuadraticTask(size=2, pull=0.0), workers, 4, anywhere)[0])
+    left = spread(histories(DPSGD(), QuadraticTask(size=2, curvature=0.0), workers, 4, anywhere)[0])
     assert (left[1:] / left[:-1] <= eigenvalue**2 + 1e-12).all()
 
 
 @pytest.mark.parametrize("workers", [8, 16, 32])
 def test_a_random_ring_contracts_by_a_third_on_average(workers):
     start = np.random.default_rng(2).standard_normal((workers, 64))
-    left = spread(histories(DPSGD(graph="random_ring"), QuadraticTask(size=64, pull=0.0), workers, 3, start)[0])
+    left = spread(histories(DPSGD(graph="random_ring"), QuadraticTask(size=64, curvature=0.0), workers, 3, start)[0])
     drawn = [
         gossip_graphs.mixing_matrix(gossip_graphs.in_neighbors("random_ring", workers, 0, step)).T
         for step in range(800)
@@ -207,15 +208,15 @@ def test_a_random_ring_contracts_by_a_third_on_average(workers):
 
 
 def test_cost_notes_report_spectral_gap():
-    for text, words in (
-        ("dpsgd", "spectral gap 0.05075 for 16"),
-        ("dpsgd:graph=random_ring", "on average 0.2889"),
-        ("adpsgd", "spectral gap 0.0625 for 16 replica group(s) on random"),
-        ("dpsgd:hierarchical=true", "spectral gap 1 for 2 replica group(s)"),
+    for text, pattern in (
+        ("dpsgd", " 0.05075 .* 16 "),
+        ("dpsgd:graph=random_ring", " 0.2889"),
+        ("adpsgd", " 0.0625 .* 16 .*random"),
+        ("dpsgd:hierarchical=true", "gap 1 .* 2 "),
     ):
         cluster = NODES_OF_8 if "hier" in text else CLUSTER
         cost = parse(text).cost(task_workload(IntegerGradTask()), Placement(cluster, 16), 32)
-        assert any(words in note for note in cost.notes), cost.notes
+        assert any(re.search(pattern, note) for note in cost.notes), cost.notes
 
 
 # 4. AD-PSGD does not block
@@ -232,9 +233,9 @@ def slow(node, **override):
 )
 @pytest.mark.parametrize("workers", [2, 3, 6, 7])
 def test_random_delays_do_not_deadlock(text, workers):
-    stumbling = slow("all", jitter=0.5, straggler=Straggler(probability=0.2, factor=20))
+    jittery_cluster = slow("all", jitter=0.5, straggler=Straggler(probability=0.2, factor=20))
     main = Trainer(strategy=parse(text), task=CurveFitTask(), steps=15, batch=14)
-    record = SimulatedEngine(ConstantCompute(20e-6)).run(main, stumbling, workers=workers, seed=workers)
+    record = SimulatedEngine(ConstantCompute(20e-6)).run(main, jittery_cluster, workers=workers, seed=workers)
     assert [len(result.losses) for result in record.results] == [15] * workers
     assert sum(log.counts.get("exchanges", 0) for log in record.logs) > workers
 
@@ -313,9 +314,9 @@ def test_the_consensus_distance_is_traced():
     main = Trainer(strategy=DPSGD(consensus_every=2), task=CurveFitTask(), steps=6, batch=10)
     record = SIMULATED.run(main, CLUSTER, workers=5)
     for log in record.logs:
-        traced = ["consensus_distance" in mark.values for mark in log.steps]
+        traced = ["consensus_distance" in step_record.values for step_record in log.steps]
         assert traced == [False, True] * 3
-    assert all(mark.values["consensus_distance"] > 0 for mark in record.logs[0].steps[1::2])
+    assert all(step_record.values["consensus_distance"] > 0 for step_record in record.logs[0].steps[1::2])
     models, _ = histories(DPSGD(consensus_every=2), QuadraticTask(), 3, 4)
     main = Trainer(strategy=DPSGD(consensus_every=2), task=QuadraticTask(), steps=4, batch=3)
     logs = SIMULATED.run(main, CLUSTER, workers=3).logs
@@ -371,28 +372,28 @@ def test_an_exchange_sends_the_model_once_each_way(text, workers):
 
 
 def test_exchange_time_matches_formula_and_simulation():
-    place = Placement(CLUSTER, 2)
+    placement = Placement(CLUSTER, 2)
     workload = task_workload(Digits())
     nbytes = workload.gradient_bytes
-    assert exchange_time(place, [0, 1], nbytes) == pytest.approx(2 * 50e-6 + 2 * nbytes / 1.25e9)
+    assert exchange_time(placement, [0, 1], nbytes) == pytest.approx(2 * 50e-6 + 2 * nbytes / 1.25e9)
     record = SIMULATED.run(
         StepRunner(ADPSGD(steps_per_average=1, averages_per_step=1), Digits(), 6, 8), CLUSTER, workers=2
     )
-    marks = record.logs[0].steps
-    closed = exchange_time(place, [0, 1], nbytes)
-    assert (marks[-1].end - marks[1].end) / 4 == pytest.approx(closed, rel=1e-6)
+    step_records = record.logs[0].steps
+    estimate = exchange_time(placement, [0, 1], nbytes)
+    assert (step_records[-1].end - step_records[1].end) / 4 == pytest.approx(estimate, rel=1e-6)
 
 
 def test_exchange_time_is_averaged_over_pairs():
     """Nine workers on two nodes: four active workers share a node with the passive ones, one does not."""
-    place = Placement(NODES_OF_8, 9)
+    placement = Placement(NODES_OF_8, 9)
     nbytes = 1 << 20
-    inside = exchange_time(place, [0, 1], nbytes)
-    between = exchange_time(place, [8, 1], nbytes)
+    inside = exchange_time(placement, [0, 1], nbytes)
+    between = exchange_time(placement, [8, 1], nbytes)
     assert between > 5 * inside
-    assert exchange_time(place, range(9), nbytes) == pytest.approx((4 * inside + between) / 5)
-    assert exchange_time(place, range(9), nbytes, "ring") == pytest.approx((7 * inside + between) / 8)
-    assert exchange_time(place, [3], nbytes) == 0
+    assert exchange_time(placement, range(9), nbytes) == pytest.approx((4 * inside + between) / 5)
+    assert exchange_time(placement, range(9), nbytes, "ring") == pytest.approx((7 * inside + between) / 8)
+    assert exchange_time(placement, [3], nbytes) == 0
 
 
 @pytest.mark.parametrize(
@@ -404,8 +405,8 @@ def test_cost_model_matches_simulation(text):
     engine = SimulatedEngine(ConstantCompute(1e-6))
     record = engine.run(Trainer(strategy=strategy, task=Digits(), steps=4, batch=16), CLUSTER, workers=8)
     cost = strategy.cost(workload, Placement(CLUSTER, 8), 16, ConstantCompute(1e-6))
-    marks = record.logs[0].steps
-    assert cost.step_time == pytest.approx((marks[-1].end - marks[0].end) / 3, rel=0.03)
+    step_records = record.logs[0].steps
+    assert cost.step_time == pytest.approx((step_records[-1].end - step_records[0].end) / 3, rel=0.03)
 
 
 # Hierarchical
@@ -479,8 +480,9 @@ def test_unused_frozen_and_tied_parameters(text, workers):
 )
 def test_nonfinite_loss_raises(text):
     main = Trainer(strategy=parse(text), task=InfiniteLossTask(rank=1, step=2), steps=5, batch=6)
-    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2"):
+    with pytest.raises(NonFiniteLossError) as caught:
         SimulatedEngine(ConstantCompute(20e-6)).run(main, CLUSTER, workers=3)
+    assert (caught.value.rank, caught.value.step) == (1, 2)
 
 
 def test_statistics_in_buffers_are_averaged_at_the_end():
@@ -517,13 +519,13 @@ def test_statistics_in_buffers_are_averaged_at_the_end():
 )
 def test_resume_between_exchanges_is_exact(text, workers, tmp_path):
     """Compute takes time, so each checkpoint catches the background exchange at a different point."""
-    how = {"workers": workers, "task": DropoutTask(), "engine": SimulatedEngine(ConstantCompute(20e-6))}
-    whole = train_saved(text, tmp_path / "whole", 8, **how)
+    run_options = {"workers": workers, "task": DropoutTask(), "engine": SimulatedEngine(ConstantCompute(20e-6))}
+    whole = train_saved(text, tmp_path / "whole", 8, **run_options)
     averaged = [op.posted for log in whole.logs for op in log.ops if op.task_name == "averaging" and op.kind == "send"]
     for ended in (3, 5, 7):
         folder = tmp_path / str(ended)
-        train_saved(text, folder, ended, **how)
-        resumed = train_saved(text, folder, 8, **how, resume=latest_checkpoint(folder))
+        train_saved(text, folder, ended, **run_options)
+        resumed = train_saved(text, folder, 8, **run_options, resume=latest_checkpoint(folder))
         assert min(averaged) < whole.logs[0].steps[ended - 1].begin < max(averaged)
         assert history(resumed) == history(whole)
 

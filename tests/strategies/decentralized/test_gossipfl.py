@@ -38,13 +38,13 @@ intra_node = { bandwidth = "80 Gbit/s", latency = "3 us" }
 
 
 def test_two_dense_workers_equal_dpsgd_and_synchronous():
-    late, dpsgd, ours, ddp = (
+    late, dpsgd, result, ddp = (
         history(text, Quadratic(), 6).x[0]
         for text in ("gossipfl:density=1.0,order=combine_then_adapt", "dpsgd", "gossipfl:density=1.0", "ddp")
     )
     assert all(map(torch.equal, late, dpsgd))
-    for mine, theirs in zip(ours, ddp, strict=True):
-        torch.testing.assert_close(mine, theirs, rtol=1e-13, atol=1e-13)
+    for actual, reference in zip(result, ddp, strict=True):
+        torch.testing.assert_close(actual, reference, rtol=1e-13, atol=1e-13)
 
 
 @pytest.mark.parametrize("order", ["adapt_then_combine", "combine_then_adapt"])
@@ -59,7 +59,7 @@ def test_mean_model_follows_mean_gradient(order):
 def test_all_pairs_average_the_same_indices():
     run = history("gossipfl:density=0.34", FOUR, 8)
     for t in range(1, 9):
-        different = [len({float(x[t][place]) for x in run.x}) for place in range(3)]
+        different = [len({float(x[t][index]) for x in run.x}) for index in range(3)]
         assert sorted(different) == [2, 4, 4]
 
 
@@ -77,9 +77,9 @@ def test_consensus_rate_matches_random_matchings(density):
     left = []
     x -= x.mean(0)
     for step in range(300):
-        places = draws.permutation(64)[: int(density * 64)]
+        indices = draws.permutation(64)[: int(density * 64)]
         mixed = x.copy()
-        mixed[:, places] = pairwise_mixing_matrix(peers.pairs(step), 8) @ x[:, places]
+        mixed[:, indices] = pairwise_mixing_matrix(peers.pairs(step), 8) @ x[:, indices]
         left.append(np.square(mixed).sum() / np.square(x).sum())
     expected = 1 - density + density * squared_consensus_rate(graph="matching", ranks=8)
     assert np.mean(left[10:]) == pytest.approx(expected, rel=0.03)
@@ -103,7 +103,7 @@ def bandwidths(size, seed):
 
 
 @pytest.mark.parametrize(
-    ("asked", "expected"),
+    ("options", "expected"),
     [
         ({"pairs": "ring"}, 0.34),
         ({"pairs": "random"}, 0.66),
@@ -111,9 +111,9 @@ def bandwidths(size, seed):
         ({"pairs": "fast", "back": 10}, 3.29),
     ],
 )
-def test_bottleneck_bandwidth_beats_random_and_ring(asked, expected):
+def test_bottleneck_bandwidth_beats_random_and_ring(options, expected):
     """Fourteen workers; `validation/gossipfl.toml` has the others. A mean over drawn networks."""
-    assert slowest_pair_bandwidth(**asked) == pytest.approx(expected, rel=0.1)
+    assert slowest_pair_bandwidth(**options) == pytest.approx(expected, rel=0.1)
 
 
 @pytest.mark.multi
@@ -121,8 +121,8 @@ def test_real_run_matches_simulation():
     """Two of them: the mean of three models at the end depends on the order in which a backend adds."""
     main = StepRunner(parse("gossipfl:density=0.5"), CurveFitTask(), 3, 8)
     real, simulated = (run(engine, main, 2).results for engine in (real_engine(), SimulatedEngine()))
-    for mine, theirs in zip(real, simulated, strict=True):
-        assert all(map(torch.equal, mine["weights"], theirs["weights"]))
+    for actual, reference in zip(real, simulated, strict=True):
+        assert all(map(torch.equal, actual["weights"], reference["weights"]))
 
 
 def test_times_are_measured_between_all_pairs():

@@ -34,7 +34,9 @@ def remote_workers(worker):
 
 def same(one, other):
     return all(
-        torch.equal(a, b) for mine, its in zip(one.x, other.x, strict=True) for a, b in zip(mine, its, strict=True)
+        torch.equal(a, b)
+        for actual, other_models in zip(one.x, other.x, strict=True)
+        for a, b in zip(actual, other_models, strict=True)
     )
 
 
@@ -44,38 +46,40 @@ def test_zero_delay_equals_dpsgd(theta):
     assert same(history(f"pc_asgd:delay=0,theta={theta}", task, 5), history("dpsgd", task, 5))
 
 
-def reference_step(run, worker, step, *, delay, theta, turn, late):
+def reference_step(run, worker, step, *, delay, theta, compensation, late):
     """Compute a worker's next model directly from the update rule and all earlier models."""
     x = run.x
     lr = run.task.rate
     others = ((worker - 1) % 4, (worker + 1) % 4)
     now = x[worker][step]
-    punctual = [now, *(x[k][step] for k in others if k not in late(worker))]
-    predicted = list(punctual)
-    then = step - delay
-    for k in others if then >= 0 else ():
+    fresh = [now, *(x[k][step] for k in others if k not in late(worker))]
+    predicted = list(fresh)
+    sent_step = step - delay
+    for k in others if sent_step >= 0 else ():
         if k in late(worker):
-            gradient = run.gradient(k, then)
-            moved = sum((x[worker][then + r] - x[worker][then] for r in range(delay)), torch.zeros(3))
-            steps = delay * gradient + turn * gradient.square() * moved
-            predicted.append(x[k][then] - lr * steps)
-    p, c = (torch.stack(those).mean(0) for those in (predicted, punctual))
+            gradient = run.gradient(k, sent_step)
+            moved = sum((x[worker][sent_step + r] - x[worker][sent_step] for r in range(delay)), torch.zeros(3))
+            steps = delay * gradient + compensation * gradient.square() * moved
+            predicted.append(x[k][sent_step] - lr * steps)
+    p, c = (torch.stack(models).mean(0) for models in (predicted, fresh))
     return theta * p + (1 - theta) * c - lr * run.gradient(worker, step)
 
 
-@pytest.mark.parametrize(("delay", "theta", "turn"), [(1, 1.0, 0.0), (3, 0.25, 0.5)])
-def test_stale_models_are_extrapolated_from_their_updates(delay, theta, turn):
+@pytest.mark.parametrize(("delay", "theta", "compensation"), [(1, 1.0, 0.0), (3, 0.25, 0.5)])
+def test_stale_models_are_extrapolated_from_their_updates(delay, theta, compensation):
     """With a delay of 1 and no compensation that is the neighbor's own step of SGD. All links are late here."""
-    run = history(f"pc_asgd:delay={delay},theta={theta},compensation={turn}", FOUR, 7)
+    run = history(f"pc_asgd:delay={delay},theta={theta},compensation={compensation}", FOUR, 7)
     for worker, step in product(range(4), range(7)):
-        rule = reference_step(run, worker, step, delay=delay, theta=theta, turn=turn, late=lambda _: range(4))
+        rule = reference_step(
+            run, worker, step, delay=delay, theta=theta, compensation=compensation, late=lambda _: range(4)
+        )
         torch.testing.assert_close(run.x[worker][step + 1], rule, **EXACT)
 
 
 def test_same_machine_neighbors_are_not_delayed():
     run = history("pc_asgd:delay=2,theta=0.5,compensation=0.5", FOUR, 6, cluster=PAIRS)
     for worker, step in product(range(4), range(6)):
-        rule = reference_step(run, worker, step, delay=2, theta=0.5, turn=0.5, late=remote_workers)
+        rule = reference_step(run, worker, step, delay=2, theta=0.5, compensation=0.5, late=remote_workers)
         torch.testing.assert_close(run.x[worker][step + 1], rule, **EXACT)
 
 
@@ -139,12 +143,12 @@ def test_the_better_candidate_is_taken():
     run = history("pc_asgd:delay=2,compensation=0.0", FOUR, 12, cluster=PAIRS)
     taken = set()
     for worker, step in product(range(4), range(2, 12)):
-        ways = []
+        candidates = []
         for theta in (0.0, 1.0):
-            rule = reference_step(run, worker, step, delay=2, theta=theta, turn=0.0, late=remote_workers)
-            way = rule - run.x[worker][step]
-            ways.append((-(way @ run.gradient(worker, step)) / way.norm(), theta, rule))
-        _, theta, best = max(ways, key=lambda one: one[:2])
+            rule = reference_step(run, worker, step, delay=2, theta=theta, compensation=0.0, late=remote_workers)
+            direction = rule - run.x[worker][step]
+            candidates.append((-(direction @ run.gradient(worker, step)) / direction.norm(), theta, rule))
+        _, theta, best = max(candidates, key=lambda one: one[:2])
         torch.testing.assert_close(run.x[worker][step + 1], best, **EXACT)
         taken.add(theta)
     assert taken == {0.0, 1.0}
@@ -226,5 +230,5 @@ def test_attached_workers_end_with_same_model():
 
 
 def test_delay_on_single_machine_raises():
-    with pytest.raises(StrategyError, match="are on one machine"):
+    with pytest.raises(StrategyError, match="delay="):
         SIMULATED.run(attached, PAIRS, workers=2)

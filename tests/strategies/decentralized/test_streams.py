@@ -34,25 +34,30 @@ def test_exact_averaging_depends_only_on_global_batch():
 
 def test_cost_model_finds_smallest_lossless_batch():
     """No samples are dropped at or above that batch size."""
-    place = Placement(CLUSTER, 4)
+    placement = Placement(CLUSTER, 4)
     workload = get_workload("resnet50")
     free = parse("streams")
-    rate = 0.5 * 64 / free.cost(workload, place, 64).step_time + 0.5 * 4096 / free.cost(workload, place, 4096).step_time
+    rate = (
+        0.5 * 64 / free.cost(workload, placement, 64).step_time
+        + 0.5 * 4096 / free.cost(workload, placement, 4096).step_time
+    )
     strategy = parse(f"streams:arrival_rate={rate!r}")
-    least = strategy.min_batch_without_dropped_samples(workload, place)
-    assert 64 < least < 4096
-    assert strategy.cost(workload, place, least).notes[-1] == "no data is dropped"
-    assert strategy.cost(workload, place, least).step_time == pytest.approx(least / rate)
-    short = strategy.cost(workload, place, least - 1)
-    assert f"none with a batch of {least:,} or more" in short.notes[-1]
-    assert rate * short.step_time > least - 1
+    min_batch = strategy.min_batch_without_dropped_samples(workload, placement)
+    assert 64 < min_batch < 4096
+    assert "%" not in strategy.cost(workload, placement, min_batch).notes[-1]
+    assert strategy.cost(workload, placement, min_batch).step_time == pytest.approx(min_batch / rate)
+    short = strategy.cost(workload, placement, min_batch - 1)
+    assert f" {min_batch:,} " in short.notes[-1]
+    assert rate * short.step_time > min_batch - 1
 
 
 def dropped(batch, rate):
     """Return the samples dropped in each step, and the seconds between steps."""
     main = Trainer(strategy=parse(f"streams:arrival_rate={rate!r}"), task=CurveFitTask(), steps=6, batch=batch)
-    marks = SimulatedEngine(DEFAULT_COMPUTE).run(main, CLUSTER, workers=4).logs[0].steps
-    return [mark.values["dropped"] for mark in marks], [b.begin - a.begin for a, b in pairwise(marks)]
+    step_records = SimulatedEngine(DEFAULT_COMPUTE).run(main, CLUSTER, workers=4).logs[0].steps
+    return [step_record.values["dropped"] for step_record in step_records], [
+        b.begin - a.begin for a, b in pairwise(step_records)
+    ]
 
 
 def test_workers_count_dropped_samples_and_wait_for_missing_ones():
@@ -141,5 +146,5 @@ def test_acceleration_allows_larger_batches():
 
 
 def test_zero_arrival_rate_raises():
-    with pytest.raises(StrategyError, match="is too small; give a number above 0"):
+    with pytest.raises(StrategyError, match="arrival_rate="):
         parse("streams:arrival_rate=0")

@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.options import Option
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.perf.cluster.files import load_cluster
@@ -27,10 +28,10 @@ EXACT = {"rtol": 1e-13, "atol": 1e-13}
 def test_model_is_earlier_average_plus_local_steps(period, task):
     run = history(f"cocod_sgd:period={period}", task, 4 * period + 2)
     for t in range(period, 4 * period + 2):
-        since = (t // period - 1) * period
+        period_start = (t // period - 1) * period
         for worker, x in enumerate(run.x):
-            own = sum(run.gradient(worker, step) for step in range(since, t))
-            torch.testing.assert_close(x[t], run.mean(since) - task.rate * own, **EXACT)
+            own = sum(run.gradient(worker, step) for step in range(period_start, t))
+            torch.testing.assert_close(x[t], run.mean(period_start) - task.rate * own, **EXACT)
 
 
 def test_weighted_mean_model_follows_sgd():
@@ -66,11 +67,11 @@ def test_identical_data_equals_one_worker(workers):
 
 @pytest.mark.parametrize("ratio", [0.5, 3.0, 6.0])
 def test_round_time_is_max_of_compute_and_all_reduce(ratio):
-    place = cluster(ratio)
-    t_c = local_step_time(place)
-    assert round_time("cocod_sgd:period=4", place) == pytest.approx(max(4.0, ratio) * t_c, rel=1e-3)
-    assert round_time("local_sgd:period=4", place) == pytest.approx((4 + ratio) * t_c, rel=1e-3)
-    assert round_time("ddp:overlap=false", place) == pytest.approx((1 + ratio) * t_c, rel=1e-3)
+    network = cluster(ratio)
+    t_c = local_step_time(network)
+    assert round_time("cocod_sgd:period=4", network) == pytest.approx(max(4.0, ratio) * t_c, rel=1e-3)
+    assert round_time("local_sgd:period=4", network) == pytest.approx((4 + ratio) * t_c, rel=1e-3)
+    assert round_time("ddp:overlap=false", network) == pytest.approx((1 + ratio) * t_c, rel=1e-3)
 
 
 @pytest.mark.slow
@@ -81,11 +82,11 @@ def test_matches_local_sgd_on_iid_data_and_degrades_on_sorted_data():
     assert sum(late[-20:]) / 20 == pytest.approx(sum(at_once[-20:]) / 20, abs=0.1)
     lost = {}
     for period in (4, 16):
-        apart = [
+        loss_gaps = [
             train(f"{name}:period={period}", SortedDigits(), steps=80)[0]["accuracy"]
             for name in ("local_sgd", "cocod_sgd")
         ]
-        lost[period] = apart[0] - apart[1]
+        lost[period] = loss_gaps[0] - loss_gaps[1]
     assert lost[16] > lost[4] + 0.2
 
 
@@ -99,10 +100,10 @@ def test_proportional_batches_remove_waiting():
     still = wait_times("cocod_sgd:period=4", slow, 2)
     # The copies that are merged and sent take a thousandth of a step.
     assert still[0] == 0 and still[1] == pytest.approx((2 - 1) * 4 * t_c - 0.5 * t_c, rel=1e-3)
-    equal, dealt = (run(f"cocod_sgd:period=4,sampling={sampling}") for sampling in ("equal", "proportional"))
+    equal, proportional = (run(f"cocod_sgd:period=4,sampling={sampling}") for sampling in ("equal", "proportional"))
     assert [log.steps[-1].values["samples"] for log in equal.logs] == [32, 32]
-    assert [log.steps[0].values["samples"] for log in dealt.logs] == [32, 32]  # measured in the first period
-    samples = [log.steps[-1].values["samples"] for log in dealt.logs]
+    assert [log.steps[0].values["samples"] for log in proportional.logs] == [32, 32]  # measured in the first period
+    samples = [log.steps[-1].values["samples"] for log in proportional.logs]
     assert sum(samples) == 64 and samples[0] < samples[1]
 
 
@@ -141,27 +142,33 @@ def test_proportional_sampling_costs_one_all_gather():
         main = StepRunner(parse(f"cocod_sgd:period=2,sampling={sampling}"), CurveFitTask(), 6, 8)
         return SimulatedEngine(DEFAULT_COMPUTE).run(main, load_cluster("ethernet-10g"), workers=2)
 
-    dealt = sent("proportional")
+    proportional = sent("proportional")
     equal = sent("equal")
-    assert [op.size for op in dealt.logs[0].ops if op.kind == "all_gather"] == [32]
+    assert [op.size for op in proportional.logs[0].ops if op.kind == "all_gather"] == [32]
     # 44 parameters, one message to the other worker, every second step.
-    assert sent_per_step(dealt, 6, 2) == sent_per_step(equal, 6, 2) == [Traffic(nbytes=4 * 44 / 2, messages=1 / 2)] * 2
+    assert (
+        sent_per_step(proportional, 6, 2)
+        == sent_per_step(equal, 6, 2)
+        == [Traffic(nbytes=4 * 44 / 2, messages=1 / 2)] * 2
+    )
 
 
 def test_proportional_sampling_rejects_attach_and_meta_tensors():
     strategy = parse("cocod_sgd:sampling=proportional")
-    with pytest.raises(StrategyError, match="loads its own data"):
+    with pytest.raises(StrategyError, match="batch_weight"):
         strategy.attach(None, None)
-    with pytest.raises(StrategyError, match="needs real training"):
+    with pytest.raises(StrategyError) as caught:
         SimulatedEngine().run(
             StepRunner(strategy, CurveFitTask(), 1, 8), load_cluster("ethernet-10g"), workers=2, meta=True
         )
+    assert caught.value.options == (Option("task"),)
 
 
 def test_cost_model_uses_proportional_batch_sizes():
-    place = Placement(cluster(0.5, 2, HALF_SPEED), 2)
-    equal, dealt = (
-        parse(f"cocod_sgd:sampling={sampling}").cost(workload(), place, BATCH) for sampling in ("equal", "proportional")
+    placement = Placement(cluster(0.5, 2, HALF_SPEED), 2)
+    equal, proportional = (
+        parse(f"cocod_sgd:sampling={sampling}").cost(workload(), placement, BATCH)
+        for sampling in ("equal", "proportional")
     )
     # 64 samples at speeds 1 and 2: 21 and 43 in place of 32 and 32; the slower one decides, at half speed.
-    assert dealt.compute / equal.compute == pytest.approx(43 / 64, rel=0.05)
+    assert proportional.compute / equal.compute == pytest.approx(43 / 64, rel=0.05)

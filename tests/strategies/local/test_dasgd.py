@@ -17,16 +17,16 @@ EXACT = {"rtol": 1e-13, "atol": 1e-13}
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 def test_averaging_every_step_equals_synchronous(momentum):
     task = Quadratic(weights=THREE.weights, momentum=momentum, decay=0.01)
-    ours = history("dasgd:period=1,delay=0,local_weight=0.0", task, 8)
+    result = history("dasgd:period=1,delay=0,local_weight=0.0", task, 8)
     ddp = history("ddp", task, 8)
-    for mine, other in zip(ours.x, ddp.x, strict=True):
-        torch.testing.assert_close(mine, other, **EXACT)
+    for actual, other in zip(result.x, ddp.x, strict=True):
+        torch.testing.assert_close(actual, other, **EXACT)
 
 
 def test_zero_delay_and_local_weight_equals_local_sgd():
-    ours = history("dasgd:period=3,delay=0,local_weight=0.0", THREE, 8)
+    result = history("dasgd:period=3,delay=0,local_weight=0.0", THREE, 8)
     local = history("local_sgd:period=3", THREE, 8)
-    assert all(torch.equal(a, b) for a, b in zip(sum(ours.x, ours.end), sum(local.x, local.end), strict=True))
+    assert all(torch.equal(a, b) for a, b in zip(sum(result.x, result.end), sum(local.x, local.end), strict=True))
 
 
 def test_local_weight_one_trains_independently():
@@ -84,23 +84,23 @@ def test_a_displacement_keeps_all_progress_of_the_mean():
 @pytest.mark.parametrize("delay", [1, 2, 3])
 def test_round_time_is_flat_until_all_reduce_exceeds_delay(delay):
     for ratio in (0.5, 1.0, 1.5, 2.5, 3.0):
-        place = cluster(ratio)
+        network = cluster(ratio)
         expected = 4 + max(0.0, ratio - delay)
         text = f"dasgd:delay={delay}"
-        assert round_time(text, place) == pytest.approx(expected * local_step_time(place), rel=1e-3)
-        cost = parse(text).cost(workload(), Placement(place, 4), BATCH)
-        assert 4 * cost.step_time == pytest.approx(round_time(text, place), rel=1e-9)
+        assert round_time(text, network) == pytest.approx(expected * local_step_time(network), rel=1e-3)
+        cost = parse(text).cost(workload(), Placement(network, 4), BATCH)
+        assert 4 * cost.step_time == pytest.approx(round_time(text, network), rel=1e-9)
         assert 4 * cost.exposed_communication == pytest.approx(
-            max(0.0, ratio - delay) * local_step_time(place), abs=1e-9
+            max(0.0, ratio - delay) * local_step_time(network), abs=1e-9
         )
 
 
 def test_weak_scaling_is_perfect_while_all_reduce_is_hidden():
     """A tree, whose time grows with log M: 2 M log2(M) bytes one after another, whatever M."""
-    place = cluster(0.5).model_copy(update={"collectives": cluster(0.5).collectives.model_copy(update=TREE)})
+    network = cluster(0.5).model_copy(update={"collectives": cluster(0.5).collectives.model_copy(update=TREE)})
     times = {
         name: [
-            parse(name).cost(workload(), Placement(place, workers), 16 * workers).step_time for workers in (2, 4, 16)
+            parse(name).cost(workload(), Placement(network, workers), 16 * workers).step_time for workers in (2, 4, 16)
         ]
         for name in ("dasgd:delay=4", "ddp:overlap=false")
     }

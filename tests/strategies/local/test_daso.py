@@ -39,10 +39,10 @@ FOUR = Quadratic(weights=(1 / 4,) * 4)
 @pytest.mark.parametrize("text", ["daso:period=1,delay=0", "daso:warmup=4,cooldown=5"])
 def test_averaging_every_step_equals_synchronous(text, machines):
     task = Quadratic(weights=(1 / 4, 1 / 8, 1 / 2, 1 / 8), momentum=0.9, decay=0.01)
-    ours = history(text, task, 8, machines)
+    result = history(text, task, 8, machines)
     ddp = history("ddp", task, 8)
-    for mine, other in zip(ours.x, ddp.x, strict=True):
-        torch.testing.assert_close(mine, other, **EXACT)
+    for actual, other in zip(result.x, ddp.x, strict=True):
+        torch.testing.assert_close(actual, other, **EXACT)
 
 
 @pytest.mark.parametrize("delay", [1, 2, 3])
@@ -84,9 +84,9 @@ def test_local_skip_saves_the_predicted_traffic_and_time():
 
 
 def test_one_machine_equals_synchronous():
-    ours = history("daso:local_skip=4", FOUR, 8, ONE_NODE)
+    result = history("daso:local_skip=4", FOUR, 8, ONE_NODE)
     ddp = history("ddp", FOUR, 8, ONE_NODE)
-    assert all(map(torch.equal, sum(ours.x, ours.end), sum(ddp.x, ddp.end)))
+    assert all(map(torch.equal, sum(result.x, result.end), sum(ddp.x, ddp.end)))
 
 
 @pytest.mark.parametrize("machines", [PAIRS, UNEQUAL], ids=["pairs", "unequal"])
@@ -127,11 +127,11 @@ def test_machines_average_more_often_on_loss_plateau():
     def main(ctx):
         worker = parse("daso:steps_per_epoch=8").bind(ctx, task)
         batches = task.batches(ctx.rank, 4, 4, 0)
-        begun = []
+        start_steps = []
         for _ in range(40):
             worker.step(batches)
-            begun.append(worker.step_hooks.state_dict()["average_start_step"])
-        return sorted({*begun} - {0})
+            start_steps.append(worker.step_hooks.state_dict()["average_start_step"])
+        return sorted({*start_steps} - {0})
 
     assert SIMULATED.run(main, PAIRS, workers=4).results == [[4, 12, 20, 28, 34, 36, 38]] * 4
 
@@ -143,8 +143,8 @@ def test_models_agree_after_each_epoch(machines):
     assert same == [t % 5 == 0 for t in range(11)]
 
 
-@pytest.mark.parametrize("says", [True, False])
-def test_attached_loop_must_report_loss(says):
+@pytest.mark.parametrize("reports_loss", [True, False])
+def test_attached_loop_must_report_loss(reports_loss):
     def main(ctx):
         model = CurveFitTask().build_model(0)
         batches = CurveFitTask().batches(ctx.rank, 4, 8, seed=3)
@@ -154,15 +154,15 @@ def test_attached_loop_must_report_loss(says):
                 stepper.zero_grad()
                 loss = CurveFitTask().batch_loss(model, batches.take())
                 loss.backward()
-                if says:
+                if reports_loss:
                     geartrain.attached(stepper).observe(torch.ones(()))
                 stepper.step()
             return geartrain.attached(stepper).state_dict()["schedule"]["period"]
 
-    if says:
+    if reports_loss:
         assert SimulatedEngine().run(main, PAIRS, workers=4).results == [1] * 4
     else:
-        with pytest.raises(StrategyError, match="did not report it"):
+        with pytest.raises(StrategyError, match="observe"):
             SimulatedEngine().run(main, PAIRS, workers=4)
 
 
@@ -184,8 +184,8 @@ def test_resumes_exactly_from_any_step(text):
         saved = run(SIMULATED, StepRunner(strategy, CurveFitTask(), steps=before, batch=8), 4, cluster=PAIRS).results
         main = StepRunner(strategy, CurveFitTask(), 10 - before, 8, tuple(result["state"] for result in saved))
         rest = run(SIMULATED, main, 4, cluster=PAIRS).results
-        for mine, full in zip(rest, whole, strict=True):
-            assert all(map(torch.equal, mine["weights"], full["weights"])), before
+        for actual, full in zip(rest, whole, strict=True):
+            assert all(map(torch.equal, actual["weights"], full["weights"])), before
 
 
 @pytest.mark.multi
@@ -193,9 +193,9 @@ def test_real_run_matches_simulation():
     """Every sum has two terms, so the reduction order does not matter."""
     main = StepRunner(parse("daso:period=3,delay=2"), CurveFitTask(), steps=7, batch=8)
     real, simulated = (run(engine, main, 4, cluster=PAIRS).results for engine in (real_engine(), SIMULATED))
-    for mine, other in zip(real, simulated, strict=True):
-        assert mine["losses"] == other["losses"]
-        assert all(map(torch.equal, mine["weights"], other["weights"]))
+    for actual, other in zip(real, simulated, strict=True):
+        assert actual["losses"] == other["losses"]
+        assert all(map(torch.equal, actual["weights"], other["weights"]))
 
 
 @pytest.mark.parametrize("machines", [PAIRS, UNEQUAL], ids=["pairs", "unequal"])
@@ -214,26 +214,26 @@ def test_round_time_matches_cost_model(machines):
 
 @pytest.mark.parametrize("ratio", [0.5, 2.5])
 def test_delay_hides_inter_node_average(ratio):
-    place = cluster(ratio)
-    assert round_time("daso:delay=2", place) == pytest.approx(
-        (4 + max(0.0, ratio - 2)) * local_step_time(place), rel=1e-3
+    network = cluster(ratio)
+    assert round_time("daso:delay=2", network) == pytest.approx(
+        (4 + max(0.0, ratio - 2)) * local_step_time(network), rel=1e-3
     )
 
 
 def test_more_machines_add_no_time_while_average_is_hidden():
-    place = cluster(0.5)
+    network = cluster(0.5)
     exposed = {}
     for text in ("daso:delay=2", "ddp:overlap=false"):
         cycle = parse(text).steps_per_period
         exposed[text] = [
-            round_time(text, place, workers) / cycle - local_step_time(place, workers) for workers in (2, 8)
+            round_time(text, network, workers) / cycle - local_step_time(network, workers) for workers in (2, 8)
         ]
-    assert exposed["daso:delay=2"] == pytest.approx([0.0, 0.0], abs=1e-3 * local_step_time(place, 8))
+    assert exposed["daso:delay=2"] == pytest.approx([0.0, 0.0], abs=1e-3 * local_step_time(network, 8))
     few, many = exposed["ddp:overlap=false"]
     assert many > 1.5 * few > 0
 
 
 @pytest.mark.extended
 def test_digits_accuracy_matches_synchronous():
-    ours, ddp = (train(text, Digits())[0]["accuracy"] for text in ("daso", "ddp"))
-    assert ours == pytest.approx(ddp, abs=0.03)
+    result, ddp = (train(text, Digits())[0]["accuracy"] for text in ("daso", "ddp"))
+    assert result == pytest.approx(ddp, abs=0.03)

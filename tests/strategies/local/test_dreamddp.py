@@ -33,10 +33,10 @@ WEIGHTS = (1 / 4, 1 / 8, 1 / 2, 1 / 8)
 
 def test_blocking_period_one_equals_synchronous():
     task = Quadratic(weights=WEIGHTS, momentum=0.9, decay=0.01)
-    ours = history("dreamddp:period=1,schedule=waited", task, 8)
+    result = history("dreamddp:period=1,schedule=waited", task, 8)
     ddp = history("ddp", task, 8)
-    for mine, other in zip(ours.x, ddp.x, strict=True):
-        torch.testing.assert_close(mine, other, **EXACT)
+    for actual, other in zip(result.x, ddp.x, strict=True):
+        torch.testing.assert_close(actual, other, **EXACT)
 
 
 def test_models_are_averaged_before_optimizer_step():
@@ -81,25 +81,25 @@ def test_only_scheduled_layers_are_averaged():
 
     workers = SimulatedEngine().run(main, CLUSTER, workers=3).results
     for t in range(1, 4):
-        turn, rest = (slice(2, 4), slice(0, 2)) if t % 2 == 0 else (slice(0, 2), slice(2, 4))
+        averaged, rest = (slice(2, 4), slice(0, 2)) if t % 2 == 0 else (slice(0, 2), slice(2, 4))
         first = workers[0][t][1]
         for before, after in (worker[t] for worker in workers):
-            assert all(map(torch.equal, after[turn], first[turn]))
+            assert all(map(torch.equal, after[averaged], first[averaged]))
             assert all(map(torch.equal, after[rest], before[rest]))
-        assert not torch.equal(workers[0][t][0][turn.start], workers[1][t][0][turn.start])
+        assert not torch.equal(workers[0][t][0][averaged.start], workers[1][t][0][averaged.start])
 
 
 @pytest.mark.parametrize(
-    ("backward", "wire", "plain", "local"),
+    ("backward", "comm_time", "plain", "local"),
     [(0.0888, 5.6424, 5.7312, 0.6474), (0.0632, 1.2185, 1.2817, 0.1839), (0.0556, 1.1295, 1.1851, 0.1674)],
     ids=["gpt2-1g", "gpt2-5g", "llama2-10g"],
 )
-def test_step_times_match_authors_estimates(backward, wire, plain, local):
+def test_step_times_match_authors_estimates(backward, comm_time, plain, local):
     """Their table in seconds, on machines whose steps and all-reduces are as theirs; they average after 99 of 1000."""
-    place = cluster(wire / backward)
-    unit = backward / local_step_time(place)
-    assert unit * round_time("ddp:overlap=false", place) == pytest.approx(plain, rel=1e-3)
-    assert unit * round_time("local_sgd:period=10", place) / 10 == pytest.approx(local, rel=0.01)
+    network = cluster(comm_time / backward)
+    unit = backward / local_step_time(network)
+    assert unit * round_time("ddp:overlap=false", network) == pytest.approx(plain, rel=1e-3)
+    assert unit * round_time("local_sgd:period=10", network) / 10 == pytest.approx(local, rel=0.01)
 
 
 LAYERS = 20
@@ -109,22 +109,24 @@ PERIOD = 5
 def expected_period_time(ratio, schedule):
     """Return a period's duration in step times, for equal layers and forward taking a third of a step."""
     ready = [2 / 3 * (layer + 1) / LAYERS for layer in range(LAYERS)]
-    wire = [ratio / LAYERS] * LAYERS
-    turns = search_layer_to_step_assignment(ready, wire, PERIOD)
+    comm_time = [ratio / LAYERS] * LAYERS
+    layers_by_step = search_layer_to_step_assignment(ready, comm_time, PERIOD)
     if schedule == "filled":
-        turns = add_all_reduces_in_idle_time(turns, ready, wire)
-    return PERIOD + sum(exposed_all_reduce_time(turn, ready, wire) for turn in turns)
+        layers_by_step = add_all_reduces_in_idle_time(layers_by_step, ready, comm_time)
+    return PERIOD + sum(exposed_all_reduce_time(averaged, ready, comm_time) for averaged in layers_by_step)
 
 
 @pytest.mark.parametrize("schedule", ["filled", "searched"])
 @pytest.mark.parametrize("ratio", [0.1, 3.0, 100.0])
 def test_speedup_peaks_when_all_reduce_lasts_one_period_of_backward(ratio, schedule):
-    place = cluster(ratio)
-    ours = round_time(f"dreamddp:period={PERIOD},schedule={schedule}", place, tensors=LAYERS) / local_step_time(place)
-    assert ours == pytest.approx(expected_period_time(ratio, schedule), rel=0.02)
-    cost = parse(f"dreamddp:period={PERIOD},schedule={schedule}").cost(workload(LAYERS), Placement(place, 4), BATCH)
-    assert PERIOD * cost.step_time == pytest.approx(ours * local_step_time(place), rel=1e-3)
-    gain = (PERIOD + ratio) / ours  # over local SGD of the same period
+    network = cluster(ratio)
+    result = round_time(f"dreamddp:period={PERIOD},schedule={schedule}", network, tensors=LAYERS) / local_step_time(
+        network
+    )
+    assert result == pytest.approx(expected_period_time(ratio, schedule), rel=0.02)
+    cost = parse(f"dreamddp:period={PERIOD},schedule={schedule}").cost(workload(LAYERS), Placement(network, 4), BATCH)
+    assert PERIOD * cost.step_time == pytest.approx(result * local_step_time(network), rel=1e-3)
+    gain = (PERIOD + ratio) / result  # over local SGD of the same period
     assert gain > 1.3 if ratio == 3.0 else 0.99 < gain < 1.05
 
 
@@ -151,23 +153,23 @@ def loss_and_drift(text):
 
     results = SimulatedEngine().run(main, CLUSTER, workers=4).results
     models = torch.stack([models for _, models in results])
-    apart = (models - models.mean(0)).norm(dim=2).mean(0)
-    return sum(loss for loss, _ in results) / 4, apart.max().item()
+    distances = (models - models.mean(0)).norm(dim=2).mean(0)
+    return sum(loss for loss, _ in results) / 4, distances.max().item()
 
 
 def test_loss_and_drift_are_comparable_to_local_sgd():
-    (ours, apart) = loss_and_drift("dreamddp:period=5,schedule=even")
-    (local, further) = loss_and_drift("local_sgd:period=5")
-    assert ours <= 1.1 * local
-    assert apart <= further
+    (result, distances) = loss_and_drift("dreamddp:period=5,schedule=even")
+    (local, local_distance) = loss_and_drift("local_sgd:period=5")
+    assert result <= 1.1 * local
+    assert distances <= local_distance
 
 
 def test_simulated_mean_excludes_profiling_period():
-    question = RunSpec(
+    spec = RunSpec(
         workload=workload(LAYERS),
         cluster=cluster(3.0),
         strategy=parse("dreamddp:period=5"),
         ranks=4,
         batch=BATCH,
     )
-    assert simulate(question).step_time == pytest.approx(predict(question).step_time, rel=1e-3)
+    assert simulate(spec).step_time == pytest.approx(predict(spec).step_time, rel=1e-3)

@@ -9,6 +9,7 @@ from torch import nn
 
 import geartrain
 from geartrain.common.errors import StrategyError
+from geartrain.common.options import Option
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
@@ -56,8 +57,8 @@ def test_plain_averaging_reduces_to_sgd_and_synchronous():
     task = Quadratic(weights=(1 / 4, 1 / 4, 1 / 2))
     every = history("kaldi_ng_sgd:period=1,natural_gradient=false", task, 5)
     together = history("ddp", task, 5)
-    for mine, other in zip(every.x, together.x, strict=True):
-        torch.testing.assert_close(mine, other, **EXACT)
+    for actual, other in zip(every.x, together.x, strict=True):
+        torch.testing.assert_close(actual, other, **EXACT)
 
 
 def test_strong_smoothing_leaves_rows_unchanged():
@@ -94,10 +95,10 @@ def test_estimate_preserves_trace_and_applies_smoothed_inverse():
 
 def test_estimate_finds_top_eigenvalues_of_stationary_data():
     true = torch.cat([torch.tensor([50.0, 40.0, 30.0, 20.0, 10.0]), torch.ones(25)]).double()
-    turned = torch.linalg.qr(random_values(30, 30)).Q
+    rotation = torch.linalg.qr(random_values(30, 30)).Q
     fisher = OnlineFisherEstimate(5, 4.0)
     for call in range(400):
-        fisher.precondition(random_values(128, 30, seed=call) * true.sqrt() @ turned)
+        fisher.precondition(random_values(128, 30, seed=call) * true.sqrt() @ rotation)
     torch.testing.assert_close(
         (fisher.scales + fisher.residual).sort(descending=True).values, true[:5], rtol=0.1, atol=0
     )
@@ -258,7 +259,7 @@ def test_attached_optimizer_ends_with_equal_models(text):
 
 
 def test_double_preconditioning_raises():
-    with pytest.raises(Exception, match="already preconditioned"):
+    with pytest.raises(StrategyError, match="NaturalGradient"):
         ENGINE.run(Attached("kaldi_ng_sgd"), load_cluster("ethernet-10g"), workers=2)
 
 
@@ -281,7 +282,7 @@ def averages(text, steps, states=None):
     """Return the cumulative number of averages after each step, and the run's record."""
     record = run(ENGINE, StepRunner(parse(text), CurveFitTask(), steps, 8, states), 2)
     large = [op.posted for op in record.logs[0].ops if op.kind == "all_reduce" and op.size > 8]
-    return [sum(posted < mark.end for posted in large) for mark in record.logs[0].steps], record
+    return [sum(posted < step_record.end for posted in large) for step_record in record.logs[0].steps], record
 
 
 def test_period_seconds_sets_averaging_interval():
@@ -303,8 +304,9 @@ def test_period_seconds_resumes_exactly():
 
 
 def test_period_seconds_rejects_meta_tensors_and_zero():
-    with pytest.raises(StrategyError, match="a timing-only run cannot"):
+    with pytest.raises(StrategyError) as caught:
         run(ENGINE, StepRunner(parse("kaldi_ng_sgd:period_seconds=60"), CurveFitTask(), 1, 8), 2, meta=True)
-    with pytest.raises(StrategyError, match="give a number above 0"):
+    assert caught.value.options == (Option("task"),)
+    with pytest.raises(StrategyError, match="period_seconds="):
         parse("kaldi_ng_sgd:period_seconds=0")
     assert len(train(ENGINE, parse("kaldi_ng_sgd"), CurveFitTask(), 1)) == 1

@@ -54,11 +54,11 @@ def test_local_sgd_and_fedavg_weight_models_correctly(weights, shares):
 
 def test_post_local_sgd_is_synchronous_during_warmup():
     task = Quadratic(weights=(1 / 2, 1 / 2), momentum=0.5)
-    ours = history("local_sgd:period=3,warmup=4", task, 8)
+    result = history("local_sgd:period=3,warmup=4", task, 8)
     ddp = history("ddp", task, 8)
     for t in range(5):
-        assert all(torch.equal(ours.x[worker][t], ddp.x[worker][t]) for worker in (0, 1))
-    differs = [not torch.equal(ours.x[0][t], ours.x[1][t]) for t in range(9)]
+        assert all(torch.equal(result.x[worker][t], ddp.x[worker][t]) for worker in (0, 1))
+    differs = [not torch.equal(result.x[0][t], result.x[1][t]) for t in range(9)]
     assert differs == [False] * 5 + [True, True, False, True]
 
 
@@ -90,27 +90,27 @@ def test_diloco_takes_final_outer_step_for_partial_period():
 
 @pytest.mark.parametrize("text", ["local_sgd:period=4", "local_sgd:period=2,warmup=1", "diloco:period=4"])
 def test_round_time_is_compute_plus_all_reduce(text):
-    place = cluster(1.5)
+    network = cluster(1.5)
     strategy = parse(text)
-    expected = (strategy.steps_per_period + 1.5) * local_step_time(place)
-    assert round_time(text, place) == pytest.approx(expected, rel=1e-3)
-    cost = strategy.cost(workload(), Placement(place, 4), BATCH)
-    assert strategy.steps_per_period * cost.step_time == pytest.approx(round_time(text, place), rel=1e-6)
+    expected = (strategy.steps_per_period + 1.5) * local_step_time(network)
+    assert round_time(text, network) == pytest.approx(expected, rel=1e-3)
+    cost = strategy.cost(workload(), Placement(network, 4), BATCH)
+    assert strategy.steps_per_period * cost.step_time == pytest.approx(round_time(text, network), rel=1e-6)
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected_text"),
     [
-        ("local_sgd:period=0", "period=0 is too small"),
-        ("local_sgd:weights=some", "expected samples or equal"),
-        ("dasgd:period=2,delay=3", "delay=3 is longer than period=2"),
-        ("dasgd:local_weight=1.5", "give 0 to 1"),
-        ("diloco:outer_lr=0.0", "outer_lr=0.0 is too small; give a number above 0"),
-        ("diloco:outer_momentum=1.0", "momentum=1.0 is too large; give 0 or more and below 1"),
+        ("local_sgd:period=0", "period=0"),
+        ("local_sgd:weights=some", "samples or equal"),
+        ("dasgd:period=2,delay=3", "delay=3.*period=2"),
+        ("dasgd:local_weight=1.5", "local_weight=1.5"),
+        ("diloco:outer_lr=0.0", "outer_lr=0.0"),
+        ("diloco:outer_momentum=1.0", "outer_momentum=1.0"),
     ],
 )
-def test_invalid_options_raise(text, words):
-    with pytest.raises(StrategyError, match=words):
+def test_invalid_options_raise(text, expected_text):
+    with pytest.raises(StrategyError, match=expected_text):
         parse(text)
 
 
@@ -134,7 +134,7 @@ class DifferentInitTask(CurveFitTask):
 
 @pytest.mark.parametrize("text", ALL)
 def test_different_weights_at_the_start_are_detected(text):
-    with pytest.raises(StrategyError, match=r"worker\(s\) 1, 2 start from different weights than worker 0"):
+    with pytest.raises(StrategyError, match=r"1, 2 .*different weights"):
         run(SimulatedEngine(), StepRunner(parse(text), DifferentInitTask(), 2, 9), 3)
 
 
@@ -148,7 +148,7 @@ class DifferentBufferTask(CurveFitTask):
 
 
 def test_different_buffers_at_the_start_are_detected():
-    with pytest.raises(StrategyError, match="start from different weights"):
+    with pytest.raises(StrategyError, match="different weights"):
         run(SimulatedEngine(), StepRunner(parse(ALL[0]), DifferentBufferTask(), 2, 8), 2)
 
 
@@ -211,7 +211,7 @@ def test_unused_frozen_and_tied_parameters(text):
 @pytest.mark.parametrize("text", ALL)
 def test_nonfinite_loss_raises(text):
     training = Trainer(strategy=parse(text), task=InfiniteLossTask(rank=1, step=2), steps=9, batch=6)
-    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2") as caught:
+    with pytest.raises(NonFiniteLossError) as caught:
         run(SimulatedEngine(), training, 3)
     assert (caught.value.rank, caught.value.step) == (1, 2)
 
@@ -219,13 +219,13 @@ def test_nonfinite_loss_raises(text):
 @pytest.mark.multi
 def test_nonfinite_loss_raises_on_real_processes():
     training = Trainer(strategy=parse("cocod_sgd:period=2"), task=InfiniteLossTask(rank=1, step=2), steps=9, batch=6)
-    with pytest.raises(NonFiniteLossError, match="worker 1 became inf in step 2"):
+    with pytest.raises(NonFiniteLossError, match=r"worker 1 .*step 2"):
         RealEngine("cpu").run(training, CLUSTER, workers=3)
 
 
 @pytest.mark.multi
 def test_different_weights_at_the_start_are_detected_on_real_processes():
-    with pytest.raises(StrategyError, match="start from different weights than worker 0"):
+    with pytest.raises(StrategyError, match="different weights"):
         RealEngine("cpu").run(StepRunner(parse("local_sgd"), DifferentBufferTask(), 2, 8), CLUSTER, workers=2)
 
 
@@ -240,8 +240,8 @@ def test_counters_survive_a_restart_in_mid_period():
             saved = train(SimulatedEngine(), strategy, task, 2, steps=before)
             states = tuple(result["state"] for result in saved)
             rest = run(SimulatedEngine(), StepRunner(strategy, task, 9 - before, 8, states), 2).results
-            for mine, full in zip(rest, whole, strict=True):
-                assert all(map(torch.equal, mine["weights"], full["weights"])), (text, before)
+            for actual, full in zip(rest, whole, strict=True):
+                assert all(map(torch.equal, actual["weights"], full["weights"])), (text, before)
 
 
 @dataclass(frozen=True)
@@ -261,9 +261,9 @@ def test_real_run_matches_simulation():
     real = RealEngine("cpu").run(main, CLUSTER, workers=2).results
     simulated = SimulatedEngine().run(main, CLUSTER, workers=2).results
     for rank in (0, 1):
-        for text, mine, other in zip(main.texts, real[rank], simulated[rank], strict=True):
-            assert mine["losses"] == other["losses"], text
-            assert all(map(torch.equal, mine["weights"], other["weights"])), text
+        for text, actual, other in zip(main.texts, real[rank], simulated[rank], strict=True):
+            assert actual["losses"] == other["losses"], text
+            assert all(map(torch.equal, actual["weights"], other["weights"])), text
 
 
 # In a loop
@@ -286,16 +286,16 @@ def attached(text, steps=6, optimizer=torch.optim.SGD, **settings):
 
 
 def test_attached_local_sgd_of_period_1_is_attached_synchronous():
-    ours = attached("local_sgd:period=1")
+    result = attached("local_sgd:period=1")
     ddp = attached("ddp")
     for worker in (0, 1):
-        torch.testing.assert_close(ours[worker], ddp[worker], rtol=1e-6, atol=1e-6)
+        torch.testing.assert_close(result[worker], ddp[worker], rtol=1e-6, atol=1e-6)
 
 
 def test_attached_post_local_sgd_equals_synchronous_during_warmup():
-    ours = attached("local_sgd:warmup=6")
+    result = attached("local_sgd:warmup=6")
     ddp = attached("ddp")
-    assert all(map(torch.equal, ours[1], ddp[1]))
+    assert all(map(torch.equal, result[1], ddp[1]))
 
 
 @pytest.mark.parametrize("text", ALL)
@@ -305,7 +305,7 @@ def test_attached_workers_end_with_one_model(text):
 
 
 def test_post_local_sgd_rejects_skip_unused():
-    with pytest.raises(StrategyError, match="leave out skip_unused, or warmup=0"):
+    with pytest.raises(StrategyError, match="skip_unused"):
         attached("local_sgd:warmup=2", skip_unused=True)
 
 

@@ -61,12 +61,12 @@ def layer_seconds(model, pp, leaf, batch):
         count = count_microbatches(model, leaf, samples)
         busy *= (pp + count - 1) / (pp * count)
     gradients = all_reduce_ms(LAYER_MB / leaf.tp, pp, leaf.dp, leaf.strided_tp)
-    hiding = forward if leaf.tp > 1 and leaf.dp == 2 else 2 * forward
-    exposed = overlapped_time(hiding, gradients) - hiding
+    overlap_window = forward if leaf.tp > 1 and leaf.dp == 2 else 2 * forward
+    exposed = overlapped_time(overlap_window, gradients) - overlap_window
     if leaf.zero_stage:
         exposed += gradients / 2
     elif leaf.tp == 1:  # the stages wait for the rest of their all-reduces at the same time
-        exposed -= max(0.0, gradients - hiding) * (1 - 1 / pp)
+        exposed -= max(0.0, gradients - overlap_window) * (1 - 1 / pp)
     return 0.0011 * (busy + exposed + model.overhead_ms * (leaf.dp > 1))
 
 
@@ -91,12 +91,12 @@ def best_plans(model, allowed, budgets_gb=(8, 12, 16, 20)):
         layers = NUM_LAYERS // pp
         for batch in range(8, 1024, 8) if leaves else ():
             other_mb = 1024 + model.other_state_mb + model.other_activation_mb * batch * pp / 8
-            room = 1024 * max(budgets_gb) - other_mb
+            budget_mb = 1024 * max(budgets_gb) - other_mb
             seconds = [[layer_seconds(model, pp, leaf, batch) for leaf in leaves]] * layers
             memory = [[layer_mb(model, leaf, batch) for leaf in leaves]] * layers
             switch = np.array([[switch_seconds(pp, source, target, batch) for target in leaves] for source in leaves])
-            optimum = PerLayerKnapsackSolver(seconds, memory, switch, max_budget=room, max_levels=2**15)
-            if optimum.memory_budget_index(room) < 0:
+            optimum = PerLayerKnapsackSolver(seconds, memory, switch, max_budget=budget_mb, max_levels=2**15)
+            if optimum.memory_budget_index(budget_mb) < 0:
                 break
             for budget in budgets_gb:
                 index = optimum.memory_budget_index(1024 * budget - other_mb)

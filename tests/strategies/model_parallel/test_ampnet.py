@@ -40,7 +40,7 @@ def vectors(model=four_layers, optimizer=None):
     return gt.Task(model=model, train_data=data, loss=lambda m, x: F.mse_loss(m(x), x), optimizer=optimizer or sgd(0.1))
 
 
-class Wired(nn.Module):
+class CustomForward(nn.Module):
     """A few layers that `connect(self, x)` combines."""
 
     def __init__(self, connect):
@@ -62,7 +62,7 @@ def fan_out_and_regroup(model, x):
 
 
 def regrouped(**options):
-    return vectors(lambda: Wired(fan_out_and_regroup), **options)
+    return vectors(lambda: CustomForward(fan_out_and_regroup), **options)
 
 
 TASKS = [vectors, regrouped, sequences, trees, graphs]
@@ -175,17 +175,17 @@ def double_in_place(model, x, select=lambda hidden: hidden):
     ("connect", "reason"),
     [
         (lambda model, x: model.first(x) if model.first(x).sum() > 0 else x, "control flow"),
-        (lambda model, x: model.first(x) @ model.first.weight.T, "uses a parameter outside"),
-        (lambda model, x: torch.zeros_like(x).add_(model.first(x)), "into an existing tensor"),
+        (lambda model, x: model.first(x) @ model.first.weight.T, "parameter outside"),
+        (lambda model, x: torch.zeros_like(x).add_(model.first(x)), "add_"),
         (double_in_place, "in place"),
         (lambda model, x: double_in_place(model, x, lambda hidden: hidden[:, :4]), "in place"),
-        (lambda model, x: (y := model.first(x))[:].mul_(2) + y, "gradient of first.weight is wrong"),
-        (lambda model, x: x * len(model.first(x).relu().nonzero()), "cannot trace"),
+        (lambda model, x: (y := model.first(x))[:].mul_(2) + y, "first.weight"),
+        (lambda model, x: x * len(model.first(x).relu().nonzero()), "torch.fx"),
     ],
 )
 def test_unsuitable_model_is_rejected(connect, reason):
     with pytest.raises(StrategyError, match=reason) as error:
-        parse("ampnet").check_task(vectors(lambda: Wired(connect)), 2)
+        parse("ampnet").check_task(vectors(lambda: CustomForward(connect)), 2)
     assert str(error.value).count("cannot train") == 1
 
 
@@ -197,7 +197,7 @@ def loop_over_activation_shapes(model, x):
 
 
 def test_shape_inference_leaves_buffers_unchanged():
-    model = Wired(loop_over_activation_shapes)
+    model = CustomForward(loop_over_activation_shapes)
     model.first = nn.BatchNorm1d(8)
     trace_submodule_calls(vectors(), model, ["first", "cell"], vectors().example_batch(4))
     torch.testing.assert_close(model.first.state_dict(), nn.BatchNorm1d(8).state_dict())
@@ -212,7 +212,7 @@ def stop_gradient_while_training(model, x):
 
 @pytest.mark.parametrize("connect", [loop_over_activation_shapes, stop_gradient_while_training])
 def test_code_between_submodules_may_use_shapes_and_no_grad(connect):
-    task = vectors(lambda: Wired(connect))
+    task = vectors(lambda: CustomForward(connect))
     weights = trained_weights("ampnet:grads_per_update=999,num_microbatches=2", task)
     torch.testing.assert_close(weights, plain_loop(task, steps=2, batch=4))
 

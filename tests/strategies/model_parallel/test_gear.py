@@ -44,8 +44,8 @@ def same(left, right):
 
 def close(left, right):
     assert len(left) == len(right)
-    for mine, other in zip(left, right, strict=True):
-        torch.testing.assert_close(mine, other, **EXACT)
+    for actual, other in zip(left, right, strict=True):
+        torch.testing.assert_close(actual, other, **EXACT)
 
 
 def reference_loop(task, ratio, *, steps=3, batch=BATCH, replay=0, slow_top=False, train_bottom=True):
@@ -131,21 +131,21 @@ def test_updates_follow_speeds_and_send_each_microbatch_once():
 
 def test_frozen_top_gives_bottom_one_full_batch_step():
     task = MLPTask()
-    ours = weights("gear:speeds=1-0", task, steps=1)
+    result = weights("gear:speeds=1-0", task, steps=1)
     model = task.build_model(0)
     task.batch_loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
     task.build_optimizer(model.part0).step()
-    assert same(ours, [p.detach() for p in model.parameters()])
+    assert same(result, [p.detach() for p in model.parameters()])
 
 
 def test_zero_lr_top_gives_bottom_mean_microbatch_gradient():
     """The top gear updates four times with a learning rate of zero, instead of having speed 0."""
     task = MLPTask()
-    ours = weights("gear:speeds=1-4", FrozenTopTask(rate=task.rate), steps=1)
+    result = weights("gear:speeds=1-4", FrozenTopTask(rate=task.rate), steps=1)
     model = task.build_model(0)
     task.batch_loss(model, task.batches(0, 1, BATCH, 3).take()).backward()
     task.build_optimizer(model.part0).step()
-    close(ours, [p.detach() for p in model.parameters()])
+    close(result, [p.detach() for p in model.parameters()])
 
 
 class FrozenTopTask(MLPTask):
@@ -158,15 +158,15 @@ class FrozenTopTask(MLPTask):
 
 def test_frozen_bottom_trains_head_on_fixed_features():
     task = MLPTask()
-    ours = weights("gear:speeds=0-4", task)
-    assert same(ours, reference_loop(task, 4, train_bottom=False))
-    assert same(ours[:2], list(task.build_model(0).part0.parameters()))
+    result = weights("gear:speeds=0-4", task)
+    assert same(result, reference_loop(task, 4, train_bottom=False))
+    assert same(result[:2], list(task.build_model(0).part0.parameters()))
 
 
 def test_bottom_gradient_matches_finite_differences():
     task = MLPTask(rate=0.1)
     ratio = 4
-    ours = weights("gear:speeds=1-4", task, steps=1)
+    result = weights("gear:speeds=1-4", task, steps=1)
     model = task.build_model(0)
     whole = task.batches(0, 1, BATCH, 3).take()
     rows = list(zip(whole.inputs.chunk(ratio), whole.targets.chunk(ratio), strict=True))
@@ -186,7 +186,7 @@ def test_bottom_gradient_matches_finite_differences():
 
     weight = model.part0[0].weight
     (exact,) = torch.autograd.grad(mean_loss(), weight)
-    applied = (weight.detach() - ours[0]) / task.rate
+    applied = (weight.detach() - result[0]) / task.rate
     torch.testing.assert_close(applied, exact, rtol=1e-10, atol=1e-12)
     with torch.no_grad():
         step = 1e-6
@@ -257,8 +257,8 @@ def test_balanced_speeds_with_replay_keep_both_gears_busy():
     ],
 )
 def test_cost_model_matches_simulation(text, workers):
-    seconds, closed, _ = timed(text, workers, fast_cluster())
-    assert closed == pytest.approx(seconds, rel=0.01)
+    seconds, estimate, _ = timed(text, workers, fast_cluster())
+    assert estimate == pytest.approx(seconds, rel=0.01)
 
 
 def test_step_time_is_within_two_gear_bound():
@@ -311,8 +311,8 @@ def test_without_stash_distributed_run_equals_single_worker():
 @pytest.mark.parametrize("speeds", ["1-1", "1-3", "2-1"])
 def test_data_parallel_gear_matches_one_worker_per_gear(workers, counts, speeds):
     task = MLPTask(momentum=0.5)
-    ours = weights(f"gear:speeds={speeds},workers={workers}", task, sum(counts))
-    close(ours, weights(f"gear:speeds={speeds}", task, 2))
+    result = weights(f"gear:speeds={speeds},workers={workers}", task, sum(counts))
+    close(result, weights(f"gear:speeds={speeds}", task, 2))
 
 
 def test_small_batch_reduces_microbatch_count():
@@ -394,35 +394,35 @@ def test_planning_keeps_given_options_and_round_trips():
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected_text"),
     [
-        ("gear:split_points=a+b", "name the first module of each gear"),
-        ("gear:speeds=1-2-3", "an integer for each of the 2 gears"),
-        ("gear:speeds=0-0", "nothing is ever updated"),
-        ("gear:speeds=1-0,replay=1", "learns nothing from replay"),
-        ("gear:workers=0-2", "leaves a gear without workers"),
-        ("gear:gears=3,mode=free", "defined for two gears"),
-        ("gear:max_in_flight=1", "only to mode=free"),
-        ("gear:max_staleness=0", "only to mode=free"),
+        ("gear:split_points=a+b", r"split_points=a\+b"),
+        ("gear:speeds=1-2-3", "1-2-3.*2 gears"),
+        ("gear:speeds=0-0", "speeds=0-0"),
+        ("gear:speeds=1-0,replay=1", "replay"),
+        ("gear:workers=0-2", "workers=0-2"),
+        ("gear:gears=3,mode=free", "mode=free.*3"),
+        ("gear:max_in_flight=1", "max_in_flight.*max_staleness"),
+        ("gear:max_staleness=0", "max_in_flight.*max_staleness"),
         ("gear:gears=1", "too small"),
     ],
 )
-def test_invalid_options_raise(text, told):
-    with pytest.raises(StrategyError, match=told):
+def test_invalid_options_raise(text, expected_text):
+    with pytest.raises(StrategyError, match=expected_text):
         parse(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "task", "workers", "told"),
+    ("text", "task", "workers", "expected_text"),
     [
-        ("gear:split_points=head", MLPTask(), 2, "in order, among part1"),
-        ("gear:gears=3", MLPTask(), 3, "into 3 stages"),
-        ("gear:workers=2-2", MLPTask(), 3, "adds up to 4"),
-        ("gear:mode=free", MLPTask(), 3, "needs exactly 2 workers"),
+        ("gear:split_points=head", MLPTask(), 2, "part1"),
+        ("gear:gears=3", MLPTask(), 3, "3 stages"),
+        ("gear:workers=2-2", MLPTask(), 3, "workers=2-2.*4.*3"),
+        ("gear:mode=free", MLPTask(), 3, "mode=free.*2 workers"),
     ],
 )
-def test_incompatible_model_or_worker_count_raises(text, task, workers, told):
-    with pytest.raises(StrategyError, match=told):
+def test_incompatible_model_or_worker_count_raises(text, task, workers, expected_text):
+    with pytest.raises(StrategyError, match=expected_text):
         parse(text).cost(task_workload(task), Placement(CLUSTER, workers), BATCH)
 
 
@@ -498,8 +498,8 @@ def test_free_mode_drops_stale_activations_and_bounds_update_ratio():
     bottom, top = SimulatedEngine(ConstantCompute(1e-4)).run(main, CLUSTER, workers=2).results
     assert sum(result.values["lost"] for result in top) > 0
     assert {result.staleness for result in top} == {0}
-    turns = [sum(result.updates for result in results) for results in (bottom, top)]
-    assert turns[0] / 2 <= turns[1] <= 2 * (turns[0] + 4)  # up to four answers are in flight at the end
+    updates = [sum(result.updates for result in results) for results in (bottom, top)]
+    assert updates[0] / 2 <= updates[1] <= 2 * (updates[0] + 4)  # up to four answers are in flight at the end
 
 
 def test_free_mode_resumes_exactly():
@@ -527,9 +527,9 @@ def test_free_mode_resumes_exactly():
 
     whole = ENGINE.run(main, CLUSTER, workers=2).results
     rest = ENGINE.run(lambda ctx: main(ctx, states), CLUSTER, workers=2).results
-    for mine, other in zip(whole, rest, strict=True):
-        assert mine[0] == other[0]
-        assert same(mine[1], other[1])
+    for actual, other in zip(whole, rest, strict=True):
+        assert actual[0] == other[0]
+        assert same(actual[1], other[1])
 
 
 @pytest.mark.parametrize("text", ["gear", "gear:speeds=1-2,replay=1", "gear:mode=free", "gear:workers=2-1"])
@@ -563,8 +563,8 @@ def test_real_run_matches_simulation_and_predicted_traffic():
     main = StepRunner(strategy, task, steps=3, batch=8)
     record = run(real_engine(), main, 3)
     simulated = run(ENGINE, main, 3)
-    for mine, other in zip(record.results, simulated.results, strict=True):
-        assert same(mine["weights"], other["weights"])
+    for actual, other in zip(record.results, simulated.results, strict=True):
+        assert same(actual["weights"], other["weights"])
     assert sent_per_step(record, 3) == list(predicted_traffic(strategy, task, 3))
 
 

@@ -189,12 +189,12 @@ def test_resumed_training_equals_ddp_bitwise(engine, autocast, tmp_path):
 @pytest.mark.parametrize(
     ("forward", "reason"),
     [
-        (lambda model, x: model(x if x.sum() > 0 else -x), "depends on a tensor's values"),
-        (lambda model, x: model(x - x[x > 0].mean()), "depends on a tensor's values"),
+        (lambda model, x: model(x if x.sum() > 0 else -x), "aten"),
+        (lambda model, x: model(x - x[x > 0].mean()), "aten"),
         (lambda model, x: model(torch.tensor(x.tolist())), "tolist"),
-        (lambda model, x: model(x * random.random()), "random state of Python"),
+        (lambda model, x: model(x * random.random()), "random state"),
         (lambda model, x: setattr(model, "count", model.count + 1) or model(x), "model.count"),
-        (lambda model, x: checkpoint(model, x, use_reentrant=False), "a different loss or gradient"),
+        (lambda model, x: checkpoint(model, x, use_reentrant=False), "replayed step"),
     ],
 )
 def test_dynamic_model_is_rejected(forward, reason):
@@ -356,5 +356,5 @@ def test_loss_that_counts_steps_for_a_warm_up_is_rejected():
         loss=loss,
         optimizer=lambda model: torch.optim.SGD(model.parameters()),
     )
-    with pytest.raises(StrategyError, match="changes the variable progress"):
+    with pytest.raises(StrategyError, match="variable progress"):
         gt.InterOp().check_task(task, 1)

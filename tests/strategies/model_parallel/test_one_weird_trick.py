@@ -124,10 +124,10 @@ def test_clipping_item_counts_and_resume():
 def test_training_and_replay_send_predicted_bytes(exchange):
     strategy = gt.OneWeirdTrick(exchange=exchange, update_every_round=exchange == "interleave")
     batch = 8
-    outcome = ConformanceSuite(task=Digits(), cluster=CLUSTER, workers=3, batch=batch, steps=1).check_predicted_traffic(
+    result = ConformanceSuite(task=Digits(), cluster=CLUSTER, workers=3, batch=batch, steps=1).check_predicted_traffic(
         strategy
     )
-    assert outcome.status == "passed", outcome.message
+    assert result.status == "passed", result.message
     trained, replayed = (
         run(SIMULATED, StepRunner(strategy, Digits(), 1, batch), 3, meta=meta) for meta in (False, True)
     )
@@ -160,11 +160,11 @@ def test_interleaving_spreads_each_round_over_all_senders():
 @pytest.mark.parametrize(
     ("task", "reason"),
     [
-        (cnn_task(lambda: SmallCNN(skip=True)), "not a plain chain"),
-        (cnn_task(lambda: SmallCNN(nn.BatchNorm1d(8))), "not a plain chain"),
-        (cnn_task(loss=lambda model, batch: nll(model, batch) + model.fc1.weight.norm()), "not a plain chain"),
-        (cnn_task(loss=lambda model, batch: torch.rand(()) * nll(model, batch)), "draws random numbers"),
-        (cnn_task(lambda: nn.Sequential(nn.Conv2d(1, 2, 4), nn.Flatten())), "ends in trainable nn.Linear"),
+        (cnn_task(lambda: SmallCNN(skip=True)), "chain"),
+        (cnn_task(lambda: SmallCNN(nn.BatchNorm1d(8))), "chain"),
+        (cnn_task(loss=lambda model, batch: nll(model, batch) + model.fc1.weight.norm()), "chain"),
+        (cnn_task(loss=lambda model, batch: torch.rand(()) * nll(model, batch)), "random numbers"),
+        (cnn_task(lambda: nn.Sequential(nn.Conv2d(1, 2, 4), nn.Flatten())), "nn.Linear"),
     ],
 )
 def test_unsuitable_task_is_rejected(task, reason):

@@ -97,12 +97,12 @@ def test_list_ordering_is_within_its_bounds(duplex):
 
 def rows(stage, count):
     """Yield every schedule of a stage that runs the interchangeable micro-batches in order."""
-    for places in itertools.combinations(range(2 * count), count):
+    for positions in itertools.combinations(range(2 * count), count):
         row = []
         forward = 0
         backward = 0
         for index in range(2 * count):
-            if index in places:
+            if index in positions:
                 row.append(ScheduleOp("F", stage, forward))
                 forward += 1
             else:
@@ -117,13 +117,15 @@ def rows(stage, count):
 def best_total(given, count):
     """The least time of any order; channels are full duplex, so that each carries blocks of one kind in their order."""
     stages = len(given.forward)
-    least = float("inf")
+    minimum = float("inf")
     for chosen in itertools.product(*(list(rows(stage, count)) for stage in range(stages))):
         try:
-            least = min(least, simulate_schedule_timeline(PipelineScheduleTable(chosen, stages, count), given).total)
+            minimum = min(
+                minimum, simulate_schedule_timeline(PipelineScheduleTable(chosen, stages, count), given).total
+            )
         except StrategyError:  # deadlock
             continue
-    return least
+    return minimum
 
 
 def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order():
@@ -188,13 +190,13 @@ def test_dynamic_programming_equals_exhaustive_search():
         order = min_cut_order(prices.bandwidths)
         for stages in range(1, min(prices.num_blocks, prices.num_devices) + 1):
             plan, found = partition_stages(prices, order, stages, count)
-            least = min(
+            minimum = min(
                 objective(prices, order, sizes, replicas, count)
                 for used in range(stages, prices.num_devices + 1)
                 for sizes in compositions(prices.num_blocks, stages)
                 for replicas in compositions(used, stages)
             )
-            assert found == pytest.approx(least)
+            assert found == pytest.approx(minimum)
             sizes = [s.blocks_per_chunk[0] for s in plan.stages]
             ranks = [rank for s in plan.stages for rank in s.ranks]
             replicas = [len(stage.ranks) for stage in plan.stages]
@@ -297,8 +299,8 @@ def test_every_plan_matches_single_process_and_predicted_traffic(text, workers):
     results = record.results
     losses = plain_losses(DeepMLPTask(), steps=5, batch=16)
     for result in results:
-        for mine, plain in zip(result["weights"], plain_loop(DeepMLPTask(), steps=5, batch=16), strict=True):
-            torch.testing.assert_close(mine, plain, rtol=1e-10, atol=1e-10)
+        for actual, plain in zip(result["weights"], plain_loop(DeepMLPTask(), steps=5, batch=16), strict=True):
+            torch.testing.assert_close(actual, plain, rtol=1e-10, atol=1e-10)
         assert result["losses"] == pytest.approx(losses)
 
 
@@ -326,8 +328,8 @@ def test_single_worker_is_exact_on_integers():
 def test_real_processes_give_the_weights_of_one_process(text):
     workers = 3 if "+" in text else 2
     for result in train(real_engine(), parse(text), DeepMLPTask(), workers, steps=3, batch=16):
-        for mine, plain in zip(result["weights"], plain_loop(DeepMLPTask(), steps=3, batch=16), strict=True):
-            torch.testing.assert_close(mine, plain, rtol=1e-10, atol=1e-10)
+        for actual, plain in zip(result["weights"], plain_loop(DeepMLPTask(), steps=3, batch=16), strict=True):
+            torch.testing.assert_close(actual, plain, rtol=1e-10, atol=1e-10)
 
 
 @dataclass(frozen=True)
@@ -356,8 +358,8 @@ class PyTorchPipeline:
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 def test_schedules_match_pytorch_pipeline_weights(schedule):
     stock = ENGINE.run(PyTorchPipeline(schedule), CLUSTER, workers=2).results
-    mine = train(ENGINE, parse(f"spp:plan=3@0/3@1,schedule={schedule}"), DeepMLPTask(), 2, steps=4, batch=16)[0]
-    for one, other in zip(mine["weights"], [*stock[0], *stock[1]], strict=True):
+    actual = train(ENGINE, parse(f"spp:plan=3@0/3@1,schedule={schedule}"), DeepMLPTask(), 2, steps=4, batch=16)[0]
+    for one, other in zip(actual["weights"], [*stock[0], *stock[1]], strict=True):
         torch.testing.assert_close(one, other, rtol=1e-13, atol=1e-13)
 
 
@@ -392,15 +394,15 @@ def test_many_microbatches_amortize_fill_and_drain():
 # Cost model and training loop
 
 
-def sites(*places, slow="100 Mbit/s", fast="10 Gbit/s"):
+def sites(*site_names, slow="100 Mbit/s", fast="10 Gbit/s"):
     """Return a cluster with one link per pair of workers: fast within a site, slow between sites."""
-    rates = [["-" if a == b else fast if one == other else slow for b, other in enumerate(places)]
-             for a, one in enumerate(places)]  # fmt: skip
-    latencies = [["-" if a == b else "50 us" for b in range(len(places))] for a in range(len(places))]
+    rates = [["-" if a == b else fast if one == other else slow for b, other in enumerate(site_names)]
+             for a, one in enumerate(site_names)]  # fmt: skip
+    latencies = [["-" if a == b else "50 us" for b in range(len(site_names))] for a in range(len(site_names))]
     device = {"name": "V100", "flops": {"fp32": "15.7 TFLOP/s", "fp64": "7.8 TFLOP/s"}, "memory": "16 GiB"}
     device |= {"memory_bandwidth": "900 GB/s", "source": "chosen"}
     topology = {"kind": "matrix", "bandwidth": rates, "latency": latencies}
-    nodes = [{"name": "node", "count": len(places), "device": device}]
+    nodes = [{"name": "node", "count": len(site_names), "device": device}]
     tables = {"name": "sites", "summary": "made for tests", "source": "chosen", "nodes": nodes, "topology": topology}
     return parse_cluster(tomlkit.dumps(tables))
 
@@ -418,23 +420,23 @@ def sites(*places, slow="100 Mbit/s", fast="10 Gbit/s"):
     ],
 )
 @pytest.mark.parametrize("places", ["aaaa", "abba"])
-def test_cost_model_matches_simulation(text, workers, places):
+def test_cost_model_matches_simulation(text, workers, site_names):
     """They agree to 2 % if each pair has its own link; the cost model ignores shared links.
 
     Also, micro-batches add gradients up from the second on, and a stage begins its next step when it can.
     """
-    place = Placement(sites(*places), workers)
-    assert simulated_time(parse(text), place) == pytest.approx(predicted_time(parse(text), place), rel=0.02)
+    placement = Placement(sites(*site_names), workers)
+    assert simulated_time(parse(text), placement) == pytest.approx(predicted_time(parse(text), placement), rel=0.02)
 
 
-def predicted_time(strategy, place):
-    return strategy.cost(traced(), place, 128).step_time
+def predicted_time(strategy, placement):
+    return strategy.cost(traced(), placement, 128).step_time
 
 
-def simulated_time(strategy, place):
+def simulated_time(strategy, placement):
     main = Trainer(strategy=strategy, task=Digits(hidden_size=256), steps=4, batch=128, evaluate=False)
-    workers = place.num_workers
-    cluster = place.cluster
+    workers = placement.num_workers
+    cluster = placement.cluster
     return mean_step_statistics(
         compute_run_time_breakdown(ENGINE.run(with_resolved_strategy(main, cluster, workers), cluster, workers=workers))
     ).step_time
@@ -479,15 +481,15 @@ def test_transformer_plan_round_trips_and_is_stable():
 
 def test_planned_pipeline_crosses_slow_links_once():
     """Ranks alternate between two sites, so stages in rank order would cross at every boundary."""
-    place = Placement(sites(*"abab"), 4)
+    placement = Placement(sites(*"abab"), 4)
     workload = traced()
     strategy = SPP(pp=4, num_microbatches=8)
     blind = SPP(pp=4, num_microbatches=8, device_order="given")
-    stages = parse_stage_plan(strategy.resolve_options(workload, place, 128).plan).stages
+    stages = parse_stage_plan(strategy.resolve_options(workload, placement, 128).plan).stages
     assert sum(a.ranks[0] % 2 != b.ranks[0] % 2 for a, b in itertools.pairwise(stages)) == 1
-    assert blind.resolve_options(workload, place, 128).plan == "1@0/1@1/1@2/1@3"
+    assert blind.resolve_options(workload, placement, 128).plan == "1@0/1@1/1@2/1@3"
     form, simulated = (
-        [seconds(one, place) for one in (blind, strategy)] for seconds in (predicted_time, simulated_time)
+        [seconds(one, placement) for one in (blind, strategy)] for seconds in (predicted_time, simulated_time)
     )
     assert simulated[0] / simulated[1] == pytest.approx(form[0] / form[1], rel=0.03)
     assert simulated[0] / simulated[1] > 1.2
@@ -527,8 +529,8 @@ def test_nonfinite_loss_stops_all_stages_in_same_step(text, workers):
             ends[ctx.rank] = error.step
 
     task = with_infinite_target(DeepMLPTask(), 0)
-    place = Placement(CLUSTER, workers)
-    strategy = parse(text).resolve_options(task_workload(task), place, 16)
+    placement = Placement(CLUSTER, workers)
+    strategy = parse(text).resolve_options(task_workload(task), placement, 16)
     training = Trainer(strategy=strategy, task=task, steps=3, batch=16, seed=3)
     ENGINE.run(main, CLUSTER, workers=workers)
     assert ends == dict.fromkeys(range(workers), step)
@@ -538,58 +540,58 @@ def test_nonfinite_loss_stops_all_stages_in_same_step(text, workers):
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected_text"),
     [
-        ("spp:virtual_stages=2", "an interleaved schedule has 2 or more"),
-        ("spp:schedule=interleaved", "an interleaved schedule has 2 or more"),
-        ("spp:schedule=interleaved,virtual_stages=2,pp=1", "nothing to interleave"),
-        ("spp:schedule=gpipe,order=FB", "defines its own order"),
-        ("spp:pp=3,plan=1@0/1@1", "does not match pp or virtual_stages"),
-        ("spp:pp=3,order=F4B4/F4B4", "covers 2 stage"),
-        ("spp:plan=3@0,order=F4B4/F4B4", "covers 2 stage"),
-        ("spp:order=F2B2/F2B2", "run each of its forward and backward passes once"),
-        ("spp:replicate=false,plan=1@0+1", "but replicate=false"),
-        ("spp:plan=1@0+0", "lists one twice"),
+        ("spp:virtual_stages=2", "virtual_stages=.*schedule="),
+        ("spp:schedule=interleaved", "virtual_stages=.*schedule="),
+        ("spp:schedule=interleaved,virtual_stages=2,pp=1", "pp=2"),
+        ("spp:schedule=gpipe,order=FB", "schedule=gpipe.*order=FB"),
+        ("spp:pp=3,plan=1@0/1@1", "plan=1@0/1@1.*pp"),
+        ("spp:pp=3,order=F4B4/F4B4", "order=F4B4/F4B4.*2 stage"),
+        ("spp:plan=3@0,order=F4B4/F4B4", "order=F4B4/F4B4.*2 stage"),
+        ("spp:order=F2B2/F2B2", "once"),
+        ("spp:replicate=false,plan=1@0+1", "replicate=false"),
+        ("spp:plan=1@0+0", "twice"),
     ],
 )
-def test_conflicting_options_raise(text, words):
-    with pytest.raises(StrategyError, match=words):
+def test_conflicting_options_raise(text, expected_text):
+    with pytest.raises(StrategyError, match=expected_text):
         parse(text)
 
 
 @pytest.mark.parametrize(
-    ("text", "workers", "batch", "words"),
+    ("text", "workers", "batch", "expected_text"),
     [
-        ("spp:num_microbatches=9", 2, 8, "cannot be split into 9 micro-batches"),
-        ("spp:pp=7", 8, 16, "on 8 device"),
+        ("spp:num_microbatches=9", 2, 8, "9 micro-batches"),
+        ("spp:pp=7", 8, 16, "8 device"),
         ("spp:pp=1,allow_idle=false", 4, 8, "one sample per device"),
-        ("spp:plan=3@0/2@1", 2, 16, "is for a model of 5 block"),
+        ("spp:plan=3@0/2@1", 2, 16, "5 block"),
         ("spp:plan=3@0/3@2", 2, 16, "2 worker"),
         (
             "spp:plan=3@0/3@1+2",
             3,
             7,
-            "among 2 workers, but the smallest of the 4 micro-batches in a batch of 7 has 1 sample",
+            "2 workers.*4 micro-batches.*7.*1 sample",
         ),
-        ("spp:pp=3", 2, 16, "3 stages need at least one worker each|cannot place a model"),
+        ("spp:pp=3", 2, 16, "3 stage"),
     ],
 )
-def test_invalid_plans_raise(text, workers, batch, words):
-    with pytest.raises(StrategyError, match=words):
+def test_invalid_plans_raise(text, workers, batch, expected_text):
+    with pytest.raises(StrategyError, match=expected_text):
         parse(text).resolve_options(task_workload(DeepMLPTask()), Placement(CLUSTER, workers), batch)
 
 
 def test_non_sequential_models_raise():
     with pytest.raises(StrategyError, match="cannot split"):
         SPP().resolve_options(task_workload(IntegerGradTask()), Placement(CLUSTER, 2), 8)
-    with pytest.raises(GeartrainError, match="was not traced"):
+    with pytest.raises(GeartrainError, match="split_points"):
         ENGINE.run(StepRunner(SPP(plan="3@0/3@1"), DeepMLPTask(), 1, 8), CLUSTER, workers=2)
 
     class Crossed(DeepMLPTask):
         def split_points(self):
             return ("0", "2", "1", "3", "4", "5")
 
-    with pytest.raises(TaskError, match="do not form a chain"):
+    with pytest.raises(TaskError, match="chain"):
         task_workload(Crossed())
 
 

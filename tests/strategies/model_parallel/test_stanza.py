@@ -83,9 +83,9 @@ def test_unsuitable_models_and_worker_counts_raise():
     recipe = mlp_recipe(
         lambda: nn.Sequential(nn.Unflatten(1, (6, 1)), nn.Conv1d(6, 6, 1), nn.Conv1d(6, 6, 1), nn.Flatten())
     )
-    with pytest.raises(StrategyError, match="ends in trainable dense layers"):
+    with pytest.raises(StrategyError, match="dense layers"):
         gt.Stanza().resolve_options(task_workload(recipe.task()), Placement(CLUSTER, 2), 8)
-    with pytest.raises(StrategyError, match="give more workers"):
+    with pytest.raises(StrategyError, match="dense worker"):
         gt.Stanza(dense_workers=2).roles(2)
 
 

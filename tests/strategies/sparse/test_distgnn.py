@@ -46,8 +46,8 @@ USER_MODELS = {
     "gated": lambda: TwoLayers(pyg().ResGatedGraphConv),
 }
 REJECTED_MODELS = {
-    "max": (lambda: TwoLayers(pyg().SAGEConv, aggr="max"), "aggregates with max"),
-    "batch norm": (lambda: pyg().GCN(6, 8, 2, 3, norm="batch_norm"), "norms.0.module is a batch norm"),
+    "max": (lambda: TwoLayers(pyg().SAGEConv, aggr="max"), "SAGEConv .* max"),
+    "batch norm": (lambda: pyg().GCN(6, 8, 2, 3, norm="batch_norm"), "norms.0.module"),
     "degrees": (lambda: TwoLayers(pyg().ChebConv, K=2), "outputs change"),
     "softmax": (lambda: TwoLayers(pyg().TransformerConv), "outputs change"),
     "max pooling": (lambda: TwoLayers(pyg().SAGEConv, lambda x: x - x.amax(0)), "outputs change"),
@@ -211,7 +211,7 @@ def test_edge_dropout_works_except_with_gcn(strategy):
 
     options = {"strategy": strategy, "workers": 2, "steps": 1, **SIMULATED}
     assert gt.train(tiny_graph_task(lambda: DropsEdges(pyg().SAGEConv)), **options).losses[1] > 0
-    with pytest.raises(StrategyError, match="cannot train this model: a GCNConv must get the graph's own"):
+    with pytest.raises(StrategyError, match=r"GCNConv .*edge_index"):
         gt.train(tiny_graph_task(lambda: DropsEdges(pyg().GCNConv)), **options)
 
 

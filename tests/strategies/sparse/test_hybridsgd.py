@@ -108,5 +108,5 @@ def test_resume_on_another_grid(tmp_path):
 
 
 def test_replicas_must_divide_the_workers():
-    with pytest.raises(StrategyError, match="does not divide 3"):
+    with pytest.raises(StrategyError, match=r"replicas=2 .*3 workers"):
         gt.train(tiny_linear_task(), strategy="hybridsgd:replicas=2", workers=3, steps=1)

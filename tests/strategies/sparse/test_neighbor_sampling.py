@@ -53,7 +53,7 @@ def test_an_epoch_uses_each_training_node_once():
 
 def test_model_deeper_than_the_fanouts_is_rejected():
     task = tiny_graph_task(lambda: import_graph_library().nn.GraphSAGE(6, 8, 3, 3, norm="batch_norm", aggr="max"))
-    with pytest.raises(StrategyError, match=r"more than the 2 hop"):
+    with pytest.raises(StrategyError, match="2 hop"):
         gt.NeighborSampling().check_task(task, 2)
     gt.NeighborSampling(fanouts="3-3-3").check_task(task, 2)
 

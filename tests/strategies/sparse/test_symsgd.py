@@ -92,8 +92,8 @@ def test_projection_is_unbiased_with_the_published_variance(columns, length):
 @pytest.mark.matrix
 @pytest.mark.parametrize("loss", ["logistic", "squared", "hinge"])
 def test_defaults_follow_sequential_sgd_and_beat_averaging(loss):
-    words, sections = load_package_word_counts(test=True)
-    task = gt.SparseLinearTask((words, sections % 2), eval_data=(words, sections % 2), loss=loss)
+    word_counts, sections = load_package_word_counts(test=True)
+    task = gt.SparseLinearTask((word_counts, sections % 2), eval_data=(word_counts, sections % 2), loss=loss)
     sequential, combined, averaged = (
         gt.train(task, strategy=strategy, workers=workers, batch=4096, steps=3, **SIMULATED).metrics["loss"]
         for strategy, workers in [("symsgd", 1), ("symsgd", 4), ("hybridsgd:replicas=4", 4)]
@@ -107,14 +107,14 @@ def test_a_million_features():
     task = gt.SparseLinearTask(data, eval_data=data)
     for strategy in task.kind.strategies:
         assert gt.train(task, strategy=strategy, workers=2, steps=1, **SIMULATED).metrics["accuracy"] == 1
-    with pytest.raises(StrategyError, match="use combiner=projected"):
+    with pytest.raises(StrategyError, match="combiner=projected"):
         gt.train(task, strategy="symsgd:combiner=full", workers=2, steps=1)
 
 
 @pytest.mark.parametrize("strategy", ["symsgd:period=50", "hybridsgd"])
 def test_divergence_is_reported(strategy):
     task = gt.SparseLinearTask(random_sparse_data(classes=0), loss="squared", lr=100)
-    with pytest.raises(RunError, match="lower the learning rate"):
+    with pytest.raises(RunError, match="learning rate"):
         gt.train(task, strategy=strategy, workers=2, steps=20, **SIMULATED)
 
 

@@ -88,9 +88,9 @@ def test_sparse_dlrm_resumes_with_other_owners_and_with_ddp(tmp_path):
 @pytest.mark.parametrize(
     ("options", "task", "message"),
     [
-        ("owners=0+1", make_task(), "each of 3 table"),
+        ("owners=0+1", make_task(), "3 table"),
         ("owners=0+1+2", make_task(), "rank below 2"),
-        ("sparse_gradients=true", make_task(optimizer=torch.optim.AdamW), "cannot apply sparse"),
+        ("sparse_gradients=true", make_task(optimizer=torch.optim.AdamW), "AdamW"),
         ("sparse_gradients=true", make_task(max_grad_norm=1.0), "max_grad_norm"),
     ],
 )

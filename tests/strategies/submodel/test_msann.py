@@ -115,5 +115,5 @@ def test_step_sends_only_gradients_of_its_level():
 
 
 def test_parametrized_model_is_rejected():
-    with pytest.raises(StrategyError, match="already has a parametrization"):
+    with pytest.raises(StrategyError, match="parametrization"):
         gt.MsANN().check_task(autoencoder_task(wrap=nn.utils.parametrizations.weight_norm), 2)

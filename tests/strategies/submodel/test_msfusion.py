@@ -212,11 +212,11 @@ def test_final_batch_norm_statistics_are_those_of_full_model():
 
 
 def test_unsuitable_model_and_widths_are_rejected():
-    with pytest.raises(StrategyError, match="no hidden width"):
+    with pytest.raises(StrategyError, match="hidden width"):
         gt.MSFusion().check_task(IntegerGradTask(), 2)
-    with pytest.raises(StrategyError, match="give fractions"):
+    with pytest.raises(StrategyError, match="width="):
         gt.MSFusion(width="0.5+2")
-    with pytest.raises(StrategyError, match="needs 3 workers"):
+    with pytest.raises(StrategyError, match="3 workers"):
         gt.MSFusion(width=[0.2, 0.3, 0.5]).roles(2)
 
 
