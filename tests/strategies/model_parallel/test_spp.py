@@ -419,7 +419,7 @@ def sites(*site_names, slow="100 Mbit/s", fast="10 Gbit/s"):
         ("spp:pp=2,schedule=interleaved,virtual_stages=2,replicate=false", 2),
     ],
 )
-@pytest.mark.parametrize("places", ["aaaa", "abba"])
+@pytest.mark.parametrize("site_names", ["aaaa", "abba"])
 def test_cost_model_matches_simulation(text, workers, site_names):
     """They agree to 2 % if each pair has its own link; the cost model ignores shared links.
 

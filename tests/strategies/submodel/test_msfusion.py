@@ -12,7 +12,7 @@ import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.strategies.submodel.msfusion.neuron_windows import RollingNeuronWindows
 from geartrain.strategies.submodel.msfusion.width_slicing import SubmodelBuilder, SubmodelSlice
-from geartrain.strategies.submodel.msfusion.worker import average_overlapping_slices_into
+from geartrain.strategies.submodel.msfusion.worker import WeightedSlice, average_overlapping_slices_into
 from tests.conformance.cases import SIMULATED
 from tests.conformance.harness import StepRunner, plain_loop, run, sent_per_step, train
 from tests.conformance.tasks import CurveFitTask, IntegerGradTask
