@@ -15,8 +15,8 @@ from geartrain.models.tasks.graph.data import build_node_graph
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.perf.cluster import load_cluster
 from geartrain.strategies import parse
-from geartrain.strategies.sparse.distgnn.cross_partition_reduce import DelayedCrossPartitionReducer
 from geartrain.strategies.sparse.distgnn.partition import partition_graph
+from geartrain.strategies.sparse.distgnn.reducers import DelayedCrossPartitionReducer
 from geartrain.training.trainer import Trainer
 from tests.conformance.harness import CLUSTER, StepRunner, run, sent_per_step
 from tests.graphs import SIMULATED, assert_matches_plain_loop, random_graph, tiny_graph_task

@@ -130,8 +130,8 @@ def test_overlap_decays_and_square_matrices_are_fully_trained():
 
 def test_average_keeps_agreed_and_untrained_values():
     full = torch.tensor([9.0, 9.0, 9.0, 9.0])
-    first = (torch.tensor([0, 1]),), torch.tensor([0.1, 1.0]), 3.0
-    second = (torch.tensor([0, 1, 2]),), torch.tensor([0.1, 5.0, 0.7]), 1.0
+    first = WeightedSlice((torch.tensor([0, 1]),), torch.tensor([0.1, 1.0]), 3.0)
+    second = WeightedSlice((torch.tensor([0, 1, 2]),), torch.tensor([0.1, 5.0, 0.7]), 1.0)
     average_overlapping_slices_into(full, [first, second])
     assert torch.equal(full, torch.tensor([0.1, 2.0, 0.7, 9.0]))
 

@@ -312,12 +312,13 @@ class _ADPSGDWorker(Worker):
         self._pause_averaging_on_all_workers()
         # Leave in sync, because a resumed run could not reproduce the time that some ranks wait for others.
         self._members.run_with_retry(lambda: dist.barrier(group=self._members.group))
+        num_exchanges = self._averager.count if self._averager else 0
         return {
             "model": self.model.state_dict(),
             "backward": self._backward.state_dict(),
             "shared": self._shared.flat,
             "update": self._update.state_dict(),
-            "exchanges": self._averager.count if self._averager else 0,
+            "exchanges": num_exchanges,
             "steps_since_average": self._steps_since_average,
         }
 

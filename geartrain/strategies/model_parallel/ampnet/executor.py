@@ -189,10 +189,11 @@ class DataflowExecutor:
             output = run_fx_node(self.placement.model, call, inputs)
         _reject_shared_input_mutation(call, inputs, self.graphs[microbatch].loss)
         unit = self.placement.unit_of(call)
+        num_updates = unit.num_updates if unit else 0
         self.saved[microbatch, call] = _SavedActivations(
             inputs={producer: list(tensors_in(value)) for producer, value in leaves.items()},
             outputs=list(tensors_in(output)),
-            num_updates=unit.num_updates if unit else 0,
+            num_updates=num_updates,
         )
         self.peak_saved = max(self.peak_saved, len(self.saved))
         for consumer in call.users:

@@ -120,11 +120,13 @@ class LayerCostModel:
     def _to_sharding_plan(self, choice: LayerParallelism) -> BlockPlan:
         tensor = choice.tensor_parallel_axes(self._sub_axes)
         data = exclude_axes(self._sub_axes, tensor)
+        param_shard = data if choice.zero_stage == 3 else ()
+        optim_shard = data if choice.zero_stage > 0 else ()
         return BlockPlan(
             tensor=tensor,
-            param_shard=data if choice.zero_stage == 3 else (),
-            grad_shard=data if choice.zero_stage == 3 else (),
-            optim_shard=data if choice.zero_stage else (),
+            param_shard=param_shard,
+            grad_shard=param_shard,
+            optim_shard=optim_shard,
             sequence_parallel=self.split_sequence,
             activation_checkpoint=choice.activation_checkpoint,
         )

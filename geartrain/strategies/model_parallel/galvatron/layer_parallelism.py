@@ -74,7 +74,8 @@ def build_per_layer_strategy(
         split_sequence: Whether tensor parallelism includes sequence parallelism.
     """
     if not layers:
-        return replace(base, dp_shard=0 if zero_stage else 1)
+        dp_shard = 0 if zero_stage else 1  # 0 stands for all data-parallel ranks
+        return replace(base, dp_shard=dp_shard)
     default = _model_wide_default_parallelism(list(layers.values()), zero_stage)
     modules_by_choice: dict[LayerParallelism, list[str]] = {}
     for name, choice in layers.items():
@@ -89,13 +90,15 @@ def build_per_layer_strategy(
     state_axes = Parallel.param_shard
     if needs_shard_axis and default.zero_stage < 3:
         state_axes = "off"
+    optimizer_axes = Parallel.optim_shard if default.zero_stage else state_axes
+    dp_shard = default.dp if needs_shard_axis else 1
     return replace(
         base,
-        dp_shard=default.dp if needs_shard_axis else 1,
+        dp_shard=dp_shard,
         tp=default.tp,
         param_shard=state_axes,
         grad_shard=state_axes,
-        optim_shard=Parallel.optim_shard if default.zero_stage else state_axes,
+        optim_shard=optimizer_axes,
         sequence_parallel=split_sequence and default.tp > 1,
         vocab_parallel=default.tp > 1,
         activation_checkpoint=default.activation_checkpoint,
@@ -109,7 +112,10 @@ def _model_wide_default_parallelism(choices: Sequence[LayerParallelism], zero_st
     Layers then only split batches. Concatenating those of several ranks would fail if they are padded differently.
     """
     stage_size = choices[0].tp * choices[0].dp
-    tp = max(stage_size if choice.strided_tp else choice.tp for choice in choices)
+    if any(choice.strided_tp for choice in choices):  # only the whole stage contains a strided group
+        tp = stage_size
+    else:
+        tp = max(choice.tp for choice in choices)
     checkpoint = mode(choice.activation_checkpoint for choice in choices)
     dp = stage_size // tp
     if dp == 1:  # there is nothing to shard over

@@ -63,11 +63,14 @@ class _StepStatistics:
         return not math.isfinite(self.sums.mean_loss)
 
     def to_result(self, num_updates: int) -> StepResult:
+        # A step may complete no micro-batch, if all are still in flight or were discarded.
+        loss = self.sums.mean_loss if self.samples else None
+        staleness = fmean(self.staleness) if self.staleness else None
         return StepResult(
-            loss=self.sums.mean_loss if self.samples else None,
+            loss=loss,
             samples=self.samples,
             updates=num_updates - self.earlier_updates,
-            staleness=fmean(self.staleness) if self.staleness else None,
+            staleness=staleness,
             values={"lost": float(self.discarded), "replays": float(self.replays)},
             items=self.sums.items or None,
         )
@@ -113,7 +116,7 @@ class AsyncPipelineStageWorker(MultiratePipelineWorker):
 
     def _send_header(self, header: _MessageHeader) -> None:
         self._header_sends += post_send(torch.tensor(header, device=self._ctx.device), self._peer, self._send_group)
-        # A send to the peer may be answered late, but the oldest beyond `max_in_flight` has been received.
+        # Waiting only for the oldest send keeps their number bounded without stalling on the latest.
         if len(self._header_sends) > self._max_in_flight:
             self._header_sends.popleft().wait()
 

@@ -139,10 +139,11 @@ class MultiratePipelineWorker(StageWorker):
             self._scaler.update(overflowed=bool(overflows))
 
     def state_dict(self) -> dict[str, Any]:
+        scaler_state = self._scaler.state_dict() if self._scaler else None
         return {
             **super().state_dict(),
             "gears": [optimizer.state_dict() for optimizer in self._all_optimizers],
-            "loss_scaler": self._scaler.state_dict() if self._scaler else None,
+            "loss_scaler": scaler_state,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
