@@ -1,1 +1,15 @@
-"""Workers that apply FSDP, tensor parallelism and pipeline schedules to a model."""
+"""Executes any `ParallelLayout` with `fully_shard` and `torch.distributed.pipelining`.
+
+Start with `worker`. The first group of modules below is what it calls in a step of plain FSDP.
+
+    fsdp_sharding, fsdp_collectives     FSDP units, their all-gathers and their gradient reductions
+    shard_optimizer                     the user's optimizer on local shards
+    mesh_groups, mesh_collectives       process groups and collectives along mesh axes
+
+    deferred_init, lazy_storage         a model whose weights are never all in memory
+    model_analysis                      one traced forward pass, and the checks that a layout fits the model
+    full_model                          the unsharded model, for evaluation and saving
+
+    pipeline_stages, pipeline_executor  pipeline parallelism
+    activation_checkpointing, offloading
+"""

@@ -1,9 +1,13 @@
 """The parameter all-gathers and gradient reductions of an FSDP unit.
 
-`fully_shard` shards master weights like the optimizer state. Parameters or gradients that are sharded over fewer axes
-are gathered or reduced in two levels, of which the outer one runs once per step.
+These replace the collectives of `fully_shard`, for two reasons.
 
-CPU backends have no streams, so `fully_shard` would block in every collective. These are asynchronous on any device.
+First, `fully_shard` shards parameters, gradients and optimizer state over the same ranks. Here it is given the axes of
+the optimizer state. Parameters or gradients that are sharded over fewer axes are gathered or reduced in two levels, of
+which the outer one runs only once per step. Plain FSDP has no outer level.
+
+Second, CPU backends have no streams, so `fully_shard` would block in every collective. These are asynchronous on any
+device, so that CPU runs and simulations overlap communication with compute as a GPU does.
 
 Source: Rajbhandari et al., ZeRO (2019, arXiv 1910.02054); Wu et al., PaRO (2023, arXiv 2310.06003).
 """
@@ -12,6 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -26,7 +31,6 @@ from geartrain.distributed.parallel.layout.mesh_collectives import CallbackWork,
 from geartrain.distributed.parallel.layout.mesh_groups import MeshProcessGroups
 from geartrain.perf.graph.nodes import CollectiveKind
 from geartrain.perf.layout import BlockPlan, MeshAxes, exclude_axes
-from geartrain.training.core.context import Queue
 from geartrain.training.core.local_shards import local_tensor, set_local_grad
 
 
@@ -49,32 +53,40 @@ class GradientReductionQueue:
         """Call `finish` once `work` has completed, without stalling the backward pass.
 
         `work` is waited for exactly once: Gloo rewrites the output of a reduce-scatter in every `wait`.
+
+        Args:
+            communicates: Whether `finish` runs further collectives.
         """
         if self._ctx.device.type != "cpu":
             work.wait()  # only FSDP's side stream waits
             finish()
         elif communicates:
-            for task in () if self._background else ("reduce-scatter", "replicas"):
-                self._background[task] = BackgroundCollectives(self._ctx, self._ctx.workers, dist.all_reduce, task)
-            works = [work]
-            arrived = self._ctx.queue()
-            self._run_in_background("reduce-scatter", partial(self._wait_then_enqueue_callback, works, finish, arrived))
-            self._in_flight.append(arrived.get)
+            self._finish_in_background(work, finish)
         else:
-            self._in_flight.extend((work.wait, finish))
+            self._in_flight.append(work.wait)
+            self._in_flight.append(finish)
 
-    def _wait_then_enqueue_callback(self, works: list[Any], finish: Callable[[], None], arrived: Queue) -> None:
-        works.pop().wait()  # popped, because it keeps the unsharded gradients alive
-        self._run_in_background("replicas", finish)
-        arrived.put(None)
+    def _finish_in_background(self, work: Any, finish: Callable[[], None]) -> None:
+        # There are two tasks, so that one unit's all-reduce over the replicas overlaps with the next reduce-scatter.
+        if not self._background:
+            for task in ("reduce-scatter", "replicas"):
+                self._background[task] = BackgroundCollectives(self._ctx, self._ctx.workers, dist.all_reduce, task)
+        works = [work]
+        arrived = self._ctx.queue()
 
-    def _run_in_background(self, task: str, function: Callable[[], None]) -> None:
-        self._background[task].start(function=lambda _: function())
+        def wait_then_finish(_: object) -> None:
+            works.pop().wait()  # popped, because it keeps the unsharded gradients alive
+            self._background["replicas"].start(function=lambda _: finish())
+            arrived.put(None)
+
+        self._background["reduce-scatter"].start(function=wait_then_finish)
+        self._in_flight.append(arrived.get)
 
     def wait_for_reduce_scatter(self) -> None:
         """Block until no reduce-scatter is in flight."""
         while self._in_flight:
-            self._in_flight.popleft()()
+            wait = self._in_flight.popleft()
+            wait()
 
     def wait(self) -> None:
         """Block until all reductions have completed."""
@@ -91,7 +103,8 @@ class GradientReductionQueue:
 class _TwoLevelCollective:
     """Base class for FSDP collectives that run in two levels, such as within nodes and across nodes.
 
-    Of the mesh axes that shard the optimizer state, `inner` forms one level and the rest form the other.
+    Of the mesh axes that shard the optimizer state, `inner` forms one level and the rest form the other. If `inner`
+    is empty, there is a single level over all of them.
     """
 
     def __init__(
@@ -104,16 +117,21 @@ class _TwoLevelCollective:
         outer = exclude_axes(self._axes, inner)
         self._by_level = (*inner, *outer)
         self._inner = MeshAxisCollective(mesh, kind, inner)
-        self._outer = MeshAxisCollective(mesh, kind, outer, outer_purpose) if outer else None
+        self._outer: MeshAxisCollective | None = None
+        if outer:
+            self._outer = MeshAxisCollective(mesh, kind, outer, outer_purpose)
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        """Allocate a buffer for the collective. This and `__call__` are the interface that `fully_shard` expects."""
         return torch.empty(*size, dtype=dtype, device=device)
 
     def _reorder_rank_slices(self, flat: Tensor, source: MeshAxes, target: MeshAxes) -> Tensor:
         """Reorder the per-rank slices of `flat` from the mesh-axis order `source` to the order `target`."""
         if source == target:
             return flat
-        return flat.view(*(self._sizes[axis] for axis in source), -1).permute(*map(source.index, target), -1).flatten()
+        sizes = [self._sizes[axis] for axis in source]
+        order = [source.index(axis) for axis in target]
+        return flat.view(*sizes, -1).permute(*order, -1).flatten()
 
 
 class FSDPUnitAllGather(_TwoLevelCollective):
@@ -126,13 +144,16 @@ class FSDPUnitAllGather(_TwoLevelCollective):
     def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: Any, async_op: bool = False) -> Any:
         if self._outer is None:
             return self._inner.start(output_tensor, input_tensor)
+        # The weights change only in the optimizer step, so the outer level serves all passes of a step.
         if self._param_shard is None:
             self._param_shard = input_tensor.new_empty(input_tensor.numel() * self._outer.group.size())
             all_gather_single(self._param_shard, input_tensor, group=self._outer.group)
         work = self._inner.start(output_tensor, self._param_shard)
-        return CallbackWork(
-            work.wait, lambda: output_tensor.copy_(self._reorder_rank_slices(output_tensor, self._by_level, self._axes))
-        )
+
+        def restore_rank_order() -> None:
+            output_tensor.copy_(self._reorder_rank_slices(output_tensor, self._by_level, self._axes))
+
+        return CallbackWork(work.wait, restore_rank_order)
 
     def end_step(self) -> None:
         """Drop the cached, partly gathered parameters, which the optimizer step is about to make stale."""
@@ -152,31 +173,41 @@ class FSDPUnitReduceScatter(_TwoLevelCollective):
         self, mesh: MeshProcessGroups, plan: BlockPlan, replicas: MeshAxes, queue: GradientReductionQueue
     ) -> None:
         super().__init__(mesh, plan, "reduce_scatter", plan.grad_shard, "reduce")
-        self._replicas = MeshAxisCollective(mesh, "all_reduce", replicas, "reduce") if replicas else None
+        self._replicas: MeshAxisCollective | None = None
+        if replicas:
+            self._replicas = MeshAxisCollective(mesh, "all_reduce", replicas, "reduce")
         self._queue = queue
         self.parameters: Sequence[nn.Parameter] = ()
-        self._sum: Tensor | None = None
+        self._sum: Tensor | None = None  # of the step's earlier micro-batches
 
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        # Waiting here, before the next buffer exists, lets the previous unit's unsharded gradients be freed first.
         self._queue.wait_for_reduce_scatter()
         return super().allocate(size, dtype=dtype, device=device)
 
     def __call__(
         self, output_tensor: Tensor, input_tensor: Tensor, group: Any, op: Any, async_op: bool = False
     ) -> None:
+        """Start summing the unit's flat gradients `input_tensor`. `output_tensor` is valid after `queue.wait()`."""
+        # Without earlier gradients to add to, `fully_shard` makes the new ones views of `output_tensor`, and does not
+        # read it. The result can thus arrive after this call has returned.
         for parameter in self.parameters:
-            parameter.grad = None  # `fully_shard` then makes the gradients views of `output_tensor`
-        sent = self._reorder_rank_slices(input_tensor, self._axes, self._by_level).to(
-            self._queue.dtype or input_tensor.dtype
-        )
-        is_direct = self._outer is None and sent.dtype == output_tensor.dtype
-        received = output_tensor if is_direct else sent.new_empty(sent.numel() // self._inner.group.size())
+            parameter.grad = None
+        sent = self._reorder_rank_slices(input_tensor, self._axes, self._by_level)
+        sent = sent.to(self._queue.dtype or input_tensor.dtype)
+        if self._outer is None and sent.dtype == output_tensor.dtype:
+            received = output_tensor
+        else:
+            received = sent.new_empty(sent.numel() // self._inner.group.size())
         work = self._inner.start(received, sent)
+
         is_last = self._queue.is_last_backward
+        has_further_collectives = self._outer is not None or self._replicas is not None
         finish = partial(self._accumulate_and_reduce_replicas, received, output_tensor, is_last)
-        self._queue.submit(work, finish, communicates=is_last and (self._outer, self._replicas) != (None, None))
+        self._queue.submit(work, finish, communicates=is_last and has_further_collectives)
 
     def _accumulate_and_reduce_replicas(self, received: Tensor, output: Tensor, is_last: bool) -> None:
+        """Add a micro-batch's shard to the earlier ones. After the last, complete the reduction into `output`."""
         total = received.to(output.dtype)
         if self._sum is not None:
             total += self._sum.to(total.device)
@@ -195,20 +226,30 @@ class FSDPUnitReduceScatter(_TwoLevelCollective):
             output.copy_(total)
 
 
+@dataclass(frozen=True)
+class _GradientBucket:
+    """Parameters whose gradients are all-reduced together: during backward if `overlap`, and otherwise after it."""
+
+    parameters: Sequence[nn.Parameter]
+    group: MeshAxisCollective
+    overlap: bool
+
+
 class ReplicatedGradReducer:
     """All-reduces gradients that are not sharded, one bucket per group of layers, during the last backward pass."""
 
     def __init__(self, queue: GradientReductionQueue) -> None:
         self._queue = queue
-        self._buckets: list[tuple[Sequence[nn.Parameter], MeshAxisCollective, bool]] = []
-        self._started: list[Callable[[], None]] = []
+        self._buckets: list[_GradientBucket] = []
+        self._started: list[Callable[[], None]] = []  # waits for each of the first buckets
         self._ready = set[Tensor]()
 
     def add_bucket(self, parameters: Sequence[nn.Parameter], group: MeshAxisCollective, *, overlap: bool) -> None:
         """Register `parameters` as one gradient bucket. Buckets are all-reduced in reverse order of registration."""
-        self._buckets.insert(0, (parameters, group, overlap))
-        for parameter in parameters if overlap else ():
-            parameter.register_post_accumulate_grad_hook(self._all_reduce_ready_buckets)
+        self._buckets.insert(0, _GradientBucket(parameters, group, overlap))
+        if overlap:
+            for parameter in parameters:
+                parameter.register_post_accumulate_grad_hook(self._all_reduce_ready_buckets)
 
     def _all_reduce_ready_buckets(self, parameter: Tensor) -> None:
         if not self._queue.is_last_backward:
@@ -216,17 +257,22 @@ class ReplicatedGradReducer:
         if parameter in self._ready:
             raise StrategyError("a parameter got two gradients in one backward.\n  checkpoint with use_reentrant=False")
         self._ready.add(parameter)
-        for parameters, group, overlap in self._buckets[len(self._started) :]:
-            if not (overlap and self._ready.issuperset(parameters)):
+        # Buckets start strictly in order, because another rank may complete them in another order, or not at all.
+        for bucket in self._buckets[len(self._started) :]:
+            if not (bucket.overlap and self._ready.issuperset(bucket.parameters)):
                 break
-            self._started.append(start_all_reduce(parameters, group, self._queue.dtype))
+            self._start(bucket)
+
+    def _start(self, bucket: _GradientBucket) -> None:
+        self._started.append(start_all_reduce(bucket.parameters, bucket.group, self._queue.dtype))
 
     def wait(self) -> None:
         """Start the remaining buckets, and block until all have been reduced."""
-        for parameters, group, _ in self._buckets[len(self._started) :]:
-            self._started.append(start_all_reduce(parameters, group, self._queue.dtype))
+        for bucket in self._buckets[len(self._started) :]:
+            self._start(bucket)
         while self._started:
-            self._started.pop(0)()
+            wait = self._started.pop(0)
+            wait()
         self._ready.clear()
 
 
@@ -235,15 +281,10 @@ def start_all_reduce(
 ) -> Callable[[], None]:
     """Start summing local gradient shards in one buffer, with zeros for missing ones. Returns a function that waits."""
     shards = [local_tensor(parameter) for parameter in parameters]
-    flat = torch.cat(
-        [
-            (torch.zeros_like(shard) if p.grad is None else local_tensor(p.grad).to_dense()).reshape(-1)
-            for p, shard in zip(parameters, shards, strict=True)
-        ]
-    )
+    flat = torch.cat([_flat_local_gradient(parameter) for parameter in parameters])
     flat = flat.to(dtype or flat.dtype)
     for parameter in parameters:
-        parameter.grad = None
+        parameter.grad = None  # frees it, now that it has been copied
     if isinstance(group, MeshAxisCollective):
         work = group.start(flat, flat)
     else:
@@ -251,7 +292,14 @@ def start_all_reduce(
 
     def wait() -> None:
         work.wait()
-        for parameter, shard, grad in zip(parameters, shards, flat.split([s.numel() for s in shards]), strict=True):
-            set_local_grad(parameter, grad.view(shard.shape).to(shard.dtype))
+        gradients = flat.split([shard.numel() for shard in shards])
+        for parameter, shard, gradient in zip(parameters, shards, gradients, strict=True):
+            set_local_grad(parameter, gradient.view(shard.shape).to(shard.dtype))
 
     return wait
+
+
+def _flat_local_gradient(parameter: nn.Parameter) -> Tensor:
+    if parameter.grad is None:
+        return torch.zeros_like(local_tensor(parameter)).reshape(-1)
+    return local_tensor(parameter.grad).to_dense().reshape(-1)

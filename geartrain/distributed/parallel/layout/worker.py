@@ -1,8 +1,28 @@
-"""The worker that trains a task under any `ParallelLayout`.
+"""The worker that trains a task under any `ParallelLayout`: FSDP, ZeRO, tensor and pipeline parallelism, and mixes.
 
-build       on the meta device; trace one batch and verify the splits
-apply       tensor, context and expert parallelism, then activation checkpointing, then `fully_shard`
-step        micro-batches or a pipeline schedule, gradient reductions, and the optimizer on local shards
+A layout arranges the ranks in a mesh with named axes, such as "dp_shard", "tp" and "pp". It says over which axes the
+parameters, gradients and optimizer state of each *block* are sharded. A block is a transformer layer, an embedding or
+the like. Plain FSDP has the single axis "dp_shard", and skips all code here that mentions pipelines or `replicate`.
+
+The constructor prepares the model:
+
+1. Build it with meta parameters, and a loader for each that recomputes its initial value.
+2. Trace one batch to learn the order of the blocks, and verify that splitting the model keeps its results.
+3. Apply tensor, context and expert parallelism, then activation checkpointing, then `fully_shard`. Weights are loaded
+   and sharded one FSDP unit at a time.
+4. Build the user's optimizer, and restrict it to this rank's shards.
+
+The training step is `HookedWorker.step`, which calls `_forward_backward` here:
+
+1. Run forward and backward on each micro-batch. FSDP all-gathers a unit's parameters just before they are needed, and
+   reduce-scatters its gradients as soon as they are complete.
+2. Wait for those reductions.
+3. All-reduce one small message with the loss, the token count and the parameters that were used.
+4. Normalize the gradients. `HookedWorker.step` then clips them and steps the optimizer.
+
+Unlike in PyTorch's FSDP, gradients are summed over ranks, not averaged. Each micro-batch's loss is multiplied by its
+`BatchLoss.weight`, and the sum is divided by the total weight at the end. This gives the gradient of one process on the
+global batch, even if ranks have different numbers of samples or tokens.
 """
 
 from __future__ import annotations
@@ -41,7 +61,7 @@ from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.layout import MeshAxes, ParallelLayout, exclude_axes
 from geartrain.training.core.backward import weighted_backward
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import NoOpHooks, StepHooks, TaskLoop
+from geartrain.training.core.hooks import NoOpHooks, TaskLoop
 from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.sharded_replicas import LocalShardStepHooks, is_sharding_invariant, replica_context
@@ -53,14 +73,19 @@ from geartrain.training.task.loss import BatchLoss
 
 _REPLICA_AXES = ("dp_replicate",)
 _ParameterGroups = list[tuple[dist.ProcessGroup, list[nn.Parameter]]]
+"""Parameters of this rank, each list with the group of ranks that hold copies of them."""
+
+_MAX_EXACT_FLOAT32_INTEGER = 2**24
 
 
 @dataclass(frozen=True)
-class _StepLossStatistics:
-    """Loss statistics of one training step, summed over the ranks that reduce their gradients together.
+class _StepTotals:
+    """The results of one step, combined over the ranks that reduce their gradients together.
 
     Attributes:
-        loss, weight, items: As in `BatchLoss`.
+        loss: The weighted mean of their losses.
+        weight: The sum of their `BatchLoss.weight`.
+        items: How many items, such as tokens, the loss averages. 0 if the task does not count them.
         batch_weight: Their fraction of the global batch's samples.
         unused_parameters: This rank's parameters that none of them used.
     """
@@ -77,7 +102,8 @@ class ParallelWorker(HookedWorker):
 
     Args:
         num_chunks: Number of pipeline chunks, if the layout has no split points.
-        replicate: Synchronizes the "dp_replicate" axis, in place of a gradient all-reduce.
+        replicate: A strategy, such as DiLoCo, that synchronizes the model replicas along the "dp_replicate" axis.
+            Gradients are then reduced only within each replica, and the strategy's hooks do the rest.
 
     Raises:
         StrategyError: If the layout does not fit the model, or a split would change the result.
@@ -91,69 +117,115 @@ class ParallelWorker(HookedWorker):
     ) -> None:
         self._ctx = ctx
         self._task = task
+
         deferred = build_meta_model(task, ctx.seed, ctx.device)
-        self._analysis = analysis = ModelAnalysis(task, deferred, layout, num_chunks, ctx.device)
-        if ctx.rank == 0:
-            analysis.verify_stages()
-        check_same_digest(str(analysis.deferred.checksum), ctx)
-        self.model = analysis.model
-        self._layout = analysis.layout
-        self._mesh = MeshProcessGroups(ctx, analysis.layout)
-        self._trainable = [name for name, parameter in self.model.named_parameters() if parameter.requires_grad]
-        self._parallelize(_REPLICA_AXES if replicate else ())
-        self._tied = self._tied_parameter_groups()
+        self._analysis = ModelAnalysis(task, deferred, layout, num_chunks, ctx.device)
+        if ctx.rank == 0:  # every rank would find the same
+            self._analysis.verify_stages()
+        # Weights are not broadcast. Each rank computes them itself, so all must have built the same model.
+        check_same_digest(str(deferred.checksum), ctx)
+        self.model = self._analysis.model
+        self._layout = self._analysis.layout  # now with the split points of a pipeline
+        self._trainable_names = [name for name, parameter in self.model.named_parameters() if parameter.requires_grad]
+
+        # Most of what follows creates process groups, which all ranks must do in the same order.
+        self._mesh = MeshProcessGroups(ctx, self._layout)
+        strategy_axes = () if replicate is None else _REPLICA_AXES
+        self._parallelize(strategy_axes)
+        self._tied_parameters = self._find_tied_parameters()
         self._optimizer = self._build_optimizer()
         check_optimizer_supports_sharding(self._optimizer.optimizer, self._layout)
-        self._batch_weight = 1.0
-        self._count_group: dist.ProcessGroup | None = None
-        self.step_hooks = self._attach_cross_replica_strategy(replicate) if replicate else NoOpHooks()
-        self._copies = self._duplicate_shard_groups() if replicate and not is_sharding_invariant(replicate) else []
-        self._is_local = replicate is not None and not self.step_hooks.sums_gradients
-        self._totals_group = self._mesh.group(exclude_axes(layout.axes, _REPLICA_AXES if self._is_local else ()))
-        self._full_model = FullModelGatherer(ctx, task, partial(gather_full_state_tensors, analysis, self._mesh))
-        self._losses: list[BatchLoss] = []
-        self._flag = torch.zeros(1)
+
+        # Without a `replicate` strategy, these keep their defaults.
+        self.step_hooks = NoOpHooks()
+        self._normalizes_per_replica = False
+        self._replica_batch_weight = 1.0  # by which the strategy weights this replica's gradient
+        self._exchange_peers: dist.ProcessGroup | None = None  # the replicas with which it averages gradients
+        self._duplicate_shards: _ParameterGroups = []
+        if replicate is not None:
+            self._attach_replicate_strategy(replicate)
+
+        totals_axes = layout.axes
+        if self._normalizes_per_replica:
+            totals_axes = exclude_axes(layout.axes, _REPLICA_AXES)
+        self._totals_group = self._mesh.group(totals_axes)
+        self._full_model = FullModelGatherer(ctx, task, partial(gather_full_state_tensors, self._analysis, self._mesh))
+        self._losses: list[BatchLoss] = []  # of the micro-batches of the current step
+        self._nonfinite_flag = torch.zeros(1)
+
+    # Setup
 
     def _parallelize(self, unsynced: MeshAxes) -> None:
+        """Split and shard the meta model in place, and load this rank's weights.
+
+        Args:
+            unsynced: Mesh axes over which gradients must not be reduced, because `replicate` synchronizes them.
+        """
         analysis = self._analysis
         model = self.model
         layout = self._layout
         mesh = self._mesh
         device = self._ctx.device
-        slots = ParameterReplacer(model)
+        split_plan = analysis.split_plan
+        self.notes = split_plan.notes
+
+        # These look at the model before it is split.
+        parameters = ParameterReplacer(model)
+        self._units = assign_fsdp_units(model, analysis.trace, layout, split_plan.expert_params, unsynced)
         root = ModelWithLoss(model)
-        plan = analysis.split_plan
-        self.notes = plan.notes
-        self._units = assign_fsdp_units(model, analysis.trace, layout, plan.expert_params, unsynced)
-        self._pipeline = None
-        if partition := analysis.partition:
-            shapes = BlockShapeInference(model, partition, device, analysis.compute_loss)
-            group = mesh.group(("pp",))
-            self._pipeline = PipelineExecutor(root, partition, shapes, layout, group, device, self._weighted_loss)
-        apply_splits(model, plan.splits, lambda axes: MeshModelParallelGroup(mesh.device_mesh(axes)))
+        self._pipeline = self._build_pipeline(root)
+
+        # Each of these wraps the one before, so a recomputation repeats the collectives of tensor parallelism.
+        apply_splits(model, split_plan.splits, lambda axes: MeshModelParallelGroup(mesh.device_mesh(axes)))
         apply_activation_checkpointing(model, analysis.blocks, layout, analysis.trace.changed_buffers)
+
+        # Every pipeline stage keeps the whole module tree. The parameters of other stages take no memory.
         loaders = {name: load for name, load in analysis.deferred.loaders.items() if self._stage_holds_tensor(name)}
-        for name in slots.aliases.keys() - loaders.keys():
-            slots[name] = make_placeholder_tensor(slots[name], device)
-        self._sharded = ShardedModel(root, slots, mesh, self._units, loaders)
+        for name in parameters.aliases:
+            if name not in loaders:
+                parameters[name] = make_placeholder_tensor(parameters[name], device)
+        self._sharded = ShardedModel(root, parameters, mesh, self._units, loaders)
         analysis.deferred.free_recorded_init()
 
+    def _build_pipeline(self, root: ModelWithLoss) -> PipelineExecutor | None:
+        partition = self._analysis.partition
+        if partition is None:
+            return None
+        device = self._ctx.device
+        shapes = BlockShapeInference(self.model, partition, device, self._analysis.compute_loss)
+        stages = self._mesh.group(("pp",))
+        return PipelineExecutor(root, partition, shapes, self._layout, stages, device, self._weighted_loss)
+
     def _stage_holds_tensor(self, name: str) -> bool:
+        """Return whether this rank's pipeline stage has a parameter or buffer. Without a pipeline, it has all."""
         return self._mesh.stage in self._analysis.stages_holding_tensor(name)
 
-    def _tied_parameter_groups(self) -> _ParameterGroups:
-        """Return this rank's parameters that other pipeline stages hold too, with the groups of those stages."""
-        names_by_stages = dict[tuple[int, ...], list[str]]()
-        for name in self._trainable:
-            if len(stages := self._analysis.stages_holding_tensor(name)) > 1:
-                names_by_stages.setdefault(tuple(stages), []).append(name)
-        groups = [(self._mesh.stage_group(stages), names) for stages, names in names_by_stages.items()]
-        return [(group, [self._sharded.parameters[name] for name in names]) for group, names in groups if group]
+    def _find_tied_parameters(self) -> _ParameterGroups:
+        """Return the parameters that this stage shares with others, such as an embedding tied to the LM head."""
+        names_by_stages: dict[tuple[int, ...], list[str]] = {}
+        for name in self._trainable_names:
+            stages = tuple(self._analysis.stages_holding_tensor(name))
+            if len(stages) > 1:
+                names_by_stages.setdefault(stages, []).append(name)
+        tied = []
+        for stages, names in names_by_stages.items():
+            group = self._mesh.stage_group(stages)
+            if group is not None:
+                tied.append((group, [self._sharded.parameters[name] for name in names]))
+        return tied
 
     def _build_optimizer(self) -> ShardOptimizerStep:
-        stages = self._mesh.group(("pp",)) if self._pipeline else None
-        copies = [parameter for group, parameters in self._tied if group.rank() for parameter in parameters]
-        arguments = (self._task, self.model, self._sharded.parameters, stages, copies)
+        # The gradient norm for clipping is summed over the pipeline stages. Only the first stage that holds a tied
+        # parameter counts it.
+        norm_group = None
+        if self._pipeline is not None:
+            norm_group = self._mesh.group(("pp",))
+        norm_exclude = []
+        for group, parameters in self._tied_parameters:
+            if group.rank() != 0:
+                norm_exclude += parameters
+
+        arguments = (self._task, self.model, self._sharded.parameters, norm_group, norm_exclude)
         layout = self._layout
         if layout.delayed_update:
             return DelayedOptimizerStep(*arguments, nvme_path=layout.nvme_path, ctx=self._ctx)
@@ -161,70 +233,45 @@ class ParallelWorker(HookedWorker):
             return HostOptimizerStep(*arguments, nvme_path=layout.nvme_path)
         return ShardOptimizerStep(*arguments)
 
-    def _attach_cross_replica_strategy(self, strategy: Strategy) -> StepHooks:
-        ctx = replica_context(self._ctx, self._layout.groups(_REPLICA_AXES))
-        shards = self._optimizer.shards
-        buffers = {name: buffer for name, buffer in self.model.named_buffers() if self._stage_holds_tensor(name)}
-        model = shards.as_module(buffers, ctx.device)
-        loop = TaskLoop(
-            model=model,
-            optimizer=self._optimizer.optimizer,
-            batch_weight=lambda: self._batch_weight,
-            clip_gradients=self._clip_sharded_gradients,
-            needs_all_gradients=lambda: True,
-        )
-        hooks = strategy.attach(ctx, loop)
-        self._count_group = hooks.gradient_group(ctx)
-        if self._count_group is not None and self._optimizer.scaler:
-            raise StrategyError(
-                f"replicate={strategy.name} exchanges gradients, but each replica has its own float16 loss scale.\n"
-                "  use autocast=torch.bfloat16"
-            )
-        return LocalShardStepHooks(hooks, loop, shards)
-
-    def _duplicate_shard_groups(self) -> _ParameterGroups:
-        """Return `(process group, parameters)` for shards that several ranks within one model replica hold
-        copies of.
-        """
-        groups = dict[dist.ProcessGroup, list[nn.Parameter]]()
-        for unit in self._units:
-            for is_split in (False, True):
-                axes = unit.replica_axes if is_split else (*unit.replica_axes, *unit.model_parallel_axes)
-                group = self._mesh.group(axes) if axes else None
-                for name in unit.parameter_names:
-                    if group and self._stage_holds_tensor(name) and (name in self._sharded.split_names) == is_split:
-                        groups.setdefault(group, []).append(self._sharded.parameters[name])
-        return [*groups.items(), *self._tied]
-
-    @property
-    def nonfinite_flag_param(self) -> Tensor:
-        return self._flag
+    # The training step
 
     def _forward_backward(self, batch: Batch) -> BackwardResult:
         """Compute the gradients, and reduce them over all ranks that the `replicate` strategy does not synchronize."""
         self.model = self._analysis.model  # `gather_full_model` may have replaced it
         self._losses = []
         self._run_microbatches(batch.split(self._layout.num_microbatches))
-        used = self._sharded.finish_gradient_reduction()
-        for group, parameters in self._tied:
-            start_all_reduce(parameters, group, None)()
+        used_parameters = self._sharded.finish_gradient_reduction()
+        # Each pipeline stage has computed only its own part of a tied parameter's gradient.
+        for group, parameters in self._tied_parameters:
+            wait = start_all_reduce(parameters, group, dtype=None)
+            wait()
 
-        loss = BatchLoss.combine(self._losses) if self._losses else None  # only the last pipeline stage has one
-        totals = self._all_reduce_loss_statistics(batch, loss, used)
+        loss = None
+        if self._losses:  # in a pipeline, only the last stage computes a loss
+            loss = BatchLoss.combine(self._losses)
+        totals = self._all_reduce_totals(batch, loss, used_parameters)
         # All ranks in the group have the same reduced loss, so they stop at the same step.
-        self._flag.fill_(0.0 if math.isfinite(totals.loss) else math.nan)
+        self._nonfinite_flag.fill_(0.0 if math.isfinite(totals.loss) else math.nan)
+
+        # The reductions filled missing gradients with zeros. A single process would have None, so that the optimizer
+        # applies neither weight decay nor momentum.
         for parameter in totals.unused_parameters:
-            parameter.grad = None  # as in one process, the optimizer skips it
+            parameter.grad = None
+        # This also undoes the float16 loss scale, and detects an overflow.
         self._optimizer.normalize_gradients(self._gradient_divisor(totals))
-        self._batch_weight = totals.batch_weight if self._is_local else 1.0
+        if self._normalizes_per_replica:
+            self._replica_batch_weight = totals.batch_weight
 
         worker_loss: Tensor | float
         if loss is not None and self._pipeline is None:
             worker_loss = loss.mean
             items = loss.items
         else:
+            # Most stages have no loss of their own, so all report the total, with their batch's share of the items.
             worker_loss = totals.loss
-            items = totals.items * batch.weight / totals.batch_weight or None
+            items = None
+            if totals.items:
+                items = totals.items * batch.weight / totals.batch_weight
         return BackwardResult(
             replica_loss=torch.tensor(totals.loss, device=self._ctx.device),
             worker_loss=worker_loss,
@@ -233,74 +280,158 @@ class ParallelWorker(HookedWorker):
         )
 
     def _run_microbatches(self, microbatches: Sequence[Batch]) -> None:
-        if self._pipeline:
+        """Run forward and backward on each micro-batch, accumulating gradients."""
+        if self._pipeline is not None:
+            # The schedule interleaves micro-batches, so all reductions wait for `finish_gradient_reduction`.
             self._sharded.prepare_backward(is_last=False)
             self._pipeline.run(microbatches)
             return
         for microbatch in microbatches:
             self._sharded.prepare_backward(is_last=microbatch is microbatches[-1])
-            weighted_backward(self._sharded.forward(partial(self._weighted_loss, self.model, microbatch)), 1.0)
+            loss = self._sharded.forward(partial(self._weighted_loss, self.model, microbatch))
+            weighted_backward(loss, 1.0)  # the loss is already weighted
 
     def _weighted_loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        """Run the user's loss function on a micro-batch, record its result, and return the scalar to differentiate."""
         loss = self._analysis.compute_loss(model, batch)
         self._losses.append(loss.detach())
         # Context-parallel ranks compute the same loss, and their gradients are summed.
-        return loss.mean * (loss.weight * self._optimizer.loss_scale / self._layout.size(self._layout.default.context))
+        context_size = self._layout.size(self._layout.default.context)
+        return loss.mean * (loss.weight * self._optimizer.loss_scale / context_size)
 
-    def _all_reduce_loss_statistics(
-        self, batch: Batch, loss: BatchLoss | None, used: set[Tensor]
-    ) -> _StepLossStatistics:
-        plan = self._layout.default
+    def _all_reduce_totals(self, batch: Batch, loss: BatchLoss | None, used_parameters: set[Tensor]) -> _StepTotals:
+        """Sum the loss statistics over the ranks, and check that they have reduced their gradients in the same order.
+
+        One message carries everything: four sums, a checksum of the order, and a flag for each trainable parameter.
+        """
         group = self._totals_group
-        sums = [0.0] * 4
-        if loss is not None and not self._layout.index(self._ctx.rank, (*plan.tensor, *plan.context)):
+        # Tensor- and context-parallel ranks have the same samples and the same loss, so only the first one counts.
+        plan = self._layout.default
+        is_first_copy = self._layout.index(self._ctx.rank, (*plan.tensor, *plan.context)) == 0
+        sums = [0.0, 0.0, 0.0, 0.0]
+        if loss is not None and is_first_copy:
             sums = [loss.mean.item() * loss.weight, loss.weight, loss.items or 0.0, batch.weight]
-        order = 0 if self._pipeline else self._sharded.order_checksum % (2**24 // group.size())  # exact in float32
-        parameters = [self._sharded.parameters.get(name) for name in self._trainable]
+
+        # Collectives are matched by their order. If ranks reduce equally large units in different orders, nothing
+        # fails, but the gradients of different blocks are added up. The checksum is cut so that its sum is exact.
+        checksum = 0
+        if self._pipeline is None:  # stages reduce different units anyway
+            checksum = self._sharded.order_checksum % (_MAX_EXACT_FLOAT32_INTEGER // group.size())
+
+        # The flags cover all pipeline stages, so that every rank's message has the same length.
+        parameters = [self._sharded.parameters.get(name) for name in self._trainable_names]
+        used_flags = [parameter in used_parameters for parameter in parameters]
+
         dtype = torch.promote_types(next(self.model.parameters()).dtype, torch.float32)
-        message = torch.tensor([*sums, order, *(p in used for p in parameters)], dtype=dtype, device=self._ctx.device)
+        message = torch.tensor([*sums, checksum, *used_flags], dtype=dtype, device=self._ctx.device)
         if group.size() > 1:
             dist.all_reduce(message, group=group)
-        weighted_loss, weight, items, batch_weight, orders, *users = message.tolist()
-        if orders != order * group.size():
+        weighted_loss, weight, items, batch_weight, checksum_sum, *use_counts = message.tolist()
+
+        if checksum_sum != checksum * group.size():
             raise StrategyError(
                 "ranks reduced the gradients of blocks in different orders, because the loss uses the output of a "
                 "block on only some of them.\n  multiply that output by zero instead of dropping it, or use ddp"
             )
-        unused = [p for p, count in zip(parameters, users, strict=True) if p is not None and not count]
-        return _StepLossStatistics(weighted_loss / (weight or 1.0), weight, items, batch_weight, unused)
+        unused_parameters = []
+        for parameter, count in zip(parameters, use_counts, strict=True):
+            if parameter is not None and count == 0:
+                unused_parameters.append(parameter)
+        mean_loss = weighted_loss / (weight or 1.0)  # the weight is 0 if no sample has a labeled token
+        return _StepTotals(mean_loss, weight, items, batch_weight, unused_parameters)
+
+    def _gradient_divisor(self, totals: _StepTotals) -> float:
+        """Return the number that turns the weighted sum of the gradients into their mean."""
+        if not self._normalizes_per_replica:
+            # Without an item count, the weights are fractions of the global batch and sum to 1, up to rounding.
+            return totals.weight if totals.items else 1.0
+        if self._exchange_peers is None:  # each replica applies its own gradient, as under DiLoCo
+            return totals.weight
+        # These replicas average their gradients by batch weight, so each item must weigh the same in all of them.
+        sums = torch.tensor([totals.weight, totals.batch_weight], dtype=torch.float64, device=self._ctx.device)
+        dist.all_reduce(sums, group=self._exchange_peers)
+        weight, batch_weight = sums
+        return totals.batch_weight * float(weight / batch_weight)
 
     def _after_update(self) -> None:
         self._optimizer.zero_grad()  # free the gradients before an evaluation or a checkpoint
         self._sync_duplicate_shards()
 
-    def _gradient_divisor(self, totals: _StepLossStatistics) -> float:
-        if not self._is_local:
-            return totals.weight if totals.items else 1.0
-        if self._count_group is None:
-            return totals.weight
-        # These replicas average their gradients by batch weight, so each item must weigh the same in all of them.
-        sums = torch.tensor([totals.weight, totals.batch_weight], dtype=torch.float64, device=self._ctx.device)
-        dist.all_reduce(sums, group=self._count_group)
-        return totals.batch_weight * float(sums[0] / sums[1])
+    @property
+    def nonfinite_flag_param(self) -> Tensor:
+        return self._nonfinite_flag
+
+    # Replicas that another strategy synchronizes
+
+    def _attach_replicate_strategy(self, strategy: Strategy) -> None:
+        """Attach `strategy` to this rank's shards. It sees them as a whole model, and the replicas as its workers."""
+        ctx = replica_context(self._ctx, self._layout.groups(_REPLICA_AXES))
+        shards = self._optimizer.shards
+        buffers = {name: buffer for name, buffer in self.model.named_buffers() if self._stage_holds_tensor(name)}
+        loop = TaskLoop(
+            model=shards.as_module(buffers, ctx.device),
+            optimizer=self._optimizer.optimizer,
+            batch_weight=lambda: self._replica_batch_weight,
+            clip_gradients=self._clip_sharded_gradients,
+            needs_all_gradients=lambda: True,
+        )
+        hooks = strategy.attach(ctx, loop)
+        self._exchange_peers = hooks.gradient_group(ctx)
+        if self._exchange_peers is not None and self._optimizer.scaler:
+            raise StrategyError(
+                f"replicate={strategy.name} exchanges gradients, but each replica has its own float16 loss scale.\n"
+                "  use autocast=torch.bfloat16"
+            )
+        self.step_hooks = LocalShardStepHooks(hooks, loop, shards)
+        # A strategy that sums the replicas' gradients needs each one's share of the global mean. The others need the
+        # mean over the replica's own samples.
+        self._normalizes_per_replica = not hooks.sums_gradients
+        if not is_sharding_invariant(strategy):
+            self._duplicate_shards = self._find_duplicate_shards()
+
+    def _find_duplicate_shards(self) -> _ParameterGroups:
+        """Return the shards of which several ranks within one model replica hold a copy."""
+        groups: dict[dist.ProcessGroup, list[nn.Parameter]] = {}
+
+        def add(axes: MeshAxes, names: Sequence[str]) -> None:
+            if not axes:
+                return
+            group = self._mesh.group(axes)  # on all stages, even those without such parameters
+            for name in names:
+                groups.setdefault(group, []).append(self._sharded.parameters[name])
+
+        for unit in self._units:
+            held = [name for name in unit.parameter_names if self._stage_holds_tensor(name)]
+            split = [name for name in held if name in self._sharded.split_names]
+            unsplit = [name for name in held if name not in self._sharded.split_names]
+            # Tensor-parallel ranks hold copies of what they do not split, such as the weights of a norm.
+            add((*unit.replica_axes, *unit.model_parallel_axes), unsplit)
+            add(unit.replica_axes, split)
+        return [*groups.items(), *self._tied_parameters]
+
+    def _sync_duplicate_shards(self) -> None:
+        """Overwrite each duplicate shard with its first copy. Compression or gossip may have let them diverge."""
+        for group, parameters in self._duplicate_shards:
+            shards = [local_tensor(parameter) for parameter in parameters if parameter.requires_grad]
+            if not shards:
+                continue
+            flat = torch.cat([shard.flatten() for shard in shards])
+            dist.broadcast(flat, group=group, group_src=0)
+            for shard, values in zip(shards, flat.split([shard.numel() for shard in shards]), strict=True):
+                shard.copy_(values.view_as(shard))
 
     def _clear_unused_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
-        for parameter in parameters:  # the strategy's buckets may have filled them with zeros
+        # The strategy's exchange may have given these a gradient again. It is all zeros unless another replica used it.
+        for parameter in parameters:
             if parameter.grad is not None and not local_tensor(parameter.grad).any():
                 parameter.grad = None
 
     def _clip_sharded_gradients(self) -> None:
+        # The strategy has worked on plain tensors, but the global norm needs the placements of the DTensors.
         self._optimizer.shards.copy_gradients_to_dtensors()
         self._optimizer.clip()
 
-    def _sync_duplicate_shards(self) -> None:
-        """Re-synchronize duplicate parameter shards within a replica, which compression or gossip may let diverge."""
-        for group, parameters in self._copies:
-            if shards := [local_tensor(parameter) for parameter in parameters if parameter.requires_grad]:
-                flat = torch.cat([shard.flatten() for shard in shards])
-                dist.broadcast(flat, group=group, group_src=0)
-                for shard, values in zip(shards, flat.split([shard.numel() for shard in shards]), strict=True):
-                    shard.copy_(values.view_as(shard))
+    # Evaluation, checkpoints and the end of training
 
     def finish(self) -> None:
         self._optimizer.finish()
@@ -322,7 +453,9 @@ class ParallelWorker(HookedWorker):
     def state_dict(self) -> dict[str, Any]:
         hooks_state = self.step_hooks.state_dict()  # first, because it waits for in-flight communication
         state = {"model": self.model_state_dict(), "optimizer": self._optimizer.state_dict()}
-        return {**state, "hooks": hooks_state} if hooks_state else state
+        if hooks_state:
+            state["hooks"] = hooks_state
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         load_stage_state_dict(self._analysis.model, self._stage_holds_tensor, state["model"])
