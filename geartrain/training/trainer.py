@@ -406,7 +406,11 @@ class _WorkerLoop:
         end = self._now()
         log.post(make_step_log_entry(step, self._ctx.rank, result.loss, result.loss_weight, begin, end))
         if self._is_evaluation_due(step):
-            with force_op_timing() if self._targets.charge_evaluation else uncharged():
+            if self._targets.charge_evaluation:
+                timing_mode = force_op_timing()
+            else:
+                timing_mode = uncharged()
+            with timing_mode:
                 self._evaluate(step, end)
         self._monitor.process_entries(log.read())
 

@@ -288,7 +288,10 @@ def load_optimizer_state_by_name(
     Raises:
         ConfigurationError: If the saved optimizer did not train one of this optimizer's parameters.
     """
-    saved_groups = {name: group for group in state["param_groups"] for name in group["params"]}
+    saved_groups = {}  # by parameter name
+    for group in state["param_groups"]:
+        for name in group["params"]:
+            saved_groups[name] = group
     indices: dict[str, int] = {}
     groups = []
     for group, names in zip(optimizer.param_groups, _names_by_group(optimizer, parameters), strict=True):

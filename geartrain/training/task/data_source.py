@@ -103,7 +103,10 @@ class DataSource:
                 yield Batch(self.load(indices), len(indices))
             return
         stream = (sample for sample in self.copy_dataset())  # iterating may change the dataset's state
-        while samples := list(itertools.islice(stream, batch_size)):
+        while True:
+            samples = list(itertools.islice(stream, batch_size))
+            if not samples:
+                return
             yield Batch(self.collate(samples), len(samples))
 
     def __getstate__(self) -> dict[str, Any]:
