@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.common.written_files import RECORD_FILE
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.models import Roofline
@@ -114,7 +115,8 @@ def test_resuming_twice_keeps_last_two_checkpoints(tmp_path):
     train(text, tmp_path / "ended", 7, workers=2, resume=latest_checkpoint(tmp_path / "ended"))
     resumed = train(text, tmp_path / "ended", 9, workers=2, resume=latest_checkpoint(tmp_path / "ended"))
     assert history(resumed) == history(whole)
-    assert sorted(path.name for path in (tmp_path / "ended").iterdir()) == ["log", "step-00000006", "step-00000008"]
+    names = {path.name for path in (tmp_path / "ended").iterdir()}
+    assert names == {RECORD_FILE, "log", "step-00000006", "step-00000008"}
 
 
 EXACT_RESIZABLE_STRATEGIES = [
