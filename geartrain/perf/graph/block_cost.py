@@ -31,13 +31,20 @@ class _RepeatedBlockModel(PartitionedModel):
     block: RankLocalModelBlock
     num_copies: int
 
+    @property
+    def reduces_in_buckets(self) -> bool:
+        return False  # the block is meant for a layout that mixes plans, where each unit is reduced on its own
+
     @cached_property
     def chunks(self) -> tuple[LocalModelChunk, ...]:
         units = self.block.units or (self._build_root_fsdp_unit([self.block]),)
-        copies = [
-            replace(self.block, units=tuple(map(replace, units)), root_parameters=()) for _ in range(self.num_copies)
-        ]
-        return (LocalModelChunk(tuple(copies), FSDPUnitSpec(BlockPlan(), (), (), 1)),) * self.layout.pp
+        sharding = replace(self.block.sharding, casts_weights=False)
+        copies = []
+        for _ in range(self.num_copies):
+            own_units = tuple(replace(unit) for unit in units)  # a unit's identity names its buffers
+            copies.append(RankLocalModelBlock(self.block.unsharded, sharding, own_units, root_parameters=()))
+        empty_root = FSDPUnitSpec(BlockPlan(), parameters=(), replica_axes=(), num_shards=1)
+        return (LocalModelChunk(tuple(copies), empty_root),) * self.layout.pp
 
 
 def marginal_block_cost(
@@ -59,6 +66,7 @@ def marginal_block_cost(
         graphs = [build_step_graph(stages, stage, local_batch).nodes for stage in sorted({0, layout.pp - 1})]
         seconds.append(simulate_step_time([_without_pipeline_communication(graphs[0])], [timer], network))
         peaks.append([total_bytes(graph.memory.peak) for graph in graphs])
+    # Only the first and the last stage were built. Between them, memory follows the micro-batches in flight.
     added_bytes = np.subtract(peaks[1], peaks[0])
     in_flight = np.minimum(layout.pp - np.arange(layout.pp), num_microbatches)
     bytes_by_stage = np.interp(in_flight, [1, in_flight[0]], [added_bytes[-1], added_bytes[0]])
@@ -71,6 +79,8 @@ def _without_pipeline_communication(graph: Subgraph) -> Subgraph:
     def crosses_stages(node: GraphNode) -> bool:
         if isinstance(node, WaitEvent):
             return node.event in receives
-        return bool(node.stages) if isinstance(node, MeshCollective) else isinstance(node, StageSend | StageRecv)
+        if isinstance(node, MeshCollective):
+            return bool(node.stages)
+        return isinstance(node, StageSend | StageRecv)
 
     return Subgraph(tuple(node for node in graph.nodes if not crosses_stages(node)))

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import zip_longest
 
 from geartrain.perf.cluster.batch_split import even_split_size
 from geartrain.perf.compute.host_work import HOST_COPY_OP
 from geartrain.perf.compute.models import OpCost
 from geartrain.perf.graph.block_passes import build_block_subgraph
+from geartrain.perf.graph.bucketed_sync import BucketedSyncModel
 from geartrain.perf.graph.nodes import Allocate, GraphNode, MeshCollective, StageRecv, StageSend, Subgraph, WaitEvent
 from geartrain.perf.graph.parameter_sync import (
     DistributedOptimizerSyncModel,
@@ -18,7 +18,7 @@ from geartrain.perf.graph.parameter_sync import (
     GraphNodeRecorder,
     ParameterSyncModel,
 )
-from geartrain.perf.graph.partitioned_model import LocalModelChunk, PartitionedModel, RankLocalModelBlock
+from geartrain.perf.graph.partitioned_model import FSDPUnitSpec, LocalModelChunk, PartitionedModel, RankLocalModelBlock
 from geartrain.perf.graph.pipeline_actions import ActionKind, PipelineAction, actions_by_stage, prefetches_receives
 from geartrain.perf.graph.sharded_classifier import ShardedClassifierGraphBuilder
 from geartrain.perf.layout import MeshAxes, exclude_axes
@@ -28,12 +28,26 @@ _cached_pipeline_actions = lru_cache(maxsize=8)(actions_by_stage)
 
 @dataclass(frozen=True)
 class StepGraph:
-    """One rank's kernels, communication and allocations in a training step, and its host memory in bytes per
-    category.
-    """
+    """One rank's kernels, communication and allocations in a training step, and its host bytes per category."""
 
     nodes: Subgraph
     host_memory: Mapping[str, int]
+
+
+@dataclass(frozen=True)
+class _ActivationSharding:
+    """The mesh axes along which a block's activations are laid out differently from the model's input.
+
+    Attributes:
+        split_batch: Axes that split the batch further, because the block has less tensor parallelism than the default.
+        gathered_batch: Axes along which the batch is gathered, because it has more.
+        context, sequence: Axes that split the sequence for context parallelism, and for sequence parallelism.
+    """
+
+    split_batch: MeshAxes = ()
+    gathered_batch: MeshAxes = ()
+    context: MeshAxes = ()
+    sequence: MeshAxes = ()
 
 
 @lru_cache(maxsize=64)
@@ -50,9 +64,19 @@ def build_step_graph(
         staging_copy: Whether the backend copies the buffers of collectives, which takes memory.
         num_microbatches: Overrides the layout's number of micro-batches.
     """
-    return _StageGraphBuilder(
-        model, stage, local_batch, staging_copy, num_microbatches or model.layout.num_microbatches
-    ).build()
+    count = num_microbatches or model.layout.num_microbatches
+    return _StageGraphBuilder(model, stage, local_batch, staging_copy, count).build()
+
+
+def _choose_sync_model(
+    model: PartitionedModel, stage: int, out: GraphNodeRecorder, staging_copy: bool
+) -> ParameterSyncModel:
+    if model.reduces_in_buckets:
+        return BucketedSyncModel(model, stage, out)
+    needs_fsdp = any(plan.param_shard or plan.grad_shard or plan.cpu_offload for plan in model.layout.plans)
+    if model.framework.flat_buffers and not needs_fsdp:
+        return DistributedOptimizerSyncModel(model, stage, out)
+    return FSDPSyncModel(model, stage, out, staging_copy)
 
 
 class _StageGraphBuilder:
@@ -67,58 +91,69 @@ class _StageGraphBuilder:
         self._stage = stage
         self._local_batch = local_batch
         self._out = GraphNodeRecorder()
-        sharded = any(plan.param_shard or plan.grad_shard or plan.cpu_offload for plan in model.layout.plans)
-        self._state: ParameterSyncModel = (
-            DistributedOptimizerSyncModel(model, stage, self._out)
-            if model.framework.flat_buffers and not sharded
-            else FSDPSyncModel(model, stage, self._out, staging_copy)
-        )
-        self._cache = dict[Hashable, tuple[Subgraph, dict[Hashable, Allocate]]]()
+        self._sync = _choose_sync_model(model, stage, self._out, staging_copy)
+        self._cache: dict[Hashable, tuple[Subgraph, dict[Hashable, Allocate]]] = {}
 
     def build(self) -> StepGraph:
         layout = self._layout
         nodes = self._out.nodes
-        schedule = layout.schedule if layout.pp > 1 else "1f1b"
+        schedule = layout.schedule if layout.pp > 1 else "1f1b"  # with one stage, that is gradient accumulation
         per_round = layout.microbatches_per_round if layout.pipeline_rounds > 1 else self._num_microbatches
         first_round = _cached_pipeline_actions(schedule, layout.pp, layout.num_chunks, per_round)[self._stage]
-        actions = list(first_round)
-        for start in range(per_round, self._num_microbatches, per_round):
-            actions += [PipelineAction(kind, chunk, start + index) for kind, chunk, index in first_round]
-        receives = [self._pipeline_recv_nodes(action) for action in actions]
-        ahead = prefetches_receives(schedule)
-        self._state.begin_step()
+        actions = []
+        for start in range(0, self._num_microbatches, per_round):
+            for kind, chunk, microbatch in first_round:
+                actions.append(PipelineAction(kind, chunk, start + microbatch))
+        receives = [self._pipeline_recv(action) for action in actions]
+
+        self._sync.begin_step()
         nodes.append(Allocate("buffers", self._module_buffer_bytes()))
         nodes.append(Allocate("activations", self._retained_logits_bytes(actions[0])))
         if self._model.framework.keeps_receive_buffers:
             buffered = receives[: len(first_round)]
-            nodes.append(Allocate("buffers", sum(receive.nbytes for row in buffered for receive in row)))
-        nodes += receives[0] if ahead else ()
-        for action, needed, following in zip_longest(actions, receives, receives[1:]):
-            nodes += (following or ()) if ahead else needed
-            nodes += [
-                *(WaitEvent(receive.tag) for receive in needed),
-                self._microbatch_pass_subgraph(action),
-                *self._pipeline_send_nodes(action),
-            ]
-        self._state.end_step()
+            nodes.append(Allocate("buffers", sum(receive.nbytes for receive in buffered if receive)))
+
+        lookahead = 1 if prefetches_receives(schedule) else 0
+        num_posted = 0
+        for index, action in enumerate(actions):
+            nodes.extend(receive for receive in receives[num_posted : index + lookahead + 1] if receive)
+            num_posted = index + lookahead + 1
+            needed = receives[index]
+            if needed:
+                nodes.append(WaitEvent(needed.tag))
+            nodes.append(self._microbatch_pass(action))
+            send = self._pipeline_send(action)
+            if send:
+                nodes.append(send)
+        self._sync.end_step()
+
         if any(plan.activation_offload for plan in layout.plans):
-            self._state.host["activations"] = self._peak_offloaded_activation_bytes(actions)
-        return StepGraph(Subgraph(tuple(nodes)), dict(self._state.host))
+            self._sync.host["activations"] = self._peak_offloaded_activation_bytes(actions)
+        return StepGraph(Subgraph(tuple(nodes)), dict(self._sync.host))
 
     def _peak_offloaded_activation_bytes(self, actions: Sequence[PipelineAction]) -> int:
-        live = peak = 0.0
-        for action in (action for action in actions if action.kind != "I"):
+        live = 0.0
+        peak = 0.0
+        for action in actions:
+            if action.kind == "I":  # the inputs are freed by the second half of backward
+                continue
             for block in self._model.chunks[action.chunk].blocks:
                 samples = self._block_microbatch_size(block, self._microbatch_size(action))
                 nodes = build_block_subgraph(block.sharding, samples, "F")
                 nbytes = sum(node.nbytes for node in nodes if isinstance(node, OpCost) and node.name == HOST_COPY_OP)
-                live += nbytes if action.kind == "F" else -nbytes
+                if action.kind == "F":
+                    live += nbytes
+                else:
+                    live -= nbytes
             peak = max(peak, live)
         return round(peak)
 
     def _module_buffer_bytes(self) -> int:
         workload = self._model.workload
-        return max(0, workload.memory.buffers - workload.frozen_bytes) // self._layout.pp if workload.memory else 0
+        if workload.memory is None:
+            return 0
+        # The trace counts frozen parameters as buffers, but here they belong to FSDP units.
+        return max(0, workload.memory.buffers - workload.frozen_bytes) // self._layout.pp
 
     def _retained_logits_bytes(self, action: PipelineAction) -> int:
         """Return the memory of the copies of the logits that a framework holds besides those that the loss needs."""
@@ -135,38 +170,38 @@ class _StageGraphBuilder:
     def _microbatch_size(self, action: PipelineAction) -> int:
         return even_split_size(self._local_batch, self._num_microbatches, action.microbatch)
 
-    def _pipeline_recv_nodes(self, action: PipelineAction) -> list[StageRecv]:
-        return [
-            StageRecv(*message) for message in self._adjacent_stage_messages(action, -1 if action.kind == "F" else 1)
-        ]
+    def _pipeline_recv(self, action: PipelineAction) -> StageRecv | None:
+        source = action.chunk - 1 if action.kind == "F" else action.chunk + 1
+        message = self._pipeline_message(action, source)
+        return StageRecv(*message) if message else None
 
-    def _pipeline_send_nodes(self, action: PipelineAction) -> list[StageSend]:
-        return [
-            StageSend(*message) for message in self._adjacent_stage_messages(action, 1 if action.kind == "F" else -1)
-        ]
+    def _pipeline_send(self, action: PipelineAction) -> StageSend | None:
+        target = action.chunk + 1 if action.kind == "F" else action.chunk - 1
+        return self._pipeline_message(action, target)
 
-    def _adjacent_stage_messages(self, action: PipelineAction, offset: int) -> Iterator[tuple[int, int, int]]:
-        """Yield `(peer stage, bytes, tag)` of the activation or gradient exchanged with an adjacent pipeline stage, if
-        any.
-        """
+    def _pipeline_message(self, action: PipelineAction, peer_chunk: int) -> StageSend | None:
+        """Describe the activation or gradient that `action` exchanges with an adjacent model chunk, if any."""
         chunks = self._model.chunks
-        peer = action.chunk + offset
-        if action.kind != "W" and 0 <= peer < len(chunks):
-            boundary = min(peer, action.chunk)
-            block = chunks[boundary].blocks[-1]
-            nbytes = self._microbatch_size(action) * block.unsharded.block.numel * block.unsharded.block.element_size
-            if self._model.framework.splits_whole_sequence:
-                nbytes //= block.sharding.tp * block.sharding.cp
-            tag = 2 * (action.microbatch * len(chunks) + boundary) + (action.kind != "F")
-            yield peer % self._layout.pp, nbytes, tag
+        if action.kind == "W" or not 0 <= peer_chunk < len(chunks):
+            return None
+        boundary = min(peer_chunk, action.chunk)
+        block = chunks[boundary].blocks[-1]
+        nbytes = self._microbatch_size(action) * block.unsharded.block.numel * block.unsharded.block.element_size
+        if self._model.framework.splits_whole_sequence:
+            nbytes //= block.sharding.tp * block.sharding.cp
+        # Sender and receiver compute the same tag, which is unique within the step.
+        direction = 0 if action.kind == "F" else 1
+        tag = 2 * (action.microbatch * len(chunks) + boundary) + direction
+        return StageSend(peer_chunk % self._layout.pp, nbytes, tag)
 
-    def _microbatch_pass_subgraph(self, action: PipelineAction) -> Subgraph:
+    def _microbatch_pass(self, action: PipelineAction) -> Subgraph:
         out = self._out
         samples = self._microbatch_size(action)
         last = action.kind != "F" and action.microbatch == self._num_microbatches - 1
-        key = action.kind, action.chunk, samples, last, frozenset(out.live_buffers)
+        # The live buffers say what is already gathered or accumulated, and so decide what the pass has to do.
+        key = (action.kind, action.chunk, samples, last, frozenset(out.live_buffers))
         if key not in self._cache:
-            outer = out.nodes
+            step_nodes = out.nodes
             out.nodes = []
             if self._model.framework.synchronizes_microbatches and (action.kind == "F" or self._layout.pp > 1):
                 out.nodes.append(WaitEvent(None, blocks_host=True))
@@ -175,94 +210,106 @@ class _StageGraphBuilder:
             else:
                 self._add_backward_nodes(self._model.chunks[action.chunk], samples, action.kind, last)
             self._cache[key] = (Subgraph(tuple(out.nodes)), out.live_buffers)
-            out.nodes = outer
-        subgraph, live = self._cache[key]
-        out.live_buffers = dict(live)
+            out.nodes = step_nodes
+        subgraph, live_buffers = self._cache[key]
+        out.live_buffers = dict(live_buffers)
         return subgraph
 
     def _add_forward_nodes(self, chunk: LocalModelChunk, samples: int) -> None:
-        state = self._state
+        sync = self._sync
         nodes = self._out.nodes
         upcoming = list(chunk.units)
-        gathered = [[unit for unit in block.units if unit.needs_all_gather] for block in chunk.blocks]
-        needed_first_in_backward = next((units[0] for units in reversed(gathered) if units), None)
+        needed_first_in_backward = _last_gathered_unit(chunk)
         if chunk.root_unit.numel:
-            state.unshard(upcoming.pop(0), upcoming)
+            sync.unshard(upcoming.pop(0), upcoming)
         for index, block in enumerate(chunk.blocks):
             for _ in block.units:
-                state.unshard(upcoming.pop(0), upcoming)
+                sync.unshard(upcoming.pop(0), upcoming)
             nodes.append(build_block_subgraph(block.sharding, self._block_microbatch_size(block, samples), "F"))
-            nodes += self._reshard_activations(chunk, index, samples, backward=False)
+            nodes.extend(self._reshard_activations(chunk, index, samples, backward=False))
             for unit in block.units:
                 if unit is not needed_first_in_backward:
-                    state.after_forward(unit)
+                    sync.after_forward(unit)
         if self._layout.head:
-            nodes += ShardedClassifierGraphBuilder(self._model.workload, self._layout, self._model.head_layers).build(
-                samples
-            )
+            head = ShardedClassifierGraphBuilder(self._model.workload, self._layout, self._model.head_layers)
+            nodes.extend(head.build(samples))
 
     def _add_backward_nodes(self, chunk: LocalModelChunk, samples: int, kind: ActionKind, last: bool) -> None:
-        state = self._state
-        nodes = self._out.nodes
-        upcoming = [unit for block in reversed(chunk.blocks) for unit in block.units]
-        for index, block in reversed(list(enumerate(chunk.blocks))):
+        sync = self._sync
+        computes_input_gradients = kind != "W"
+        computes_weight_gradients = kind != "I"
+        upcoming: list[FSDPUnitSpec] = []
+        for block in reversed(chunk.blocks):
+            upcoming.extend(block.units)
+        for index in reversed(range(len(chunk.blocks))):
+            block = chunk.blocks[index]
             for _ in block.units:
-                state.unshard(upcoming.pop(0), upcoming)
-            new_gradients = state.allocates_gradients(block.units[0] if block.units else chunk.root_unit)
-            nodes.append(
-                build_block_subgraph(block.sharding, self._block_microbatch_size(block, samples), kind, new_gradients)
-            )
-            nodes += self._reshard_activations(chunk, index, samples, backward=True) if kind != "W" else ()
-            if kind != "I":
-                state.record_gradient_memory(block, chunk.root_unit)
+                sync.unshard(upcoming.pop(0), upcoming)
+            sync.add_block_backward(block, chunk.root_unit, self._block_microbatch_size(block, samples), kind, last)
+            if computes_input_gradients:
+                self._out.nodes.extend(self._reshard_activations(chunk, index, samples, backward=True))
+            if computes_weight_gradients:
+                sync.record_gradient_memory(block, chunk.root_unit)
                 for unit in reversed(block.units):
-                    state.after_backward(unit, last)
-        if kind != "I":
-            state.after_backward(chunk.root_unit, last)
+                    sync.after_backward(unit, last)
+        if computes_weight_gradients:
+            sync.after_backward(chunk.root_unit, last)
+            sync.after_microbatch()
 
     def _block_microbatch_size(self, block: RankLocalModelBlock, samples: int) -> float:
-        """Return a model block's micro-batch size: `samples` times its tensor-parallel degree over the default
-        degree.
-        """
+        """Return a block's micro-batch size, which grows with its tensor-parallel degree relative to the default."""
         return samples * block.sharding.tp / self._layout.size(self._layout.default.tensor)
 
-    def _activation_shard_axes(
-        self, chunk: LocalModelChunk, index: int
-    ) -> tuple[MeshAxes, MeshAxes, MeshAxes, MeshAxes]:
-        """Return the mesh axes along which a block's activations are laid out differently from the model's input.
-
-        The four entries are the axes that split the batch further, gather the batch, split the sequence for context
-        parallelism, and split it for sequence parallelism.
-        """
+    def _activation_sharding(self, chunk: LocalModelChunk, index: int) -> _ActivationSharding:
+        """Return how block `index` shards its activations. Beyond the chunk's ends, they are like the model's input."""
         if not 0 <= index < len(chunk.blocks):
-            return (), (), (), ()
+            return _ActivationSharding()
         plan = chunk.blocks[index].sharding.plan
-        default = self._layout.default.tensor
-        batch = exclude_axes(default, plan.tensor), exclude_axes(plan.tensor, default)
-        if self._model.framework.splits_whole_sequence:
-            return *batch, (), ()
-        return *batch, plan.context, plan.tensor if plan.sequence_parallel else ()
+        default_tensor = self._layout.default.tensor
+        split_batch = exclude_axes(default_tensor, plan.tensor)
+        gathered_batch = exclude_axes(plan.tensor, default_tensor)
+        if self._model.framework.splits_whole_sequence:  # then no block has to gather the sequence for another
+            return _ActivationSharding(split_batch, gathered_batch)
+        sequence = plan.tensor if plan.sequence_parallel else ()
+        return _ActivationSharding(split_batch, gathered_batch, plan.context, sequence)
 
     def _reshard_activations(
         self, chunk: LocalModelChunk, index: int, samples: int, backward: bool
     ) -> Iterator[GraphNode]:
-        """Yield the collectives that redistribute activations between adjacent model blocks that shard them
-        differently.
-        """
-        splits = scattered, gathered, context, sequence = self._activation_shard_axes(chunk, index)
-        if not any(splits):
+        """Yield the collectives that redistribute activations between blocks that shard them differently."""
+        sharding = self._activation_sharding(chunk, index)
+        if sharding == _ActivationSharding():
             return
+        direction = -1 if backward else 1
+        is_first = sharding != self._activation_sharding(chunk, index - direction)  # of a run of alike blocks
+        is_last = sharding != self._activation_sharding(chunk, index + direction)
         block = chunk.blocks[index]
-        step = -1 if backward else 1
-        size = block.unsharded.block.element_size
-        hidden = block.unsharded.block.numel * size
-        local = round(self._block_microbatch_size(block, samples) * hidden)
-        if gathered and not backward:  # the ranks compare shapes and agree on a seed
-            yield MeshCollective("all_gather", gathered, 8 * self._layout.size(gathered), 4)
-        if context and backward and splits != self._activation_shard_axes(chunk, index + 1):
-            yield MeshCollective("reduce_scatter", context, local, size)
-        gathers = [(gathered, local)] if splits != self._activation_shard_axes(chunk, index - step) else []
-        if splits != self._activation_shard_axes(chunk, index + step):
-            gathers += [(sequence, local // block.sharding.cp), (() if backward else context, local)]
-            gathers.append((scattered, samples * hidden))
-        yield from (MeshCollective("all_gather", axes, nbytes, size) for axes, nbytes in gathers if axes)
+        element_size = block.unsharded.block.element_size
+        bytes_per_sample = block.unsharded.block.numel * element_size
+        block_bytes = round(self._block_microbatch_size(block, samples) * bytes_per_sample)
+
+        if sharding.gathered_batch and not backward:  # the ranks compare shapes and agree on a seed
+            nbytes = 8 * self._layout.size(sharding.gathered_batch)
+            yield MeshCollective("all_gather", sharding.gathered_batch, nbytes, 4)
+        if sharding.context and backward and is_first:
+            yield MeshCollective("reduce_scatter", sharding.context, block_bytes, element_size)
+        gathers = []
+        if is_first:
+            gathers.append((sharding.gathered_batch, block_bytes))
+        if is_last:
+            gathers.append((sharding.sequence, block_bytes // block.sharding.cp))
+            if not backward:
+                gathers.append((sharding.context, block_bytes))
+            gathers.append((sharding.split_batch, samples * bytes_per_sample))
+        for axes, nbytes in gathers:
+            if axes:
+                yield MeshCollective("all_gather", axes, nbytes, element_size)
+
+
+def _last_gathered_unit(chunk: LocalModelChunk) -> FSDPUnitSpec | None:
+    """Return the first FSDP unit that needs an all-gather in the last block that has one."""
+    for block in reversed(chunk.blocks):
+        for unit in block.units:
+            if unit.needs_all_gather:
+                return unit
+    return None

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from itertools import accumulate, pairwise
+from itertools import pairwise
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.graph.block_passes import BlockSharding
 from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework_for_workload
 from geartrain.perf.graph.fsdp_units import enclosing_module, fsdp_unit_modules, padded_shard_numel
+from geartrain.perf.graph.kernel_fusion import contains_op
 from geartrain.perf.graph.kernel_sharding import find_matmul, shard_parameter
-from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure
+from geartrain.perf.graph.model_structure import BlockLayerCosts, ModelBlock, analyze_structure, block_index_by_module
 from geartrain.perf.graph.sharded_classifier import separate_classifier_head_costs
 from geartrain.perf.graph.weight_slicing import WeightSlicing
 from geartrain.perf.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
@@ -65,8 +66,10 @@ class FSDPUnitSpec:
 
     def shard_bytes(self, element_size: int) -> int:
         """Return the bytes of one rank's shards at the given element size. Frozen parameters are never upcast."""
-        frozen = (parameter for parameter in self.parameters if parameter.index < 0)
-        frozen_bytes = sum(self.shard_numel(p) * min(p.element_size, element_size) for p in frozen)
+        frozen_bytes = 0.0
+        for parameter in self.parameters:
+            if parameter.index < 0:
+                frozen_bytes += self.shard_numel(parameter) * min(parameter.element_size, element_size)
         return self.grad_numel * element_size + round(frozen_bytes)
 
 
@@ -90,9 +93,10 @@ class LocalModelChunk:
     @cached_property
     def units(self) -> tuple[FSDPUnitSpec, ...]:
         """The non-empty FSDP units in forward order, starting with the root."""
-        return tuple(
-            unit for unit in (self.root_unit, *(u for block in self.blocks for u in block.units)) if unit.numel
-        )
+        units = [self.root_unit]
+        for block in self.blocks:
+            units.extend(block.units)
+        return tuple(unit for unit in units if unit.numel)
 
 
 @dataclass(frozen=True, eq=False)
@@ -110,13 +114,19 @@ class PartitionedModel:
     unreduced_axes: MeshAxes = ()
     head_layers: tuple[Layer, ...] = ()
 
+    @property
+    def reduces_in_buckets(self) -> bool:
+        """Whether the model trains as under `ddp`: unsharded, and not in a framework's own flat buffers."""
+        return self.layout.is_unsharded and not self.framework.flat_buffers
+
     @cached_property
     def chunks(self) -> tuple[LocalModelChunk, ...]:
         """The model's pipeline chunks, in order. Raises `StrategyError` if split points are unknown or out of order."""
         blocks = self.blocks
         points = self.layout.split_points
-        index_of = {module: index for index, block in enumerate(blocks) for module in block.unsharded.block.modules}
-        bounds = [0, *(index_of.get(point, 0) for point in points), len(blocks)]
+        index_of = block_index_by_module([block.unsharded.block for block in blocks])
+        starts = [index_of.get(point, 0) for point in points]  # an unknown name fails the check of the order
+        bounds = [0, *starts, len(blocks)]
         if len(points) + 1 != self.layout.num_chunks or bounds != sorted(set(bounds)):
             raise StrategyError(
                 f"split_points must name {self.layout.num_chunks - 1} block(s) of {self.workload.name}, "
@@ -125,37 +135,59 @@ class PartitionedModel:
             )
         runs = [blocks[start:stop] for start, stop in pairwise(bounds)]
         pp = self.layout.pp
-        roots = [self._build_root_fsdp_unit([block for run in runs[stage::pp] for block in run]) for stage in range(pp)]
+        roots = []  # all chunks of a stage share one
+        for stage in range(pp):
+            stage_blocks: list[RankLocalModelBlock] = []
+            for run in runs[stage::pp]:
+                stage_blocks.extend(run)
+            roots.append(self._build_root_fsdp_unit(stage_blocks))
         return tuple(LocalModelChunk(run, roots[index % pp]) for index, run in enumerate(runs))
 
+    def stage_chunks(self, stage: int) -> tuple[LocalModelChunk, ...]:
+        """Return the model chunks that run on a pipeline stage."""
+        return self.chunks[stage :: self.layout.pp]
+
     def stage_fsdp_units(self, stage: int) -> list[FSDPUnitSpec]:
-        """Return the FSDP units of all model chunks that run on a pipeline stage."""
-        return list(dict.fromkeys(unit for chunk in self.chunks[stage :: self.layout.pp] for unit in chunk.units))
+        """Return the FSDP units of all model chunks that run on a pipeline stage, each once."""
+        units: list[FSDPUnitSpec] = []
+        for chunk in self.stage_chunks(stage):
+            units.extend(chunk.units)
+        return list(dict.fromkeys(units))
 
     @cached_property
     def blocks(self) -> tuple[RankLocalModelBlock, ...]:
-        """All blocks of the model, in order."""
-        return tuple(self._per_rank_block_shards())
+        """One rank's shards of all blocks of the model, in order."""
+        blocks = analyze_structure(self.workload).blocks
+        shapes = {}
+        for block in blocks:
+            for parameter in block.parameters:
+                shapes[parameter.name] = parameter.shape
+        unit_modules = set(fsdp_unit_modules(self.workload.blocks, shapes, self.layout))
+        pairs = zip(blocks, self.block_shardings, strict=True)
+        return tuple(self._shard_block(block, split, unit_modules) for block, split in pairs)
 
     @cached_property
     def block_shardings(self) -> list[BlockSharding]:
         """The tensor-, context- and expert-parallel sharding of each model block. Identical blocks share one object."""
-        cache = dict[tuple[BlockLayerCosts, BlockPlan, bool], BlockSharding]()
-        splits = []
         blocks = analyze_structure(self.workload).blocks
-        numbered = {block for block in blocks if block.name[-1:].isdigit()} or set(blocks)
+        # Like the worker, checkpoint only the layers of a list such as "layers.3", or all blocks if there is none.
+        repeated = {block for block in blocks if block.name[-1:].isdigit()} or set(blocks)
+        shared: dict[tuple[BlockLayerCosts, BlockPlan, bool], BlockSharding] = {}
+        splits = []
         for block in blocks:
-            key = block.template, self.layout.plan_for(block.name), block in numbered
-            splits.append(cache.get(key) or cache.setdefault(key, self._resolve_block_sharding(*key)))
-        return list(map(self._apply_weight_slicing, blocks, splits))
+            key = (block.template, self.layout.plan_for(block.name), block in repeated)
+            if key not in shared:
+                shared[key] = self._resolve_block_sharding(*key)
+            splits.append(self._apply_weight_slicing(block, shared[key]))
+        return splits
 
     def _apply_weight_slicing(self, block: ModelBlock, split: BlockSharding) -> BlockSharding:
         plan = self.layout.plan_for(block.name)
         if plan.weight_slices == 1:
             return split
         # Identical blocks share the layers, and thus the parameter names, of the first one.
-        first = next(other for other in analyze_structure(self.workload).blocks if other.template is block.template)
-        pairs = zip(first.parameters, block.parameters, strict=True)
+        identical = [other for other in analyze_structure(self.workload).blocks if other.template is block.template]
+        pairs = zip(identical[0].parameters, block.parameters, strict=True)
         weights = tuple(shared for shared, own in pairs if self._weight_slicing_axes(block, own))
         slicing = WeightSlicing(weights, plan.param_shard, self.layout.size(plan.param_shard), plan.weight_slices)
         return replace(split, slicing=slicing)
@@ -166,88 +198,128 @@ class PartitionedModel:
         if plan.weight_slices == 1 or len(parameter.shape) != 2 or parameter.name in block.block.tied_parameters:
             return ()
         owner = analyze_structure(self.workload).layer_by_parameter.get(parameter.name)
-        is_linear = owner and parameter.name == f"{owner.layer.name}.weight" and find_matmul(owner.layer)
-        return plan.param_shard if is_linear and parameter.shape[0] % self.layout.size(plan.param_shard) == 0 else ()
+        if owner is None or parameter.name != f"{owner.layer.name}.weight" or not find_matmul(owner.layer):
+            return ()
+        if parameter.shape[0] % self.layout.size(plan.param_shard):
+            return ()
+        return plan.param_shard
 
-    def _per_rank_block_shards(self) -> Iterator[RankLocalModelBlock]:
-        structure = analyze_structure(self.workload)
-        shapes = {parameter.name: parameter.shape for block in structure.blocks for parameter in block.parameters}
-        modules = set(fsdp_unit_modules(self.workload.blocks, shapes, self.layout))
-        for block, split in zip(structure.blocks, self.block_shardings, strict=True):
-            groups = dict[tuple[str, MeshAxes], list[ParameterSpec]]()
-            for parameter in block.parameters:
-                owner = structure.layer_by_parameter.get(parameter.name)
-                expert = split.plan.expert if owner and split.is_expert_parallel(owner) else ()
-                local = shard_parameter(parameter, *split.weight_sharding(owner)) if owner else parameter
-                if self.layout.head and self.layout.head.owns_parameter(parameter.name):
-                    expert = self.layout.axes  # like an expert's, its gradient is not summed over the ranks
-                    local = shard_parameter(parameter, "columns", self.layout.world_size)
-                module = self.layout.submodule_with_sharding_override(parameter.name, block.name)
-                if sliced := split.slicing and self._weight_slicing_axes(block, parameter):
-                    module = parameter.name
-                    local = shard_parameter(parameter, "weights", self.layout.size(sliced))
-                key = module or enclosing_module(parameter.name, modules), sliced or expert
-                groups.setdefault(key, []).append(local)
-            root = tuple(groups.pop(("", ()), ()))
-            units = (
-                self._build_fsdp_unit(self.layout.plan_for(module or block.name), group, axes)
-                for (module, axes), group in groups.items()
-            )
-            yield RankLocalModelBlock(block, split, tuple(units), root)
+    def _shard_block(
+        self, block: ModelBlock, split: BlockSharding, unit_modules: Collection[str]
+    ) -> RankLocalModelBlock:
+        """Return one rank's shards of a block's parameters, grouped into FSDP units."""
+        layout = self.layout
+        layer_by_parameter = analyze_structure(self.workload).layer_by_parameter
+        groups: dict[tuple[str, MeshAxes], list[ParameterSpec]] = {}
+        for parameter in block.parameters:
+            local = parameter
+            split_axes: MeshAxes = ()  # ranks along them hold different parts, so gradients are not summed there
+            module = layout.submodule_with_sharding_override(parameter.name, block.name)
+            owner = layer_by_parameter.get(parameter.name)
+            if owner is not None:
+                local = shard_parameter(parameter, *split.weight_sharding(owner))
+                if split.is_expert_parallel(owner):
+                    split_axes = split.plan.expert
+            if layout.head and layout.head.owns_parameter(parameter.name):
+                split_axes = layout.axes
+                local = shard_parameter(parameter, "columns", layout.world_size)
+            slicing_axes = self._weight_slicing_axes(block, parameter) if split.slicing else ()
+            if slicing_axes:
+                module = parameter.name
+                split_axes = slicing_axes
+                local = shard_parameter(parameter, "weights", layout.size(slicing_axes))
+            module = module or enclosing_module(parameter.name, unit_modules)
+            groups.setdefault((module, split_axes), []).append(local)
+
+        root_parameters = groups.pop(("", ()), [])
+        units = []
+        for (module, split_axes), parameters in groups.items():
+            units.append(self._build_fsdp_unit(layout.plan_for(module or block.name), parameters, split_axes))
+        return RankLocalModelBlock(block, split, tuple(units), tuple(root_parameters))
 
     def _build_root_fsdp_unit(self, blocks: Sequence[RankLocalModelBlock]) -> FSDPUnitSpec:
-        parameters = dict.fromkeys(parameter for block in blocks for parameter in block.root_parameters)
-        return self._build_fsdp_unit(self.layout.default, list(parameters), ())
+        parameters: list[ParameterSpec] = []
+        for block in blocks:
+            parameters.extend(block.root_parameters)
+        distinct = list(dict.fromkeys(parameters))  # a tied weight is in several blocks
+        return self._build_fsdp_unit(self.layout.default, distinct, ())
 
-    def _build_fsdp_unit(self, plan: BlockPlan, parameters: Sequence[ParameterSpec], expert: MeshAxes) -> FSDPUnitSpec:
-        if expert:
-            params, grads, optim = (
-                exclude_axes(a, expert) for a in (plan.param_shard, plan.grad_shard, plan.optim_shard)
+    def _build_fsdp_unit(
+        self, plan: BlockPlan, parameters: Sequence[ParameterSpec], split_axes: MeshAxes
+    ) -> FSDPUnitSpec:
+        if split_axes:
+            plan = replace(
+                plan,
+                param_shard=exclude_axes(plan.param_shard, split_axes),
+                grad_shard=exclude_axes(plan.grad_shard, split_axes),
+                optim_shard=exclude_axes(plan.optim_shard, split_axes),
             )
-            plan = replace(plan, param_shard=params, grad_shard=grads, optim_shard=optim)
-        replicas = exclude_axes(self.layout.replica_axes(plan), (*plan.optim_shard, *expert, *self.unreduced_axes))
+        not_replicated = (*plan.optim_shard, *split_axes, *self.unreduced_axes)
+        replica_axes = exclude_axes(self.layout.replica_axes(plan), not_replicated)
         even_shards = self.framework.flat_buffers or self.framework.even_shards
-        return FSDPUnitSpec(plan, tuple(parameters), replicas, self.layout.size(plan.optim_shard), even_shards)
+        return FSDPUnitSpec(plan, tuple(parameters), replica_axes, self.layout.size(plan.optim_shard), even_shards)
+
+    @cached_property
+    def _is_moe(self) -> bool:
+        return any(item.role == "experts" for item in analyze_structure(self.workload).layer_by_parameter.values())
 
     def _resolve_block_sharding(self, template: BlockLayerCosts, plan: BlockPlan, repeated: bool) -> BlockSharding:
-        """Return a block's sharding without the options that do not apply, e.g. sequence parallelism for an
-        embedding.
-        """
-        size = self.layout.size
-        everywhere = self.framework.splits_whole_sequence
-        slices = [item.num_slices for item in template.layers if item.role == "columns"]
-        divisible = template.seq_len > 0 and all(count % size(plan.tensor) == 0 for count in slices)
-        attends = any("attention" in kernel.op for item in template.layers for kernel in item.layer.forward_kernels)
-        is_moe = any(item.role == "experts" for item in analyze_structure(self.workload).layer_by_parameter.values())
-        uneven_tables = bool(plan.expert) and not exclude_axes(plan.optim_shard, plan.expert)
-        whole_sequence = everywhere and plan.vocab_parallel
-        plan = replace(
-            plan,
-            sequence_parallel=plan.sequence_parallel and divisible and (bool(slices) or whole_sequence),
-            context=plan.context if attends or everywhere else (),
-            expert=plan.expert if not is_moe or any(item.role == "experts" for item in template.layers) else (),
-            activation_checkpoint=plan.activation_checkpoint if repeated or plan != self.layout.default else "none",
-            param_shard=(),  # State sharding does not affect a block's passes, which many layouts can thus share.
-            grad_shard=(),
-            optim_shard=(),
-        )
-        if self.framework.shards_experts_over_tp and plan.sequence_parallel:
-            axes = (*plan.expert, *plan.tensor)
-            if any(item.role == "experts" and item.num_slices % size(axes) == 0 for item in template.layers):
-                plan = replace(plan, expert=axes)
-        degrees = size(plan.tensor), size(plan.context), size(plan.expert)
+        # An embedding table can have uneven shards if FSDP does not shard them further.
+        allows_uneven_tables = bool(plan.expert) and not exclude_axes(plan.optim_shard, plan.expert)
+        plan = self._applicable_plan(template, plan, repeated)
         is_interleaved = self.layout.pp > 1 and self.layout.schedule == "interleaved"
         return BlockSharding(
             self.workload,
             template,
             plan,
             self.framework,
-            *degrees,
-            allows_uneven_tables=uneven_tables,
-            overlaps_all_to_alls=is_moe and is_interleaved and self.framework.ep_overlap,
+            tp=self.layout.size(plan.tensor),
+            cp=self.layout.size(plan.context),
+            ep=self.layout.size(plan.expert),
+            allows_uneven_tables=allows_uneven_tables,
+            overlaps_all_to_alls=self._is_moe and is_interleaved and self.framework.ep_overlap,
+            casts_weights=self.reduces_in_buckets and self.workload.has_master_weights,
+        )
+
+    def _applicable_plan(self, template: BlockLayerCosts, plan: BlockPlan, repeated: bool) -> BlockPlan:
+        """Return `plan` without the options that do not apply to a block, like `context` without attention."""
+        layout = self.layout
+        splits_whole_sequence = self.framework.splits_whole_sequence
+        slices = [item.num_slices for item in template.layers if item.role == "columns"]
+        expert_counts = [item.num_slices for item in template.layers if item.role == "experts"]
+
+        divisible = template.seq_len > 0 and all(count % layout.size(plan.tensor) == 0 for count in slices)
+        has_tensor_parallel_layers = bool(slices) or (splits_whole_sequence and plan.vocab_parallel)
+        sequence_parallel = plan.sequence_parallel and divisible and has_tensor_parallel_layers
+
+        context = plan.context
+        if not (splits_whole_sequence or contains_op([item.layer for item in template.layers], "attention")):
+            context = ()
+
+        expert = plan.expert
+        if self._is_moe and not expert_counts:  # `ep` shards embedding tables only in a model without experts
+            expert = ()
+        if self.framework.shards_experts_over_tp and sequence_parallel:
+            axes = (*expert, *plan.tensor)
+            if any(count % layout.size(axes) == 0 for count in expert_counts):
+                expert = axes
+
+        activation_checkpoint = plan.activation_checkpoint
+        if not repeated and plan == layout.default:
+            activation_checkpoint = "none"
+        return replace(
+            plan,
+            sequence_parallel=sequence_parallel,
+            context=context,
+            expert=expert,
+            activation_checkpoint=activation_checkpoint,
+            param_shard=(),  # State sharding does not affect a block's passes, which many layouts can thus share.
+            grad_shard=(),
+            optim_shard=(),
         )
 
 
+# Frameworks that differ only in speed get the same object, and with it the same cached step graphs.
 _shared_partitioned_model = lru_cache(maxsize=32)(PartitionedModel)
 
 
@@ -256,20 +328,29 @@ def partition_workload(
     workload: Workload, layout: ParallelLayout, framework: str, unreduced: MeshAxes = ()
 ) -> PartitionedModel:
     """Partition a workload according to a parallel layout, as the named training framework would."""
-    workload = _drop_cross_stage_tp_pairs(with_param_dtype(workload, layout.precision.param_dtype), layout.split_points)
-    workload, head_layers = separate_classifier_head_costs(workload, layout.head) if layout.head else (workload, ())
-    return _shared_partitioned_model(
-        workload, layout, load_framework_for_workload(framework, workload), unreduced, head_layers
-    )
+    workload = with_param_dtype(workload, layout.precision.param_dtype)
+    workload = _drop_cross_stage_tp_pairs(workload, layout.split_points)
+    head_layers: tuple[Layer, ...] = ()
+    if layout.head:
+        workload, head_layers = separate_classifier_head_costs(workload, layout.head)
+    profile = load_framework_for_workload(framework, workload)
+    return _shared_partitioned_model(workload, layout, profile, unreduced, head_layers)
 
 
 def _drop_cross_stage_tp_pairs(workload: Workload, split_points: Sequence[str]) -> Workload:
     """Disable tensor parallelism for column/row-parallel linear pairs that a pipeline split point separates."""
-    modules = [module for block in workload.blocks for module in block.modules]
-    chunk_of = dict(zip(modules, accumulate(int(module in split_points) for module in modules), strict=True))
-    pairs = tuple(
-        pair
-        for pair in workload.tp_pairs
-        if len({chunk_of.get(enclosing_module(name, chunk_of), 0) for name in (*pair.columns, *pair.rows)}) == 1
-    )
-    return workload if pairs == workload.tp_pairs else replace(workload, tp_pairs=pairs)
+    chunk_of = {}
+    chunk = 0
+    for block in workload.blocks:
+        for module in block.modules:
+            if module in split_points:
+                chunk += 1
+            chunk_of[module] = chunk
+    pairs = []
+    for pair in workload.tp_pairs:
+        chunks = {chunk_of.get(enclosing_module(name, chunk_of), 0) for name in (*pair.columns, *pair.rows)}
+        if len(chunks) == 1:
+            pairs.append(pair)
+    if len(pairs) == len(workload.tp_pairs):
+        return workload  # a copy would be slow to compare in the caches
+    return replace(workload, tp_pairs=tuple(pairs))

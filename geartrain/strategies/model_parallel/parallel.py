@@ -15,7 +15,6 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.parallel.cross_replica_cost import sharded_replicas_step_cost
 from geartrain.distributed.parallel.step_graph_replay import ShardedReplicasReplayWorker, StepGraphReplayWorker
 from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.cost import layout_cost
@@ -33,7 +32,6 @@ from geartrain.perf.layout import (
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
-from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.layout_options import (
     expand_mesh_sub_axes,
     factorize_mesh_axis,
@@ -54,7 +52,6 @@ from geartrain.strategies.options import (
 )
 from geartrain.training.core.context import Context
 from geartrain.training.core.sharded_replicas import check_supports_sharded_replicas, is_sharding_invariant
-from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Requirements, Roles, Strategy, TrainingEffect
 from geartrain.training.core.strategy_format import unnest_options
 from geartrain.training.core.strategy_options import Count, Size
@@ -131,7 +128,8 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         framework: the training framework that predictions assume, like `torchtitan:compile=true`. Training always uses
             eager PyTorch.
 
-    Costs, per worker and step: those of `fsdp`, `tensor_parallel` and `pipeline` on their axes.
+    Costs, per worker and step: those of `fsdp`, `tensor_parallel` and `pipeline` on their axes. A layout that shards
+    nothing reduces gradients in the buckets of `ddp`.
 
     Use it for a model that does not fit on one device, if no preset does what you need.
 
@@ -175,9 +173,8 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
             object.__setattr__(self, "overrides", format_block_overrides(self.overrides) or None)
         replicate: object = self.replicate
         if isinstance(replicate, str):  # the registry imports this module, so it is looked up late
-            object.__setattr__(
-                self, "replicate", import_module("geartrain.strategies").parse(unnest_options(replicate))
-            )
+            parsed = import_module("geartrain.strategies").parse(unnest_options(replicate))
+            object.__setattr__(self, "replicate", parsed)
         super().__post_init__()
         load_framework(self.framework)  # validates
         check_virtual_stages(self.schedule, self.virtual_stages)
@@ -216,9 +213,16 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
 
         If the sizes do not multiply to `num_workers`, raises a `StrategyError` that suggests the nearest valid ones.
         """
-        rest = max(1, num_workers // (self.pp * self.cp * self.tp * (self.dp_shard or 1) * (self.dp_replicate or 1)))
-        dp = {"dp_replicate": self.dp_replicate or (rest if self.dp_shard else 1), "dp_shard": self.dp_shard or rest}
-        degrees = {"pp": self.pp, **dp, **({"cp": self.cp} if self.cp > 1 else {}), "tp": self.tp}
+        fixed = self.pp * self.cp * self.tp * (self.dp_shard or 1) * (self.dp_replicate or 1)
+        rest = max(1, num_workers // fixed)
+        # A degree of 0 takes the remaining workers. If both are 0, `dp_shard` does.
+        if self.dp_shard == 0:
+            degrees = {"pp": self.pp, "dp_replicate": self.dp_replicate or 1, "dp_shard": rest}
+        else:
+            degrees = {"pp": self.pp, "dp_replicate": self.dp_replicate or rest, "dp_shard": self.dp_shard}
+        if self.cp > 1:  # an axis that is left out is not enlarged in suggestions
+            degrees["cp"] = self.cp
+        degrees["tp"] = self.tp
         check_parallel_degrees(degrees, num_workers)
         return degrees
 
@@ -251,7 +255,7 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         if self.pp > 1 and self.num_microbatches is None:
             count = choose_num_microbatches(self.schedule, self.pp, samples, _MICROBATCHES_PER_STAGE * self.pp)
             resolved = replace(resolved, num_microbatches=count)
-        if min(samples) < (resolved.num_microbatches or 0):
+        if resolved.num_microbatches is not None and min(samples) < resolved.num_microbatches:
             raise StrategyError(
                 f"num_microbatches={resolved.num_microbatches} exceeds the {min(samples)} sample(s) of a data-parallel "
                 "rank.\n  give a larger batch, or fewer micro-batches"
@@ -261,7 +265,7 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
             device = placement.device(0)
             points = balanced_split_points(workload, layout, chunks, device, compute_model, self.framework)
             resolved = replace(resolved, split_points=points)
-        resolved.roles(placement.num_workers)
+        resolved.roles(placement.num_workers)  # validates the resolved layout
         return resolved
 
     def _check_tensor_parallel_degree(self, workload: Workload, num_workers: int) -> None:
@@ -270,17 +274,14 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         With sequence parallelism, it must be able to shard all such pairs.
         """
         slices = [pair.num_slices for pair in workload.tp_pairs]
-        if self.sequence_parallel or all(count % self.tp for count in slices):
-            limit = math.gcd(*slices), f"key/value heads or features of {workload.name}"
+        shards_no_pair = all(count % self.tp for count in slices)
+        if self.sequence_parallel or shards_no_pair:
+            limit = (math.gcd(*slices), f"key/value heads or features of {workload.name}")
             check_parallel_degrees(self.degrees(num_workers), num_workers, {"tp": limit})
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        if load_framework(self.framework).is_eager and (
-            equivalent := self._equivalent_data_parallel_strategy(placement.num_workers)
-        ):
-            return equivalent.cost(workload, placement, batch, compute_model)
         layout = self.resolve_options(workload, placement, batch, compute_model).layout(placement.num_workers)
         if self.replicate:
             return sharded_replicas_step_cost(
@@ -288,38 +289,23 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
             )
         return layout_cost(workload, layout, placement, batch, compute_model, self.framework)
 
-    def _equivalent_data_parallel_strategy(self, num_workers: int) -> Strategy | None:
-        """Return the equivalent plain data-parallel strategy if the model is not sharded or split, else None."""
-        layout = self.layout(num_workers)
-        plain = replace(layout.default, reshard_after_forward=True) == BlockPlan() and self.pp == 1
-        plain = plain and not (self.two_level_chunks and len(layout.axes) > 1)
-        if not plain or self.overrides or self.rank_order or self.param_dtype or self.reduce_dtype or self.replicate:
-            return None
-        return (DDP if num_workers > 1 else Single)(num_microbatches=layout.num_microbatches)
-
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        if (load_framework(self.framework).is_eager or not ctx.uses_meta_tensors) and (
-            equivalent := self._equivalent_data_parallel_strategy(ctx.num_workers)
-        ):
-            return equivalent.bind(ctx, task)
+        layout = self.layout(ctx.num_workers)
         if ctx.uses_meta_tensors and self.replicate:
-            return ShardedReplicasReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework, self.replicate)
+            return ShardedReplicasReplayWorker(ctx, task, layout, self.framework, self.replicate)
         if ctx.uses_meta_tensors:
-            return StepGraphReplayWorker(ctx, task, self.layout(ctx.num_workers), self.framework)
+            return StepGraphReplayWorker(ctx, task, layout, self.framework)
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
         from geartrain.distributed.parallel.layout.worker import ParallelWorker
 
-        return ParallelWorker(ctx, task, self.layout(ctx.num_workers), self.pp * self.virtual_stages, self.replicate)
+        return ParallelWorker(ctx, task, layout, self.pp * self.virtual_stages, self.replicate)
 
     def check_task(self, task: Task, num_workers: int) -> None:
         if isinstance(task, TimingOnlyTask):
             return
-        if (equivalent := self._equivalent_data_parallel_strategy(num_workers)) is None:
-            from geartrain.distributed.parallel.layout.model_analysis import validate_layout_before_launch
+        from geartrain.distributed.parallel.layout.model_analysis import validate_layout_before_launch
 
-            validate_layout_before_launch(task, self.layout(num_workers), self.pp * self.virtual_stages)
-        elif equivalent.needs_dense_gradients:
-            reject_sparse_gradients(build_meta_model(task), self.name)
+        validate_layout_before_launch(task, self.layout(num_workers), self.pp * self.virtual_stages)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         if self.replicate is None or is_sharding_invariant(self.replicate):
@@ -346,8 +332,8 @@ def check_virtual_stages(schedule: PipelineScheduleName, virtual_stages: int) ->
         )
 
 
-@lru_cache(maxsize=256)
-def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
+def _build_mesh(options: Parallel, num_workers: int) -> dict[str, int]:
+    """Return the size of each mesh axis, outermost first."""
     sizes = {"cp": 1, "ep": options.ep, **options.degrees(num_workers)}
     if sizes["dp_shard"] % options.ep:
         raise StrategyError(
@@ -355,6 +341,20 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
             f"  give dp_shard={options.ep}, or a multiple of it"
         )
     sizes["dp_shard"] //= options.ep
+    mesh = {}
+    for axis in ("pp", "dp_replicate", "dp_shard", "ep", "cp", "tp"):
+        # An override such as `tensor=dp_shard.0` uses one prime factor of an axis.
+        uses_sub_axes = axis in ("dp_shard", "tp") and re.search(rf"[=+]{axis}\.\d", str(options.overrides))
+        if uses_sub_axes and sizes[axis] > 1:
+            mesh.update(factorize_mesh_axis(axis, sizes[axis]))
+        else:
+            mesh[axis] = sizes[axis]
+    return mesh
+
+
+@lru_cache(maxsize=256)
+def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
+    mesh = _build_mesh(options, num_workers)
     default = BlockPlan(
         param_shard=parse_mesh_axes(str(options.param_shard)),
         grad_shard=parse_mesh_axes(str(options.grad_shard)),
@@ -370,16 +370,21 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
         activation_offload=options.activation_offload,
         weight_slices=options.weight_slices,
     )
-    overrides = parse_block_overrides(str(options.overrides), default) if options.overrides else ()
-    mesh = dict[str, int]()
-    for axis in ("pp", "dp_replicate", "dp_shard", "ep", "cp", "tp"):
-        uses_sub_axes = axis in ("dp_shard", "tp") and re.search(rf"[=+]{axis}\.\d", str(options.overrides))
-        mesh |= factorize_mesh_axis(axis, sizes[axis]) if uses_sub_axes and sizes[axis] > 1 else {axis: sizes[axis]}
+    overrides = []
+    if options.overrides:
+        for pattern, plan in parse_block_overrides(str(options.overrides), default):
+            overrides.append((pattern, expand_mesh_sub_axes(plan, mesh)))
+    split_points: list[str] = []
+    if options.split_points:
+        split_points = str(options.split_points).split("+")
+    rank_order = None
+    if options.rank_order:
+        rank_order = parse_rank_order(str(options.rank_order))
     layout = ParallelLayout(
         mesh=tuple(mesh.items()),
         default=expand_mesh_sub_axes(default, mesh),
-        overrides=tuple((pattern, expand_mesh_sub_axes(plan, mesh)) for pattern, plan in overrides),
-        split_points=tuple(str(options.split_points).split("+")) if options.split_points else (),
+        overrides=tuple(overrides),
+        split_points=tuple(split_points),
         schedule=options.schedule,
         num_microbatches=options.num_microbatches or options.pp,
         pipeline_rounds=options.pipeline_rounds,
@@ -391,21 +396,23 @@ def _build_layout(options: Parallel, num_workers: int) -> ParallelLayout:
         ),
         nvme_path=options.nvme_path,
         delayed_update=options.delayed_update,
-        rank_order=parse_rank_order(str(options.rank_order)) if options.rank_order else None,
+        rank_order=rank_order,
     )
     _reject_incompatible_options(options, layout)
     return layout
 
 
 def _reject_incompatible_options(options: Parallel, layout: ParallelLayout) -> None:
-    if layout.split_points and layout.num_chunks != (expected := options.pp * options.virtual_stages):
+    expected = options.pp * options.virtual_stages
+    if layout.split_points and layout.num_chunks != expected:
         raise StrategyError(f"pp x virtual_stages is {expected} chunks; give {expected - 1} split point(s)")
     if (options.nvme_path or options.delayed_update) and not all(plan.cpu_offload for plan in layout.plans):
         raise StrategyError("nvme_path and delayed_update need the whole optimizer on the host; give cpu_offload=true")
     if options.delayed_update and options.replicate:
         raise StrategyError("delayed_update would overwrite the weights that replicate= synchronizes; give only one")
-    offloading = {plan.activation_checkpoint for plan in layout.plans if plan.activation_offload}
-    if offloading and offloading - {"none"} != {"full"}:
+    # Blocks without a checkpoint may inherit the option, as long as some block has an input to offload.
+    offloaded_modes = {plan.activation_checkpoint for plan in layout.plans if plan.activation_offload}
+    if offloaded_modes and ("full" not in offloaded_modes or "selective" in offloaded_modes):
         raise StrategyError("activation_offload moves the inputs of checkpoints; give activation_checkpoint=full")
     for plan in layout.plans:
         if options.replicate and "dp_replicate" in (*plan.optim_shard, *plan.tensor, *plan.context, *plan.expert):

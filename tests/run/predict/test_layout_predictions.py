@@ -24,7 +24,7 @@ def predict(strategy, simulate=False, **options):
 @pytest.mark.parametrize(
     "names",
     [
-        ("ddp", ONE_STAGE, "parallel"),
+        ("parallel", ONE_STAGE, "parallel:reduce_dtype=fp32"),
         ("tensor_parallel:tp=2", f"{ONE_STAGE},tp=2", "parallel:tp=2"),
         ("fsdp", f"{ONE_STAGE},fsdp=true", "zero3", "hsdp"),
         ("fsdp:tp=4,sequence_parallel=true", "parallel:dp_shard=2,tp=4,sequence_parallel=true"),

@@ -21,6 +21,7 @@ from geartrain.common.torch_compat.modules import (
     run_fsdp_post_backward,
 )
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import uneven_chunk
+from geartrain.distributed.parallel.layout.bucketed_reducer import BucketedGradReducer
 from geartrain.distributed.parallel.layout.fsdp_collectives import (
     FSDPUnitAllGather,
     FSDPUnitReduceScatter,
@@ -179,7 +180,6 @@ class ShardedModel:
         self._mesh = mesh
         self._param_dtype = TORCH_DTYPES[mesh.layout.precision.param_dtype]
         self._queue = GradientReductionQueue(mesh, TORCH_DTYPES[mesh.layout.precision.reduce_dtype])
-        self._replicated = ReplicatedGradReducer(self._queue)
         self._sharded: list[tuple[Any, FSDPUnit]] = []
         self._gathers: list[FSDPUnitAllGather] = []
         self._used = set[Tensor]()
@@ -195,7 +195,11 @@ class ShardedModel:
             fsdp.fully_shard(root, mesh=any_mesh, ignored_params=set(root.parameters()))
         self.parameters = {name: slots[name] for name in slots.aliases if name in loaders}
         for unit in units:
-            self._add_replicated_grad_bucket(unit)
+            # FSDP reports which of its parameters were used. The others need a hook.
+            if not self._uses_fsdp(unit):
+                for parameter in self._trained_parameters(unit):
+                    parameter.register_hook(partial(self._mark_parameter_used, parameter))
+        self._replicated = self._build_replicated_grad_reducer(units)
         modules = {unit.module: module for module, unit in self._sharded}
         blocks = [
             (modules[unit.module], unit.traced_block_call)
@@ -275,16 +279,27 @@ class ShardedModel:
         """Return whether an FSDP unit's gathered parameters are freed between uses within a step."""
         return bool(plan.param_shard) or (plan.cpu_offload and not plan.optim_shard and self._mesh.layout.pp == 1)
 
-    def _add_replicated_grad_bucket(self, unit: FSDPUnit) -> None:
-        trained = [
-            p for name in unit.parameter_names if (p := self.parameters.get(name)) is not None and p.requires_grad
-        ]
-        for parameter in () if self._uses_fsdp(unit) else trained:
-            parameter.register_hook(partial(self._mark_parameter_used, parameter))
-        if unit.replica_axes and not unit.plan.optim_shard:
-            group = MeshAxisCollective(self._mesh, "all_reduce", unit.replica_axes, "buckets")
-            if trained:
-                self._replicated.add_bucket(trained, group, overlap=bool(unit.module))
+    def _trained_parameters(self, unit: FSDPUnit) -> list[nn.Parameter]:
+        held = [self.parameters[name] for name in unit.parameter_names if name in self.parameters]
+        return [parameter for parameter in held if parameter.requires_grad]
+
+    def _build_replicated_grad_reducer(self, units: Sequence[FSDPUnit]) -> BucketedGradReducer | ReplicatedGradReducer:
+        """Return what all-reduces the gradients of the parameters that are not sharded."""
+        if self._mesh.layout.is_unsharded and units[0].replica_axes:
+            trained = {name: parameter for name, parameter in self.parameters.items() if parameter.requires_grad}
+            all_reduce = MeshAxisCollective(self._mesh, "all_reduce", units[0].replica_axes, "buckets")
+            return BucketedGradReducer(trained, all_reduce, self._queue)
+        # Other layouts are chosen to save memory, so they reduce each unit's gradients without a persistent buffer.
+        reducer = ReplicatedGradReducer(self._queue)
+        for unit in units:
+            if not unit.replica_axes or unit.plan.optim_shard:
+                continue
+            # This creates process groups, so every stage gets here for every unit.
+            all_reduce = MeshAxisCollective(self._mesh, "all_reduce", unit.replica_axes, "buckets")
+            parameters = self._trained_parameters(unit)
+            if parameters:
+                reducer.add_bucket(parameters, all_reduce, overlap=bool(unit.module))
+        return reducer
 
     def _mark_parameter_used(self, parameter: Tensor, gradient: Tensor | None) -> None:
         if gradient is not None:
