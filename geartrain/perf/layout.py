@@ -172,6 +172,8 @@ class ParallelLayout:
 
     def __post_init__(self) -> None:
         self._check_mesh()
+        if self.rank_order == tuple(range(self.world_size)):  # any other order takes a slower path in predictions
+            object.__setattr__(self, "rank_order", None)
         object.__setattr__(self, "default", self._normalize_block_plan(self.default, "the default plan"))
         overrides = tuple(
             (name, self._normalize_block_plan(plan, f"the plan of {name!r}")) for name, plan in self.overrides

@@ -73,15 +73,17 @@ class BucketedSyncModel(ParameterSyncModel):
 
     def _add_finished_gradients(self, parameters: Sequence[ParameterSpec], last: bool) -> None:
         nbytes = self._stored_size * sum(parameter.numel for parameter in parameters)
-        if "accumulated" in self._out.live_buffers:
+        accumulates = "accumulated" in self._out.live_buffers
+        if accumulates:
             self._add_memory_bound_op(3 * nbytes, "add", len(parameters))
-        else:
-            self._allocate_loose_gradients(nbytes)
         if not (last and self._buckets):
+            if not accumulates:
+                self._allocate_loose_gradients(nbytes)
             return
         for parameter in reversed(parameters):
-            self._add_memory_bound_op(2 * parameter.numel * self._stored_size)
-        self._allocate_loose_gradients(-nbytes)
+            self._add_memory_bound_op(2 * parameter.numel * self._stored_size)  # the copy into the bucket
+        if accumulates:  # otherwise the gradients were only among the layer's temporaries
+            self._allocate_loose_gradients(-nbytes)
         self._in_bucket.update(parameters)
         while self._num_started < len(self._buckets) and self._in_bucket.issuperset(self._buckets[self._num_started]):
             self._start_next_bucket()

@@ -102,6 +102,8 @@ def signatures(ops):
         ("llama", 4, "dp_shard=2,optim_shard=dp_replicate+dp_shard,num_microbatches=2"),
         ("llama", 4, "tp=2,activation_checkpoint=full"),
         ("fused", 2, "tp=2"),
+        ("tied", 2, "num_microbatches=2,activation_checkpoint=full"),
+        ("frozen", 2, "param_dtype=bf16,reduce_dtype=bf16"),
         ("llama", 4, "cp=2,tp=2,sequence_parallel=true,activation_checkpoint=selective"),
         ("tied", 4, "pp=2,dp_shard=2,num_microbatches=2"),
         ("deep", 4, "pp=2,schedule=interleaved,virtual_stages=2,num_microbatches=2"),
@@ -159,6 +161,7 @@ def measure_peaks(runs, ctx):
 
 MEMORY_CASES = [
     ("deep", "dp_shard=2"),
+    ("tied", "dp_replicate=2"),
     ("llama", "dp_shard=2,param_shard=off,grad_shard=off,num_microbatches=2"),
     ("tied", "dp_shard=2,param_shard=off,num_microbatches=2"),
     ("llama", "dp_shard=2,activation_checkpoint=full"),

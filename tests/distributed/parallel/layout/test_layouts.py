@@ -85,6 +85,7 @@ def test_context_parallelism_across_pipeline_stages():
 
 
 LAYOUTS = [
+    "parallel:num_microbatches=2,param_dtype=fp32,activation_checkpoint=full",
     "fsdp:num_microbatches=2",
     "hsdp:dp_shard=2",
     "zero1:num_microbatches=2",
@@ -141,7 +142,8 @@ class Irregular(nn.Module):
 
 
 @pytest.mark.parametrize(
-    "text", ["fsdp", "zero1:num_microbatches=2", "pipeline", "pipeline:pp=2,fsdp=true", "tensor_parallel:tp=2"]
+    "text",
+    ["parallel", "fsdp", "zero1:num_microbatches=2", "pipeline", "pipeline:pp=2,fsdp=true", "tensor_parallel:tp=2"],
 )
 def test_irregular_parameters(text):
     mlp_recipe(Irregular).check(text, 4)
@@ -162,7 +164,9 @@ class Routed(nn.Module):
         return hidden
 
 
-@pytest.mark.parametrize("text", ["fsdp", "hsdp:dp_shard=2,num_microbatches=2", "zero1:num_microbatches=2"])
+@pytest.mark.parametrize(
+    "text", ["parallel:num_microbatches=2", "fsdp", "hsdp:dp_shard=2,num_microbatches=2", "zero1:num_microbatches=2"]
+)
 def test_ranks_may_skip_different_blocks(text):
     mlp_recipe(Routed).check(text, 4)
 
@@ -182,7 +186,13 @@ def test_recomputation_updates_batch_norm_once():
 
 
 @pytest.mark.parametrize(
-    "text", ["fsdp:param_dtype=bf16", "hsdp:dp_shard=2,reduce_dtype=bf16", "parallel:pp=2,param_dtype=bf16"]
+    "text",
+    [
+        "fsdp:param_dtype=bf16",
+        "hsdp:dp_shard=2,reduce_dtype=bf16",
+        "parallel:pp=2,param_dtype=bf16",
+        "parallel:param_dtype=bf16,reduce_dtype=bf16",
+    ],
 )
 def test_mixed_precision_keeps_master_weights_close(text):
     recipe = mlp_recipe(Irregular)
