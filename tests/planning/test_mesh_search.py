@@ -73,10 +73,20 @@ def test_large_experts_stay_in_place_and_tokens_move():
     assert best.layout.ep > 1
 
 
-@pytest.mark.parametrize(("dp_shard", "sharding"), [(1, "zero3"), (4, "zero3_no_reshard"), (2, "zero2"), (4, "zero1")])
+@pytest.mark.parametrize(("dp_shard", "sharding"), [(4, "zero3_no_reshard"), (2, "zero2"), (4, "zero1")])
 def test_named_strategy_is_the_same_layout(dp_shard, sharding):
     layout = CandidateLayout(ranks=4, batch=8, dp_shard=dp_shard, sharding=sharding, num_microbatches=2)
     predict = make_predictor(LLAMA, "h100", 4)
     named, general = predict(layout.to_preset_strategy(), 4, 8), predict(layout.to_parallel_strategy(), 4, 8)
     assert named.spec.strategy.name != "parallel"
     assert (named.step_time, named.memory) == (general.step_time, general.memory)
+
+
+@pytest.mark.parametrize("mode", ["none", "full"])
+def test_unsharded_layout_is_named_ddp(mode):
+    layout = CandidateLayout(ranks=4, batch=8, num_microbatches=2, activation_checkpoint=mode)
+    predict = make_predictor(LLAMA, "h100", 4)
+    named, general = predict(layout.to_preset_strategy(), 4, 8), predict(layout.to_parallel_strategy(), 4, 8)
+    assert named.spec.strategy.name == "ddp"
+    assert named.step_time == pytest.approx(general.step_time, rel=1e-3)  # `parallel` also all-reduces its loss
+    assert named.peak_memory.required == pytest.approx(general.peak_memory.required, rel=0.01)

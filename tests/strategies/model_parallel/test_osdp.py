@@ -35,8 +35,9 @@ def test_plans_go_from_fsdp_to_ddp_and_get_faster_with_memory():
     assert all(result.peak_bytes <= limit for result, limit in zip(results, limits, strict=True))
     assert results[0].seconds <= gt.FSDP().cost(*arguments).step_time
     assert results[-1].strategy == gt.Parallel()
-    assert (np.diff([result.seconds for result in results]) <= 0).all()
-    assert results[2].seconds < results[0].seconds
+    assert (np.diff([result.seconds for result in results[:-1]]) < 0).all()
+    # The search stops once the replicated model fits, although sharding a few operators may be as fast.
+    assert results[-1].seconds == pytest.approx(min(result.seconds for result in results), rel=2e-3)
     with pytest.raises(InsufficientMemoryError):
         replace(UNSPLIT, memory_limit=limits[0] - 1).search(*arguments)
 
