@@ -320,7 +320,7 @@ def step_times(quick: bool) -> Outputs:
         yield Header("strategy", "workers", "step ms", "speedup")
         yield f"`{best.strategy}` (baseline)", best.ranks, f"{best.analytical.step_time * 1e3:.0f}", "1.00"
         for text in ("ddp", *strategies):
-            prediction = predictor(parse(text), workers, batch, "")
+            prediction = predictor(parse(text), workers, batch)
             assert prediction is not None, predictor.rejected
             speedup = best.analytical.step_time / prediction.step_time
             yield f"`{text}`", workers, f"{prediction.step_time * 1e3:.0f}", f"{speedup:.2f}"

@@ -18,6 +18,7 @@ from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEv
 from geartrain.strategies.model_parallel.osdp.strategy import OSDP
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.paro import PaRO
+from geartrain.strategies.model_parallel.search_space import CandidateLayout
 
 _MAX_RANKS = 128
 _MAX_PLACED_MESHES = 2
@@ -39,9 +40,15 @@ class AutoParallelSearchRunner:
         self._predict = predict
         self._spec = predict.request.run_spec(Galvatron(), ranks, batch)
         self._placement = self._spec.placement()
-        comparable = [candidate for candidate in candidates if candidate.batch == batch]
-        self._uniform = next((item for item in comparable if item.layout or item.strategy.name == "ddp"), None)
-        self._meshes = [candidate.layout for candidate in comparable if candidate.layout]
+        self._uniform: PlanCandidate | None = None
+        self._meshes = list[CandidateLayout]()
+        for candidate in candidates:
+            if candidate.batch != batch:
+                continue
+            if self._uniform is None and (candidate.layout or candidate.strategy.name == "ddp"):
+                self._uniform = candidate
+            if candidate.layout:
+                self._meshes.append(candidate.layout)
         self.notes = list[str]()
 
     def run(self) -> list[PlanCandidate]:
@@ -50,13 +57,17 @@ class AutoParallelSearchRunner:
             return []
         winners = []
         for search in (OSDP(), PaRO(), Galvatron(), DTFM()):
-            if reason := self._reason_to_skip(search):
+            reason = self._reason_to_skip(search)
+            if reason:
                 self.notes.append(f"{search.name}: not run, because {reason}")
-            elif candidate := self._run_search(replace(search, framework=self._spec.framework_spec_string)):
-                if not self._uniform or candidate.ranking_score * _MIN_SPEEDUP < self._uniform.ranking_score:
-                    winners.append(candidate)
-                else:
-                    self.notes.append(f"{search.name}: {describe_gain_over_uniform_layout(candidate)}")
+                continue
+            candidate = self._run_search(replace(search, framework=self._spec.framework_spec_string))
+            if candidate is None:
+                continue
+            if not self._uniform or candidate.ranking_score * _MIN_SPEEDUP < self._uniform.ranking_score:
+                winners.append(candidate)
+            else:
+                self.notes.append(f"{search.name}: {describe_gain_over_uniform_layout(candidate)}")
         return winners
 
     def _reason_to_skip(self, search: LayoutSearch) -> str | None:
@@ -68,7 +79,7 @@ class AutoParallelSearchRunner:
             return f"there are over {_MAX_RANKS} devices; predict with {Option('strategies', search.name)} runs it"
         if isinstance(search, DTFM):
             return "all links are alike" if self._placement.homogeneous or self._placement.num_nodes == 1 else None
-        if self._uniform and self._uniform.strategy.name == "ddp" and not self._uniform.checkpointing:
+        if self._uniform and self._uniform.strategy.name == "ddp" and not self._uniform.activation_checkpoint:
             return "plain data parallelism fits, and is the best uniform layout"
         if isinstance(search, PaRO):
             return None if 1 < self._placement.num_nodes < self._spec.ranks else "it needs several multi-device nodes"
@@ -87,17 +98,22 @@ class AutoParallelSearchRunner:
                 variant.propose_layouts(evaluator)
         except ConfigurationError as error:
             problem = str(error).splitlines()[0]
-        strategies = [_without_default_split_points(evaluator.best.strategy, evaluator)] if evaluator.best else []
+        strategies = []
+        if evaluator.best:
+            strategies.append(_without_default_split_points(evaluator.best.strategy, evaluator))
         if isinstance(search, DTFM):
-            for mesh in [mesh.to_parallel_strategy() for mesh in self._meshes if mesh.pp > 1][:_MAX_PLACED_MESHES]:
-                strategies += [
-                    replace(mesh, rank_order=order) for order in search.search_device_placements(mesh, evaluator)
-                ]
-        candidates = [
-            PlanCandidate(analytical=prediction, found_by=search.name, best_uniform=self._uniform)
-            for strategy in strategies
-            if (prediction := self._predict(strategy, spec.ranks, spec.batch)) and prediction.fits
-        ]
+            pipelines = [mesh.to_parallel_strategy() for mesh in self._meshes if mesh.pp > 1]
+            for pipeline in pipelines[:_MAX_PLACED_MESHES]:
+                for order in search.search_device_placements(pipeline, evaluator):
+                    strategies.append(replace(pipeline, rank_order=order))
+
+        # The evaluator counts tensors against a budget. Only a full prediction decides whether a layout fits.
+        candidates = []
+        for strategy in strategies:
+            prediction = self._predict(strategy, spec.ranks, spec.batch)
+            if prediction and prediction.fits:
+                candidate = PlanCandidate(analytical=prediction, found_by=search.name, best_uniform=self._uniform)
+                candidates.append(candidate)
         if not candidates:
             self.notes.append(f"{search.name}: {problem}")
         return min(candidates, key=lambda candidate: candidate.ranking_score, default=None)

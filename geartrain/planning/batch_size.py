@@ -17,11 +17,10 @@ from dataclasses import dataclass
 from geartrain.distributed.cost_terms import local_batch_sizes
 from geartrain.perf.workload.spec import Workload
 from geartrain.planning.predictor import Predictor
-from geartrain.planning.recomputation import select_recomputed_blocks
-from geartrain.planning.types import DEFAULT_CHECKPOINTING
 from geartrain.run.predict.prediction import Prediction
 from geartrain.strategies import parse
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_parser import with_options
 
 _TOKENS_PER_STEP_BY_MODEL_SIZE = ((1e9, 2**19), (6e9, 2**20), (math.inf, 2**22))
 _LORA_TOKENS_PER_STEP = 2**17
@@ -44,13 +43,13 @@ class BatchPlan:
     Attributes:
         local_batch_size: Largest local batch size.
         global_batch_size: Global batch size.
-        checkpointing: Activation checkpointing option, as in `PlanRequest.workload_with_activation_checkpointing`.
+        recomputes: Whether it fits only with activation checkpointing.
         prediction: Prediction for the simplest strategy that fits; see `feasible_batch_plans`.
     """
 
     local_batch_size: int
     global_batch_size: int
-    checkpointing: str
+    recomputes: bool
     prediction: Prediction
 
 
@@ -78,17 +77,18 @@ def feasible_batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...
     """Return the batch sizes that fit in device memory, in increasing order.
 
     Tries synchronous data parallelism, then `fsdp`, then `fsdp` with CPU offload, and stops at the first with which any
-    batch fits. All activations are stored if they fit; otherwise some model blocks use activation checkpointing.
+    batch fits. All activations are stored if they fit; otherwise the strategy uses activation checkpointing.
     """
     if predict.request.layouts_only and predict.request.batch:
         return ()  # nothing to choose: layouts have their own micro-batches and checkpointing
-    strategies = [
-        strategy_for_batch_search(ranks),
-        *(map(parse, ("fsdp", "fsdp:cpu_offload=true")) if ranks > 1 else ()),
-    ]
-    return next(
-        (plans for strategy in strategies if (plans := _batch_plans_for_strategy(predict, strategy, ranks))), ()
-    )
+    strategies = [strategy_for_batch_search(ranks)]
+    if ranks > 1:
+        strategies += [parse("fsdp"), parse("fsdp:cpu_offload=true")]
+    for strategy in strategies:
+        plans = _batch_plans_for_strategy(predict, strategy, ranks)
+        if plans:
+            return plans
+    return ()
 
 
 def _batch_plans_for_strategy(predict: Predictor, strategy: Strategy, ranks: int) -> tuple[BatchPlan, ...]:
@@ -103,29 +103,20 @@ def _batch_plans_for_strategy(predict: Predictor, strategy: Strategy, ranks: int
 
 def _plan_batch_if_fits(predict: Predictor, strategy: Strategy, ranks: int, batch: int) -> BatchPlan | None:
     request = predict.request
-    baseline = predict(strategy, ranks, batch)
-    if baseline is None:
+    prediction = predict(strategy, ranks, batch)
+    if prediction is None:
         return None
-    samples = max(local_batch_sizes(baseline.spec.placement(), batch))
-    if baseline.fits:
-        return BatchPlan(
-            local_batch_size=samples, global_batch_size=batch, checkpointing=DEFAULT_CHECKPOINTING, prediction=baseline
-        )
-    memory = baseline.peak_memory
-    device = baseline.spec.placement().device(memory.rank)
-    selected_blocks = (
-        select_recomputed_blocks(request.workload, samples, device, request.compute_model, memory)
-        if request.allow_recompute
-        else None
-    )
-    # The integer program counts the largest block twice, so recomputing all blocks may fit where it fails.
-    for checkpointing in (selected_blocks, "blocks") if request.allow_recompute else ():
-        prediction = predict(strategy, ranks, batch, checkpointing) if checkpointing else None
-        if prediction is not None and checkpointing and prediction.fits:
-            return BatchPlan(
-                local_batch_size=samples, global_batch_size=batch, checkpointing=checkpointing, prediction=prediction
-            )
-    return None
+    recomputes = not prediction.fits
+    if recomputes:
+        if request.layouts_only or "full" not in request.layout_space.checkpoints:
+            return None
+        if ranks == 1:
+            strategy = parse("ddp")  # `single` has no such option
+        prediction = predict(with_options(strategy, {"activation_checkpoint": "full"}), ranks, batch)
+        if prediction is None or not prediction.fits:
+            return None
+    samples = max(local_batch_sizes(prediction.spec.placement(), batch))
+    return BatchPlan(local_batch_size=samples, global_batch_size=batch, recomputes=recomputes, prediction=prediction)
 
 
 def shortlist_batch_plans(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
@@ -139,13 +130,14 @@ def shortlist_batch_plans(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
     best = max(plan.prediction.throughput for plan in plans)
     shortlist = []
     for recomputes in (False, True):
-        group = [plan for plan in plans if bool(plan.checkpointing) == recomputes]
+        group = [plan for plan in plans if plan.recomputes == recomputes]
         group_best = max((plan.prediction.throughput for plan in group), default=0.0)
-        chosen = next(
-            (plan for plan in group if plan.prediction.throughput >= NEAR_BEST_THROUGHPUT_FRACTION * group_best), None
-        )
-        if chosen is not None and group_best >= MIN_THROUGHPUT_FRACTION * best:
-            shortlist.append(chosen)
+        if group_best < MIN_THROUGHPUT_FRACTION * best:
+            continue
+        for plan in group:
+            if plan.prediction.throughput >= NEAR_BEST_THROUGHPUT_FRACTION * group_best:
+                shortlist.append(plan)
+                break
     return shortlist
 
 

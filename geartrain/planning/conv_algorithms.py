@@ -15,19 +15,47 @@ Source: Zou and others, 2017, arXiv 1709.06622, step 1 (the programme over algor
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.models import ComputeModel, OpCost
 from geartrain.perf.workload.spec import Kernel, Workload
-from geartrain.planning.knapsack import LayerChoice
+from geartrain.strategies.model_parallel.layout_search.knapsack import PerLayerKnapsackSolver
 
 _CONV_OP_NAME = "aten.convolution.default"
 _INPUT_TILE = 6
 _OUTPUT_TILE = 4
 _FILTER_SIZE = 3
 """Side lengths of the input tile, output tile and filter of Winograd F(4x4, 3x3)."""
+
+_MEMORY_LEVELS = 2**14  # workspaces of one model differ in size by orders of magnitude
+
+
+@dataclass(frozen=True)
+class ConvAlgorithm:
+    """One way to compute a convolution, with its seconds and the bytes of its workspace."""
+
+    name: str
+    seconds: float
+    memory: int
+
+
+@dataclass(frozen=True)
+class AlgorithmSelection:
+    """An algorithm for each convolution of a model, in order."""
+
+    choices: tuple[ConvAlgorithm, ...]
+
+    @property
+    def seconds(self) -> float:
+        """The time of all convolutions."""
+        return sum(choice.seconds for choice in self.choices)
+
+    @property
+    def memory(self) -> int:
+        """The bytes of all workspaces."""
+        return sum(choice.memory for choice in self.choices)
 
 
 @dataclass(frozen=True)
@@ -72,9 +100,9 @@ def iter_convolutions(workload: Workload, samples: int) -> Iterator[ConvShape]:
 
 def _conv_shape(kernel: Kernel, samples: int, element_size: int) -> ConvShape | None:
     shapes = [[fixed + samples * per_sample for fixed, per_sample in shape] for shape in kernel.shapes]
-    (_, channels, height, width) = shapes[0]
+    _, channels, height, width = shapes[0]
     weights = shapes[1]
-    (*_, out_height, out_width) = shapes[-1]
+    out_height, out_width = shapes[-1][-2:]
     if weights[1] != channels:  # grouped convolution
         return None
     return ConvShape(
@@ -92,15 +120,38 @@ def _conv_shape(kernel: Kernel, samples: int, element_size: int) -> ConvShape | 
     )
 
 
-def applicable_algorithms(conv: ConvShape, device: Device, compute_model: ComputeModel) -> list[LayerChoice]:
+def applicable_algorithms(conv: ConvShape, device: Device, compute_model: ComputeModel) -> list[ConvAlgorithm]:
     """Return the time and workspace of each algorithm (GEMM, Winograd, FFT) that can compute `conv`.
 
     The first needs no workspace.
     """
     return [
-        LayerChoice(cost.name, compute_model.seconds(cost, device), workspace)
+        ConvAlgorithm(cost.name, compute_model.seconds(cost, device), workspace)
         for cost, workspace in algorithm_costs(conv)
     ]
+
+
+def select_algorithms(layers: Sequence[Sequence[ConvAlgorithm]], budget: int) -> AlgorithmSelection:
+    """Choose the fastest algorithms whose workspaces together take at most `budget` bytes.
+
+    Args:
+        layers: The `applicable_algorithms` of each convolution.
+        budget: Free bytes. If there are none, no convolution gets a workspace.
+    """
+    seconds = []
+    memory = []
+    for algorithms in layers:
+        seconds.append([algorithm.seconds for algorithm in algorithms])
+        memory.append([algorithm.memory for algorithm in algorithms])
+    solver = PerLayerKnapsackSolver(seconds, memory, max_budget=budget, max_levels=_MEMORY_LEVELS)
+    # The solver rounds memory, so its fastest solutions may exceed the budget.
+    for index in reversed(range(len(solver.budgets))):
+        options = solver.best_option_per_layer(index)
+        choices = tuple(algorithms[option] for algorithms, option in zip(layers, options, strict=True))
+        selection = AlgorithmSelection(choices)
+        if selection.memory <= budget:
+            return selection
+    return AlgorithmSelection(tuple(algorithms[0] for algorithms in layers))
 
 
 def algorithm_costs(conv: ConvShape) -> list[tuple[OpCost, int]]:

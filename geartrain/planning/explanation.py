@@ -15,11 +15,10 @@ from geartrain.planning.batch_size import (
     candidate_batch_sizes,
     strategy_for_batch_search,
 )
-from geartrain.planning.conv_algorithms import applicable_algorithms, iter_convolutions
-from geartrain.planning.knapsack import solve_knapsack
+from geartrain.planning.conv_algorithms import applicable_algorithms, iter_convolutions, select_algorithms
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search_space import accumulation_steps
-from geartrain.planning.types import DEFAULT_CHECKPOINTING, PlanCandidate
+from geartrain.planning.types import PlanCandidate
 from geartrain.report.number_format import format_duration, format_number
 from geartrain.run.predict.prediction import Prediction
 from geartrain.strategies import parse
@@ -37,11 +36,9 @@ def overhead_to_compute_ratio(prediction: Prediction) -> float:
     return rest / (prediction.spec.ranks * prediction.compute)
 
 
-def required_servers(
-    predict: Predictor, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
-) -> int | None:
+def required_servers(predict: Predictor, ranks: int, batch: int) -> int | None:
     """Return the number of parameter servers needed to overlap all pushes and pulls with compute, or None."""
-    baseline = predict(strategy_for_batch_search(ranks), ranks, batch, checkpointing)
+    baseline = predict(strategy_for_batch_search(ranks), ranks, batch)
     if baseline is None:
         return None
     size = predict.request.workload.gradient_bytes
@@ -79,24 +76,22 @@ def plan_notes(
 
 def _explain_batch_size(predict: Predictor, best: PlanCandidate, tried: Sequence[BatchPlan]) -> Iterator[str]:
     memory = best.analytical.peak_memory
-    usage = (
-        f"{format_memory(memory.required)} of {format_memory(memory.limit)}"
-        if memory.limit
-        else format_memory(memory.required)
-    )
+    usage = format_memory(memory.required)
+    if memory.limit:
+        usage += f" of {format_memory(memory.limit)}"
     prefix = f"batch: {best.analytical.spec.local_batch_text} for each worker need {usage}"
-    larger = next((plan for plan in tried if plan.global_batch_size > best.batch), None)
-    if larger is not None:
-        recompute_text = f" with activation_checkpoint={larger.checkpointing}" if larger.checkpointing else ""
-        yield f"{prefix}; {larger.local_batch_size}{recompute_text} fit too, with little or no gain in throughput"
+
+    larger = [plan for plan in tried if plan.global_batch_size > best.batch]
+    if larger:
+        how = " with activation checkpointing" if larger[0].recomputes else ""
+        yield f"{prefix}; {larger[0].local_batch_size}{how} fit too, with little or no gain in throughput"
         return
-    size = next((size for size in candidate_batch_sizes() if size * best.ranks > best.batch), None)
-    oversized = predict(best.strategy, best.ranks, size * best.ranks, best.checkpointing) if size else None
-    yield (
-        f"{prefix}; {size} do not fit ({format_memory(oversized.peak_memory.required)})"
-        if oversized
-        else f"{prefix}; more were not tried"
-    )
+    sizes = [size for size in candidate_batch_sizes() if size * best.ranks > best.batch]
+    oversized = predict(best.strategy, best.ranks, sizes[0] * best.ranks) if sizes else None
+    if oversized:
+        yield f"{prefix}; {sizes[0]} do not fit ({format_memory(oversized.peak_memory.required)})"
+    else:
+        yield f"{prefix}; more were not tried"
 
 
 def _suggest_faster_convolutions(best: PlanCandidate) -> Iterator[str]:
@@ -107,12 +102,11 @@ def _suggest_faster_convolutions(best: PlanCandidate) -> Iterator[str]:
     if not layers or memory.limit is None:
         return
     device = spec.placement().device(memory.rank)
-    solution = solve_knapsack(
-        [applicable_algorithms(conv, device, spec.compute_model) for conv in layers], memory.limit - memory.required
-    )
-    gemm_time = sum(applicable_algorithms(conv, device, spec.compute_model)[0].seconds for conv in layers)
-    if solution is None or not solution.memory:
+    algorithms = [applicable_algorithms(conv, device, spec.compute_model) for conv in layers]
+    solution = select_algorithms(algorithms, memory.limit - memory.required)
+    if not solution.memory:
         return
+    gemm_time = sum(options[0].seconds for options in algorithms)
     counts = Counter(choice.name for choice in solution.choices)
     text = ", ".join(f"{name} {count}" for name, count in counts.most_common())
     yield (
@@ -134,9 +128,8 @@ def _explain_worker_count(best: PlanCandidate, best_with_all: PlanCandidate) -> 
     ratio = overhead_to_compute_ratio(best.analytical)
     text = f"workers: {best.analytical.efficiency:.0%} efficiency with {best.ranks}"
     if ratio > 0 and not (best.layout or best.found_by):  # a layout's overhead depends on its mesh
-        twice = scaling_bounds.amdahl_efficiency(2 * best.ranks, ratio) / scaling_bounds.amdahl_efficiency(
-            best.ranks, ratio
-        )
+        efficiency = scaling_bounds.amdahl_efficiency(best.ranks, ratio)
+        twice = scaling_bounds.amdahl_efficiency(2 * best.ranks, ratio) / efficiency
         text += f"; twice as many on the same batch would have {twice:.0%} of that efficiency by Amdahl's law"
     yield text
 
@@ -144,7 +137,7 @@ def _explain_worker_count(best: PlanCandidate, best_with_all: PlanCandidate) -> 
 def _explain_server_count(predict: Predictor, best: PlanCandidate) -> Iterator[str]:
     if best.ranks == 1 or best.layout or best.found_by or predict.request.layouts_only:
         return
-    count = required_servers(predict, best.ranks, best.batch, best.checkpointing)
+    count = required_servers(predict, best.ranks, best.batch)
     if count is None:
         return
     size = predict.request.workload.gradient_bytes

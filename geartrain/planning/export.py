@@ -11,7 +11,7 @@ from typing import Any
 
 import tomlkit
 
-from geartrain.planning.types import Plan, append_workload_option
+from geartrain.planning.types import Plan
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 
@@ -35,21 +35,13 @@ class ModelAndClusterNames:
     cluster: str
     batch_split: str | None = None
 
-    def model_with_checkpointing(self, checkpointing: str) -> str:
-        """Return the model's spec string with the activation checkpointing option appended."""
-        return (
-            append_workload_option(self.model_name, f"activation_checkpoint={checkpointing}")
-            if checkpointing
-            else self.model_name
-        )
-
 
 def as_command(plan: Plan, names: ModelAndClusterNames) -> str:
     """Return the command that simulates the plan or, for rented GPUs and other frameworks, repeats its prediction."""
     best = plan.best
     request = plan.request
     command = "predict" if request.gpu or request.framework else "compare"
-    argv = ["geartrain", command, f"--{names.kind}", names.model_with_checkpointing(best.checkpointing)]
+    argv = ["geartrain", command, f"--{names.kind}", names.model_name]
     argv += ["--gpu", request.gpu] if request.gpu else ["--cluster", names.cluster]
     argv += ["--workers", str(best.ranks), "--batch", str(best.batch), "--strategies", str(best.strategy)]
     if request.framework:
@@ -65,7 +57,7 @@ def as_toml(plan: Plan, names: ModelAndClusterNames) -> str:
     """Return the planned training configuration as TOML. `from_table` can parse its strategy table."""
     best = plan.best
     document = tomlkit.document()
-    document[names.kind] = names.model_with_checkpointing(best.checkpointing)
+    document[names.kind] = names.model_name
     document["gpu" if plan.request.gpu else "cluster"] = names.cluster
     if plan.request.framework:
         document["framework"] = plan.request.framework
@@ -96,7 +88,7 @@ def as_python(plan: Plan, names: ModelAndClusterNames) -> str:
     return (_TRAINING_SCRIPT_TEMPLATE if names.kind == "task" else _PREDICTION_SCRIPT_TEMPLATE).format(
         kind=type(strategy).__name__,
         settings=", ".join(f"{name}={getattr(strategy, name)!r}" for name in _non_default_options(strategy)),
-        subject=names.model_with_checkpointing(plan.best.checkpointing),
+        subject=names.model_name,
         imports="\nfrom geartrain.perf.cluster import typical_cluster" if gpu else "",
         cluster=f"typical_cluster({gpu!r}, {spec.ranks})" if gpu else repr(names.cluster),
         framework=f"\n    framework={spec.framework!r}," if spec.framework else "",
@@ -113,13 +105,13 @@ def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
     best = plan.best
     return {
         "format": 1,
-        names.kind: names.model_with_checkpointing(best.checkpointing),
+        names.kind: names.model_name,
         "cluster": names.cluster,
         "ranks": best.ranks,
         "services": best.num_service_ranks,
         "batch": best.batch,
         "batch_split": plan.request.cluster.batch_split,
-        "activation_checkpoint": best.checkpointing or None,
+        "activation_checkpoint": best.activation_checkpoint,
         "strategy": str(best.strategy),
         "layout": asdict(best.layout) if best.layout else None,
         "found_by": best.found_by,
@@ -138,7 +130,7 @@ def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
                 "strategy": str(candidate.strategy),
                 "ranks": candidate.ranks,
                 "batch": candidate.batch,
-                "activation_checkpoint": candidate.checkpointing or None,
+                "activation_checkpoint": candidate.activation_checkpoint,
                 "step_time": candidate.step_time,
                 "steps_factor": candidate.relative_step_count,
                 "simulated": candidate.simulated is not None,

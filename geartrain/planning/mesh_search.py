@@ -54,12 +54,15 @@ class MeshSearch:
 
     def run(self) -> list[PlanCandidate]:
         """Return the best layout found for each device mesh, best first. The list is empty if nothing fits."""
-        offloaded = (replace(layout, cpu_offload=True) for layout in self._initial_layouts())
-        starts = self._best_initial_candidates(self._initial_layouts()) or self._best_initial_candidates(
-            self._long_context_layouts()
-        )
+        # Context parallelism and then CPU offloading are slow, so each is tried only if nothing else fits.
+        starts = self._best_initial_candidates(self._initial_layouts())
+        if not starts:
+            starts = self._best_initial_candidates(self._long_context_layouts())
+        if not starts:
+            offloaded = [replace(layout, cpu_offload=True) for layout in self._initial_layouts()]
+            starts = self._best_initial_candidates(offloaded)
         best: PlanCandidate | None = None
-        for start in starts or self._best_initial_candidates(offloaded):
+        for start in starts:
             if best is None or start.ranking_score < _MAX_SLOWDOWN_TO_REFINE * best.ranking_score:
                 refined = self._hill_climb(start)
                 if best is None or refined.ranking_score * _MIN_SPEEDUP < best.ranking_score:
@@ -96,10 +99,11 @@ class MeshSearch:
             "pp": divisors(self._ranks, min(_MAX_PIPELINE_STAGES, max(1, len(self._workload.blocks) // 2))),
             "ep": divisors(math.gcd(experts, self._ranks), experts),
         }
-        axes = [
-            axis for axis in self._space.axes if axis == "pp" or self._predict.request.optimizer_allows_tensor_sharding
-        ]
-        return {axis: values if axis in axes else [1] for axis, values in degrees.items()}
+        for axis in degrees:
+            suits_optimizer = axis == "pp" or self._predict.request.optimizer_allows_tensor_sharding
+            if axis not in self._space.axes or not suits_optimizer:
+                degrees[axis] = [1]
+        return degrees
 
     def _initial_layouts(self) -> Iterator[CandidateLayout]:
         """Yield a layout for each tensor and pipeline degree, with the least context parallelism that works."""
@@ -112,12 +116,11 @@ class MeshSearch:
     def _layouts_with_first_valid_cp(self, cp_degrees: Sequence[int]) -> Iterator[CandidateLayout]:
         base = CandidateLayout(ranks=self._ranks, batch=self._batch, sharding=self._space.shardings[0])
         for pp, tp in product(self._degrees["pp"], self._degrees["tp"]):
-            meshes = (
-                self._with_parallel_degrees(base, tp=tp, pp=pp, cp=cp, ep=ep)
-                for cp, ep in product(cp_degrees, reversed(self._degrees["ep"]))
-            )
-            if layout := next(filter(None, meshes), None):
-                yield layout
+            for cp, ep in product(cp_degrees, reversed(self._degrees["ep"])):
+                layout = self._with_parallel_degrees(base, tp=tp, pp=pp, cp=cp, ep=ep)
+                if layout is not None:
+                    yield layout
+                    break
 
     def _with_parallel_degrees(self, layout: CandidateLayout, **degrees: Any) -> CandidateLayout | None:
         """Change parallel degrees, and reset the options that depend on them. Return None if the mesh is invalid."""
@@ -181,7 +184,9 @@ class MeshSearch:
         """Yield `layout` with the next smaller or larger degree of each kind of model parallelism."""
         for axis, degrees in self._degrees.items():
             # All-to-alls get much faster once they stay within a node, which small steps of ep may not reach.
-            for degree in degrees if axis == "ep" else _adjacent_values(degrees, getattr(layout, axis)):
+            if axis != "ep":
+                degrees = _adjacent_values(degrees, getattr(layout, axis))
+            for degree in degrees:
                 if changed := self._with_parallel_degrees(layout, **{axis: degree}):
                     yield changed
 
@@ -205,8 +210,11 @@ class MeshSearch:
 
     def _neighbors_by_pipeline_schedule(self, layout: CandidateLayout) -> Iterator[CandidateLayout]:
         for schedule in self._space.schedules:
-            for chunks in range(2, _MAX_VIRTUAL_STAGES + 1) if schedule == "interleaved" else (1,):
-                yield replace(layout, schedule=schedule, virtual_stages=chunks)
+            if schedule == "interleaved":
+                for chunks in range(2, _MAX_VIRTUAL_STAGES + 1):
+                    yield replace(layout, schedule=schedule, virtual_stages=chunks)
+            else:
+                yield replace(layout, schedule=schedule, virtual_stages=1)
 
     def _fit_in_memory(self, layout: CandidateLayout, to_beat: PlanCandidate | None) -> PlanCandidate | None:
         """Choose micro-batches and activation checkpointing so that `layout` fits.

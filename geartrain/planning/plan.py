@@ -98,10 +98,10 @@ def plan(
         collect_garbage_less_often(_GC_THRESHOLD),
         status_reporter(progress) as report_status,
     ):
+        if workload is not None and not isinstance(workload, str):  # a name is resolved for each type of device
+            workload = arguments.resolve_workload(workload)
         options = PlanOptions(
-            workload=workload
-            if workload is None or isinstance(workload, str)
-            else arguments.resolve_workload(workload),
+            workload=workload,
             task=None if task is None else arguments.resolve_task(task),
             batch=batch,
             tokens=None if tokens is None else rental_cost.parse_token_count(tokens),
@@ -175,8 +175,10 @@ class PlanOptions:
             framework=self.framework,
         ).to_spec()
         layouts_only = (gpu is not None and not self.statistics) or not spec.framework_profile.is_eager
-        may_checkpoint = "activation_checkpoint=" not in spec.workload.name
-        request = PlanRequest(
+        layout_space = _framework_layouts(spec.framework_profile.name, spec.workload, self.emit)
+        if "activation_checkpoint=" in spec.workload.name:  # the user has chosen, and the search must not add to it
+            layout_space = replace(layout_space, checkpoints=("none",))
+        return PlanRequest(
             workload=spec.workload,
             cluster=cluster,
             gpu=gpu,
@@ -186,15 +188,9 @@ class PlanOptions:
             framework=self.framework,
             min_efficiency=self.min_efficiency,
             statistics=self.statistics,
-            allow_recompute=may_checkpoint and not (self.task or layouts_only or self.emit),
             layouts_only=layouts_only,
             uniform_only=uniform_only,
-            layout_space=_framework_layouts(spec.framework_profile.name, spec.workload, self.emit),
-        )
-        return (
-            request
-            if may_checkpoint
-            else replace(request, layout_space=replace(request.layout_space, checkpoints=("none",)))
+            layout_space=layout_space,
         )
 
     def _choose_batch(self, workload: Workload, workers: int) -> int | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.planning.types import DEFAULT_CHECKPOINTING, PlanRequest
+from geartrain.planning.types import PlanRequest
 from geartrain.run.predict.analytical import predict
 from geartrain.run.predict.prediction import Prediction
 from geartrain.strategies.model_parallel.parallel import Parallel
@@ -29,14 +29,12 @@ class Predictor:
     def __init__(self, request: PlanRequest, progress: ProgressFn = lambda message: None) -> None:
         self.request = request
         self.progress = progress
-        self._cache: dict[tuple[Strategy, int, int, str], Prediction | None] = {}
+        self._cache: dict[tuple[Strategy, int, int], Prediction | None] = {}
         self.rejected: dict[str, str] = {}
 
-    def __call__(
-        self, strategy: Strategy, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
-    ) -> Prediction | None:
+    def __call__(self, strategy: Strategy, ranks: int, batch: int) -> Prediction | None:
         """Return the predicted step cost, or None if the configuration is invalid."""
-        key = (strategy, ranks, batch, checkpointing)
+        key = (strategy, ranks, batch)
         if key not in self._cache:
             self._cache[key] = self._predict(*key)
         return self._cache[key]
@@ -45,7 +43,7 @@ class Predictor:
         """Record why the planner excludes a training configuration, unless it already has a reason."""
         self.rejected.setdefault(str(candidate), reason)
 
-    def _predict(self, strategy: Strategy, ranks: int, batch: int, checkpointing: str) -> Prediction | None:
+    def _predict(self, strategy: Strategy, ranks: int, batch: int) -> Prediction | None:
         self.progress(f"{self.request.cluster.name} with {ranks} worker(s) and {batch} samples: {strategy}")
         try:
             if not self.request.optimizer_allows_tensor_sharding and _shards_within_tensors(strategy, ranks):
@@ -53,7 +51,7 @@ class Predictor:
                     strategy, f"it splits tensors, which {self.request.workload.recipe.optimizer} updates whole"
                 )
                 return None
-            return predict(self.request.run_spec(strategy, ranks, batch, checkpointing))
+            return predict(self.request.run_spec(strategy, ranks, batch))
         except ConfigurationError as error:
             self.record_rejection(strategy, str(error).splitlines()[0])
             return None

@@ -33,22 +33,20 @@ def explain_slowdown(best: PlanCandidate, other: PlanCandidate) -> str:
     if ratio < 1 + _TIE_TOLERANCE:
         return f"{other.label}: takes the same time; the simpler one was chosen"
     gap = (other.effective_time_per_sample - best.effective_time_per_sample) * best.batch / best.relative_step_count
-    parts = _extra_time_by_component(best, other)
-    more = [
-        _format_time_difference(name, value, "more")
-        for name, value in parts
-        if value >= _MIN_REPORTED_SLOWDOWN_FRACTION * gap
-    ]
-    less = [
-        _format_time_difference(name, -value, "less")
-        for name, value in parts
-        if -value >= _MIN_REPORTED_SLOWDOWN_FRACTION * gap
-    ]
+    more = []
+    less = []
+    for name, seconds in _extra_time_by_component(best, other):
+        if seconds >= _MIN_REPORTED_SLOWDOWN_FRACTION * gap:
+            more.append(_format_time_difference(name, seconds, "more"))
+        elif -seconds >= _MIN_REPORTED_SLOWDOWN_FRACTION * gap:
+            less.append(_format_time_difference(name, -seconds, "less"))
     slower = f"{ratio - 1:.1%} slower" if ratio < _MIN_SLOWDOWN_SHOWN_AS_FACTOR else f"{ratio:.3g} times as slow"
     unit_text = "a step" if other.batch == best.batch else f"for {best.batch} samples"
     text = f"{other.label}: {slower}, {format_duration(gap)} more {unit_text}"
-    text += f": {', '.join(more)}" if more else ""
-    text += f", although {', '.join(less)}" if less else ""
+    if more:
+        text += f": {', '.join(more)}"
+    if less:
+        text += f", although {', '.join(less)}"
     return text + _describe_config_differences(best, other)
 
 
@@ -58,19 +56,13 @@ def _describe_config_differences(best: PlanCandidate, other: PlanCandidate) -> s
     if other.ranks != best.ranks:
         clauses.append(f"it has {other.ranks} worker(s)")
     steps = other.relative_step_count / best.relative_step_count
-    if steps != 1.0:
-        clauses.append(
-            f"it needs {steps:.3g} times the steps" if steps > 1 else f"it needs {1 - steps:.0%} fewer steps"
-        )
-    if (other.batch, other.checkpointing) != (best.batch, best.checkpointing):
-        clauses.append(
-            f"it has a batch of {other.batch}" + (f", {_checkpointing_text(other)}" if other.checkpointing else "")
-        )
+    if steps > 1:
+        clauses.append(f"it needs {steps:.3g} times the steps")
+    elif steps < 1:
+        clauses.append(f"it needs {1 - steps:.0%} fewer steps")
+    if other.batch != best.batch:
+        clauses.append(f"it has a batch of {other.batch}")
     return f" ({'; '.join(clauses)})" if clauses else ""
-
-
-def _checkpointing_text(candidate: PlanCandidate) -> str:
-    return f"activation_checkpoint={candidate.checkpointing}"
 
 
 def _extra_time_by_component(best: PlanCandidate, other: PlanCandidate) -> list[tuple[str, float]]:

@@ -67,7 +67,7 @@ def _shrink_for_simulation(candidate: PlanCandidate, predict: Predictor) -> Pred
     while num_microbatches % 2 == 0 and _has_too_many_messages(analytical):
         num_microbatches //= 2
         reduced_strategy = with_options(candidate.strategy, {"num_microbatches": str(num_microbatches)})
-        smaller = predict(reduced_strategy, candidate.ranks, analytical.spec.batch // 2, candidate.checkpointing)
+        smaller = predict(reduced_strategy, candidate.ranks, analytical.spec.batch // 2)
         if smaller is None:
             break
         analytical = smaller
@@ -76,7 +76,7 @@ def _shrink_for_simulation(candidate: PlanCandidate, predict: Predictor) -> Pred
     strategy = analytical.spec.strategy
     while ranks // 2 >= min_ranks and (ranks > MAX_SIMULATED_RANKS or _has_too_many_messages(analytical)):
         ranks //= 2
-        smaller = predict(strategy, ranks, batch * ranks // candidate.ranks, candidate.checkpointing)
+        smaller = predict(strategy, ranks, batch * ranks // candidate.ranks)
         if smaller is None:
             break
         analytical = smaller

@@ -57,7 +57,7 @@ class PlanResult(Result):
         is_task = self.names.kind == "task"
         return Run(
             task=self.names.model_name if is_task else None,
-            workload=None if is_task else request.workload_with_activation_checkpointing(best.checkpointing),
+            workload=None if is_task else request.workload,
             cluster=request.cluster,
             strategy=best.strategy,
             workers=best.ranks,

@@ -29,7 +29,7 @@ from geartrain.planning.batch_size import (
 )
 from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.predictor import Predictor, ProgressFn
-from geartrain.planning.types import DEFAULT_CHECKPOINTING, Plan, PlanCandidate, PlanRequest
+from geartrain.planning.types import Plan, PlanCandidate, PlanRequest
 from geartrain.run.predict.memory_remedy import required_accumulation_factor
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.strategies.model_parallel.search_space import list_hybrid_sharding_variants
@@ -67,10 +67,9 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
     candidates = _retry_search_with_smaller_batch(predict, candidates, tried)
     searches = AutoParallelSearchRunner(predict, candidates, ranks, candidates[0].batch)
     candidates += searches.run()
-    inexact = [
-        *_convergence_changing_candidates(predict, candidates[0]),
-        *(_convergence_changing_candidates(predict, best_with_all) if ranks != request.ranks else ()),
-    ]
+    inexact = _convergence_changing_candidates(predict, candidates[0])
+    if ranks != request.ranks:  # they communicate less, so the workers that were dropped may still help them
+        inexact += _convergence_changing_candidates(predict, best_with_all)
     measured = [candidate for candidate in inexact if str(candidate.strategy) in _relative_steps_to_converge(request)]
     ranked = sorted([*candidates, *_best_per_strategy(measured)], key=lambda candidate: candidate.ranking_score)
     if not (ranked[0].layout or ranked[0].found_by):  # simulating a layout would only replay its step graph
@@ -93,11 +92,11 @@ def _plan_with_per_layer_sharding(predict: Predictor) -> Plan:
     """Return the best layout found by tuning per-layer sharding and rank placement, or raise if none fits in memory."""
     request = predict.request
     searches = AutoParallelSearchRunner(predict, [], request.ranks, request.batch or request.ranks)
-    fitting = searches.run() if out_of_memory.sharded_state_fits(request) else []
-    if best := _best_candidate_as_list(
-        item for item in fitting if item.analytical.efficiency >= request.min_efficiency
-    ):
-        return Plan(request=request, best=best[0], notes=tuple(searches.notes))
+    if out_of_memory.sharded_state_fits(request):
+        efficient = [found for found in searches.run() if found.analytical.efficiency >= request.min_efficiency]
+        best = _best_candidate(efficient)
+        if best is not None:
+            return Plan(request=request, best=best, notes=tuple(searches.notes))
     raise out_of_memory.no_plan_error(predict)
 
 
@@ -106,29 +105,27 @@ def search(predict: Predictor, ranks: int, batches: Sequence[BatchPlan]) -> list
 
     Only strategies that produce the same weights as synchronous training are searched.
     """
-    batch_configs = [
-        (batch_plan.global_batch_size, batch_plan.checkpointing) for batch_plan in batches
-    ] or _fallback_batch_sizes(predict.request, ranks)
-    return _search_at_batch_sizes(predict, ranks, batch_configs)
+    sizes = [batch_plan.global_batch_size for batch_plan in batches]
+    if not sizes:  # plain data parallelism runs out of memory, or the batch needed no search
+        sizes = [predict.request.batch or ranks]
+    return _search_at_batch_sizes(predict, ranks, sizes)
 
 
-def _search_at_batch_sizes(
-    predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]
-) -> list[PlanCandidate]:
-    """Return each strategy's best configuration over the given (batch size, activation checkpointing) pairs."""
-    candidates = [] if predict.request.layouts_only else list(_tune_strategies(predict, ranks, batch_configs))
-    if load_framework(predict.request.framework or "eager").is_eager:
-        for start in search_space.embedding_sharding_strategies(ranks, predict.request.workload):
-            candidates += _best_candidate_as_list(
-                _tune_strategy_options(predict, start, ranks, *item) for item in batch_configs
-            )
-    for batch in dict.fromkeys(batch for batch, _ in batch_configs):
-        meshes = MeshSearch(predict, ranks, batch).run()[:_MAX_LISTED_MESHES]
-        candidates += map(_as_named_preset, meshes)
+def _search_at_batch_sizes(predict: Predictor, ranks: int, batches: Sequence[int]) -> list[PlanCandidate]:
+    """Return each strategy's best configuration over the given global batch sizes."""
+    candidates = []
+    for start in _strategies_to_tune(predict, ranks):
+        best = _best_candidate(_tune_strategy_options(predict, start, ranks, batch) for batch in batches)
+        if best is not None:
+            candidates.append(best)
+    for batch in batches:
+        for mesh in MeshSearch(predict, ranks, batch).run()[:_MAX_LISTED_MESHES]:
+            candidates.append(_as_named_preset(mesh))
     distinct = dict[str, PlanCandidate]()
     for candidate in sorted(candidates, key=lambda candidate: candidate.ranking_score):
         is_plain = candidate.strategy.name in ("single", "ddp")  # both searches find these
-        distinct.setdefault(candidate.strategy.name if is_plain else candidate.label, candidate)
+        key = candidate.strategy.name if is_plain else candidate.label
+        distinct.setdefault(key, candidate)
     return list(distinct.values())
 
 
@@ -139,25 +136,26 @@ def _as_named_preset(candidate: PlanCandidate) -> PlanCandidate:
     return replace(candidate, analytical=replace(candidate.analytical, spec=spec))
 
 
-def _tune_strategies(
-    predict: Predictor, ranks: int, batch_configs: Sequence[tuple[int, str]]
-) -> Iterator[PlanCandidate]:
-    """Yield the best configuration of each strategy that matches synchronous SGD but is not based on a device mesh."""
-    for name, reason in search_space.unrankable_strategies().items():
-        predict.record_rejection(name, reason)
-    replica_fits = out_of_memory.weights_and_gradients_fit(predict.request)
-    for start in search_space.initial_search_strategies(ranks, predict.request.workload):
-        if replica_fits or start.requirements.sequential_model:
-            yield from _best_candidate_as_list(
-                _tune_strategy_options(predict, start, ranks, *config) for config in batch_configs
-            )
-        else:
-            predict.record_rejection(start, _REPLICA_TOO_LARGE_REASON)
+def _strategies_to_tune(predict: Predictor, ranks: int) -> Iterator[Strategy]:
+    """Yield the strategies that match synchronous SGD but are not based on a device mesh, and reject the others."""
+    request = predict.request
+    if not request.layouts_only:
+        for name, reason in search_space.unrankable_strategies().items():
+            predict.record_rejection(name, reason)
+        replica_fits = out_of_memory.weights_and_gradients_fit(request)
+        for start in search_space.initial_search_strategies(ranks, request.workload):
+            if replica_fits or start.requirements.sequential_model:
+                yield start
+            else:
+                predict.record_rejection(start, _REPLICA_TOO_LARGE_REASON)
+    if load_framework(request.framework or "eager").is_eager:
+        yield from search_space.embedding_sharding_strategies(ranks, request.workload)
 
 
-def _best_candidate_as_list(candidates: Iterable[PlanCandidate | None]) -> list[PlanCandidate]:
-    """Return a list with the best of the training configurations, which is empty if all are None."""
-    return sorted(filter(None, candidates), key=lambda candidate: candidate.ranking_score)[:1]
+def _best_candidate(candidates: Iterable[PlanCandidate | None]) -> PlanCandidate | None:
+    """Return the first of the best training configurations, or None if all are None."""
+    valid = [candidate for candidate in candidates if candidate is not None]
+    return min(valid, key=lambda candidate: candidate.ranking_score, default=None)
 
 
 def _retry_search_with_smaller_batch(
@@ -165,50 +163,31 @@ def _retry_search_with_smaller_batch(
 ) -> list[PlanCandidate]:
     """Repeat the search at a smaller batch size if the best strategy is nearly as fast there."""
     best = candidates[0]
+    min_efficiency = min(predict.request.min_efficiency, best.analytical.efficiency)
     for batch_plan in tried:
-        if batch_plan.global_batch_size >= best.batch:
+        batch = batch_plan.global_batch_size
+        if batch >= best.batch:
             break
-        smaller = _tune_strategy_options(
-            predict, best.strategy, best.ranks, batch_plan.global_batch_size, batch_plan.checkpointing
-        )
-        if smaller is None or smaller.analytical.efficiency < min(
-            predict.request.min_efficiency, best.analytical.efficiency
-        ):
+        smaller = _tune_strategy_options(predict, best.strategy, best.ranks, batch)
+        if smaller is None or smaller.analytical.efficiency < min_efficiency:
             continue
         if smaller.analytical.throughput >= NEAR_BEST_THROUGHPUT_FRACTION * best.analytical.throughput:
-            return _search_at_batch_sizes(
-                predict, best.ranks, [(batch_plan.global_batch_size, batch_plan.checkpointing)]
-            )
+            return _search_at_batch_sizes(predict, best.ranks, [batch])
     return candidates
 
 
-def _fallback_batch_sizes(request: PlanRequest, ranks: int) -> list[tuple[int, str]]:
-    """Return the (global batch size, checkpointing) pairs to try if plain data parallelism runs out of memory.
-
-    The batch size is the requested one, or else one sample per worker.
-    """
-    return [
-        (request.batch or ranks, checkpointing)
-        for checkpointing in (DEFAULT_CHECKPOINTING, *(["blocks"] if request.allow_recompute else []))
-    ]
-
-
-def _tune_strategy_options(
-    predict: Predictor, start: Strategy, ranks: int, batch: int, checkpointing: str
-) -> PlanCandidate | None:
+def _tune_strategy_options(predict: Predictor, start: Strategy, ranks: int, batch: int) -> PlanCandidate | None:
     """Search for a strategy's fastest option values, one option at a time. Return None if none fit in memory."""
-    best = _evaluate_candidate(predict, start, ranks, batch, checkpointing)
+    best = _evaluate_candidate(predict, start, ranks, batch)
     for option, values in search_space.options_to_tune(start, predict.request.workload):
         if option == "servers":
-            values = _server_counts_to_try(predict, ranks, batch, checkpointing)
-        tried = _valid_strategy_variants(predict, best.strategy if best else start, option, values)
-        trials = [
-            _evaluate_candidate(predict, candidate, ranks, batch, checkpointing)
-            for candidate in tried
-            if search_space.supports_world_size(candidate, ranks)
-        ]
-        fitting = [candidate for candidate in (best, *trials) if candidate is not None]
-        best = min(fitting, key=lambda candidate: candidate.ranking_score, default=None)
+            values = _server_counts_to_try(predict, ranks, batch)
+        current = best.strategy if best else start
+        trials = [best]
+        for variant in _valid_strategy_variants(predict, current, option, values):
+            if search_space.supports_world_size(variant, ranks):
+                trials.append(_evaluate_candidate(predict, variant, ranks, batch))
+        best = _best_candidate(trials)
     return best
 
 
@@ -222,34 +201,35 @@ def _valid_strategy_variants(
             predict.record_rejection(f"{strategy} with {option}={value}", str(error).splitlines()[0])
 
 
-def _server_counts_to_try(predict: Predictor, ranks: int, batch: int, checkpointing: str) -> list[str]:
+def _server_counts_to_try(predict: Predictor, ranks: int, batch: int) -> list[str]:
     """Return the parameter server counts to try: the fewest that hide communication (+/- 1), 1, and one per worker."""
-    bound = explanation.required_servers(predict, ranks, batch, checkpointing)
-    counts = {1, ranks, *((bound - 1, bound, bound + 1) if bound else ())}
+    bound = explanation.required_servers(predict, ranks, batch)
+    counts = {1, ranks}
+    if bound:
+        counts |= {bound - 1, bound, bound + 1}
     return [str(count) for count in sorted(counts) if 1 <= count <= 2 * ranks]
 
 
 def _evaluate_candidate(
-    predict: Predictor, strategy: Strategy, ranks: int, batch: int, checkpointing: str, factor: float = 1.0
+    predict: Predictor, strategy: Strategy, ranks: int, batch: int, factor: float = 1.0
 ) -> PlanCandidate | None:
     """Predict the cost of one training configuration, using more micro-batches if it would run out of memory.
 
     Returns None if it is invalid or still does not fit.
     """
-    prediction = predict(strategy, ranks, batch, checkpointing)
+    prediction = predict(strategy, ranks, batch)
     if prediction is None:
         return None
     if ranks > 1 and not prediction.max_bytes_sent:
         predict.record_rejection(strategy, "its workers exchange nothing here: all would do the same work")
         return None
     if not prediction.fits:
-        if smaller := search_space.with_more_microbatches(
-            strategy, ranks, batch, required_accumulation_factor(prediction)
-        ):
-            return _evaluate_candidate(predict, smaller, ranks, batch, checkpointing, factor)
+        smaller = search_space.with_more_microbatches(strategy, ranks, batch, required_accumulation_factor(prediction))
+        if smaller is not None:
+            return _evaluate_candidate(predict, smaller, ranks, batch, factor)
         predict.record_rejection(strategy, out_of_memory.describe_memory_shortage(prediction.peak_memory))
         return None
-    return PlanCandidate(analytical=prediction, checkpointing=checkpointing, relative_step_count=factor)
+    return PlanCandidate(analytical=prediction, relative_step_count=factor)
 
 
 def _choose_num_workers(predict: Predictor, best: PlanCandidate) -> int:
@@ -262,13 +242,11 @@ def _choose_num_workers(predict: Predictor, best: PlanCandidate) -> int:
     throughput = {best.ranks: best.analytical.throughput}
     for count in reversed(_smaller_world_sizes(request)):
         # The best strategy for many workers may be poor for few, such as a pipeline that leaves most of them idle.
-        trials = (
-            _evaluate_on_fewer_workers(predict, best, count, strategy)
-            for strategy in (best.strategy, strategy_for_batch_search(count))
-        )
-        throughput[count] = max(
-            (candidate.analytical.throughput for candidate in trials if candidate is not None), default=0.0
-        )
+        throughput[count] = 0.0
+        for strategy in (best.strategy, strategy_for_batch_search(count)):
+            candidate = _evaluate_on_fewer_workers(predict, best, count, strategy)
+            if candidate is not None:
+                throughput[count] = max(throughput[count], candidate.analytical.throughput)
         if not throughput[count]:  # fewer workers need even more memory each
             break
     fastest = max(throughput.values())
@@ -301,8 +279,11 @@ def _evaluate_on_fewer_workers(
     """Evaluate `strategy` on fewer workers, keeping the local batch size unless the global one is fixed."""
     request = predict.request
     batch = request.batch or best.batch * ranks // best.ranks
-    strategy = strategy if ranks > 1 else strategy_for_batch_search(1)
-    return _evaluate_candidate(predict, strategy, ranks, batch, best.checkpointing) if batch >= ranks else None
+    if batch < ranks:
+        return None
+    if ranks == 1:
+        strategy = strategy_for_batch_search(1)
+    return _evaluate_candidate(predict, strategy, ranks, batch)
 
 
 def _smaller_world_sizes(request: PlanRequest) -> list[int]:
@@ -319,33 +300,37 @@ def _convergence_changing_candidates(predict: Predictor, best: PlanCandidate) ->
 
     Each is tried with its default options, and with any options whose convergence was measured.
     """
-    if predict.request.layouts_only:
+    request = predict.request
+    if request.layouts_only:
         return []
-    factors = _relative_steps_to_converge(predict.request)
-    names = {text: text.partition(":")[0] for text in factors}
-    known = [text for text, name in names.items() if name in search_space.convergence_changing_strategies()]
-    for text in (text for text, name in names.items() if name not in STRATEGY_REGISTRY):
-        predict.record_rejection(text, "it is not one of geartrain's own, and a grid keeps no more of it than its name")
-    texts = dict.fromkeys([*known, *search_space.convergence_changing_strategies()]) if best.ranks > 1 else {}
-    if predict.request.statistics:
-        for text, steps in predict.request.statistics.steps_without_reaching_target.items():
-            predict.record_rejection(text, f"it did not reach the target within {steps} steps")
-            texts.pop(text, None)
-    for text in [text for text in texts if text not in known and best.ranks > _MAX_SIMULATED_WORKERS]:
-        if not parse(text).has_analytical_model:
-            predict.record_rejection(
-                text, f"its step would have to be simulated for {best.ranks} workers; `predict` does that"
-            )
-            del texts[text]
-    candidates = (
-        _evaluate_convergence_changing_strategy(predict, parse(text), best, factors.get(text, 1.0)) for text in texts
-    )
-    min_efficiency = predict.request.min_efficiency
-    return [
-        candidate
-        for candidate in candidates
-        if candidate is not None and (not min_efficiency or candidate.analytical.efficiency >= min_efficiency)
-    ]
+    factors = _relative_steps_to_converge(request)
+    inexact_names = search_space.convergence_changing_strategies()
+    measured = []
+    for text in factors:
+        name = text.partition(":")[0]
+        if name in inexact_names:
+            measured.append(text)
+        elif name not in STRATEGY_REGISTRY:
+            predict.record_rejection(text, "it is not built in, and a comparison saves only its name")
+    unconverged = request.statistics.steps_without_reaching_target if request.statistics else {}
+    for text, steps in unconverged.items():
+        predict.record_rejection(text, f"it did not reach the target within {steps} steps")
+    if best.ranks == 1:
+        return []
+
+    candidates = []
+    for text in dict.fromkeys([*measured, *inexact_names]):
+        if text in unconverged:
+            continue
+        strategy = parse(text)
+        if text not in measured and best.ranks > _MAX_SIMULATED_WORKERS and not strategy.has_analytical_model:
+            reason = f"its step would have to be simulated for {best.ranks} workers; `predict` does that"
+            predict.record_rejection(text, reason)
+            continue
+        candidate = _evaluate_convergence_changing_strategy(predict, strategy, best, factors.get(text, 1.0))
+        if candidate is not None and candidate.analytical.efficiency >= request.min_efficiency:
+            candidates.append(candidate)
+    return candidates
 
 
 def _evaluate_convergence_changing_strategy(
@@ -360,19 +345,27 @@ def _evaluate_convergence_changing_strategy(
             strategy, f"{_REPLICA_TOO_LARGE_REASON}; try `predict` with parallel:replicate={strategy.name}"
         )
         return None
-    size = best.ranks, best.batch, best.checkpointing
-    if not strategy.has_analytical_model and not _evaluate_candidate(
-        predict, strategy_for_batch_search(best.ranks), *size
-    ):
-        predict.record_rejection(
-            strategy, "it keeps the whole model on each worker, where synchronous training does not fit"
-        )
-        return None
-    candidate = _evaluate_candidate(predict, strategy, *size, factor)
-    if candidate or not strategy.has_analytical_model or (plain := predict(strategy, *size)) is None or plain.fits:
+    ranks = best.ranks
+    batch = best.batch
+    if not strategy.has_analytical_model:
+        # A simulation is slow, so first ask the formula of DDP whether the model fits at all.
+        if _evaluate_candidate(predict, strategy_for_batch_search(ranks), ranks, batch) is None:
+            reason = "it keeps the whole model on each worker, where synchronous training does not fit"
+            predict.record_rejection(strategy, reason)
+            return None
+        return _evaluate_candidate(predict, strategy, ranks, batch, factor)
+
+    candidate = _evaluate_candidate(predict, strategy, ranks, batch, factor)
+    if candidate is not None:
         return candidate
-    sharded = list_hybrid_sharding_variants(strategy, best.ranks, predict.request.cluster.nodes[0].devices_per_node)
-    return next(filter(None, (_evaluate_candidate(predict, variant, *size) for variant in sharded)), None)
+    unsharded = predict(strategy, ranks, batch)
+    if unsharded is None or unsharded.fits:  # memory was not the problem
+        return None
+    for variant in list_hybrid_sharding_variants(strategy, ranks, predict.request.cluster.nodes[0].devices_per_node):
+        candidate = _evaluate_candidate(predict, variant, ranks, batch)
+        if candidate is not None:
+            return candidate
+    return None
 
 
 def _split_by_faster_than_best(
@@ -382,18 +375,16 @@ def _split_by_faster_than_best(
 
     Each list has one entry per strategy. The second includes only configurations with the most workers.
     """
-    faster = [
-        candidate
-        for candidate in _best_per_strategy(unknown)
-        if candidate.effective_time_per_sample * _MIN_SPEEDUP_FOR_MORE_WORKERS < best.effective_time_per_sample
-    ]
+    faster = []
+    for candidate in _best_per_strategy(unknown):
+        if candidate.effective_time_per_sample * _MIN_SPEEDUP_FOR_MORE_WORKERS < best.effective_time_per_sample:
+            faster.append(candidate)
     faster_names = {str(candidate.strategy) for candidate in faster}
     max_ranks = max((candidate.ranks for candidate in unknown), default=0)
-    slower = [
-        candidate
-        for candidate in unknown
-        if candidate.ranks == max_ranks and str(candidate.strategy) not in faster_names
-    ]
+    slower = []
+    for candidate in unknown:
+        if candidate.ranks == max_ranks and str(candidate.strategy) not in faster_names:
+            slower.append(candidate)
     return faster, _best_per_strategy(slower)
 
 

@@ -69,9 +69,9 @@ def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
 def _describe_layout(best: PlanCandidate) -> str:
     if best.found_by:
         return "; ".join([best.label, *describe_auto_parallel_layout(best)])
-    parts = [best.label, *(best.layout.describe_options() if best.layout else ())]
-    if best.checkpointing:
-        parts.append(f"activation_checkpoint={best.checkpointing}")
+    parts = [best.label]
+    if best.layout:
+        parts.extend(best.layout.describe_options())
     if best.num_service_ranks:
         parts.append(f"plus {best.num_service_ranks} server(s)")
     return ", ".join(parts)

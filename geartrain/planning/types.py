@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from dataclasses import dataclass, field
 
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.workload.spec import Workload
-from geartrain.perf.workload.transforms import with_activation_checkpointing
 from geartrain.planning.convergence_stats import ConvergenceStats
 from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.run_spec import RunSpec
@@ -17,9 +15,6 @@ from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace
 from geartrain.training.core.shardability import optimizer_needs_unsharded_tensors
 from geartrain.training.core.strategy import Strategy
-
-DEFAULT_CHECKPOINTING = ""
-"""Activation checkpointing choice that leaves the workload unchanged."""
 
 TIGHT_FIT_PENALTY = 1.15
 """A configuration that barely fits in memory may fail in practice, so it must be this much faster to be chosen."""
@@ -38,8 +33,6 @@ class PlanRequest:
         min_efficiency: Minimum scaling efficiency. Fewer workers are used if necessary.
         num_simulated: Number of top candidates to check by simulation.
         statistics: Measured steps to a target for strategies that change convergence. Without it they are not ranked.
-        allow_recompute: Whether the planner may add activation checkpointing to the workload, for strategies that have
-            no such option of their own.
         framework: Training framework whose kernels are assumed; None means geartrain's eager PyTorch.
         layout_space: The parallel layouts to choose from.
         layouts_only: Leave out strategies other than layouts and `table_wise`, such as parameter servers and DiLoCo.
@@ -56,7 +49,6 @@ class PlanRequest:
     min_efficiency: float = 0.0
     num_simulated: int = 3
     statistics: ConvergenceStats | None = None
-    allow_recompute: bool = False
     framework: str | None = None
     layout_space: LayoutSearchSpace = field(default_factory=LayoutSearchSpace)
     layouts_only: bool = False
@@ -69,19 +61,10 @@ class PlanRequest:
         is_eager = load_framework(self.framework or "eager").is_eager
         return not (is_eager and optimizer_needs_unsharded_tensors(self.workload.recipe.optimizer))
 
-    def workload_with_activation_checkpointing(self, checkpointing: str) -> Workload:
-        """Return the workload with the given activation checkpointing option.
-
-        Raises `ConfigurationError` if the workload has no blocks to checkpoint.
-        """
-        return _with_checkpointing(self.workload, checkpointing) if checkpointing else self.workload
-
-    def run_spec(
-        self, strategy: Strategy, ranks: int, batch: int, checkpointing: str = DEFAULT_CHECKPOINTING
-    ) -> RunSpec:
+    def run_spec(self, strategy: Strategy, ranks: int, batch: int) -> RunSpec:
         """Build the `RunSpec` of one candidate configuration."""
         return RunSpec(
-            workload=self.workload_with_activation_checkpointing(checkpointing),
+            workload=self.workload,
             cluster=self.cluster,
             strategy=strategy,
             ranks=ranks,
@@ -91,26 +74,12 @@ class PlanRequest:
         )
 
 
-@lru_cache(maxsize=64)
-def _with_checkpointing(workload: Workload, checkpointing: str) -> Workload:
-    """Return the model with activation checkpointing, cached so that predictions memoized for it are reused."""
-    name = append_workload_option(workload.name, f"activation_checkpoint={checkpointing}")
-    return replace(with_activation_checkpointing(workload, checkpointing), name=name)
-
-
-def append_workload_option(workload: str, option: str) -> str:
-    """Append a `key=value` option to a workload spec string."""
-    has_options = "=" in workload.rpartition(":")[2]
-    return f"{workload}{',' if has_options else ':'}{option}"
-
-
 @dataclass(frozen=True, kw_only=True)
 class PlanCandidate:
     """A complete training configuration and its predicted cost.
 
     Attributes:
         analytical: Prediction of the analytical model.
-        checkpointing: Activation checkpointing option, as in `PlanRequest.workload_with_activation_checkpointing`.
         layout: Parallel degrees and memory options, if the mesh search found this configuration.
         found_by: Name of the layout search that found it, such as "galvatron", if any.
         best_uniform: The best uniform layout, with which that search is compared.
@@ -120,7 +89,6 @@ class PlanCandidate:
     """
 
     analytical: Prediction
-    checkpointing: str = DEFAULT_CHECKPOINTING
     layout: CandidateLayout | None = None
     found_by: str | None = None
     best_uniform: PlanCandidate | None = None
@@ -167,15 +135,22 @@ class PlanCandidate:
 
     @property
     def ranking_score(self) -> float:
-        """The seconds per sample by which configurations are ranked: `score`, with a penalty if memory is tight."""
+        """The seconds per sample by which configurations are ranked, with a penalty if memory is tight."""
         return self.effective_time_per_sample * (TIGHT_FIT_PENALTY if self.analytical.verdict == "tight" else 1)
+
+    @property
+    def activation_checkpoint(self) -> str | None:
+        """The strategy's activation checkpointing mode, or None if it keeps all activations."""
+        mode: str = getattr(self.strategy, "activation_checkpoint", "none")
+        return None if mode == "none" else mode
 
     @property
     def label(self) -> str:
         """A short name for tables: the parallel degrees of a layout, otherwise the strategy with its options."""
-        if self.found_by and isinstance(found := self.strategy, Parallel):
+        strategy = self.strategy
+        if self.found_by and isinstance(strategy, Parallel):
             mesh = CandidateLayout(
-                ranks=self.ranks, batch=self.batch, tp=found.tp, cp=found.cp, pp=found.pp, ep=found.ep
+                ranks=self.ranks, batch=self.batch, tp=strategy.tp, cp=strategy.cp, pp=strategy.pp, ep=strategy.ep
             )
             return f"{mesh.describe_mesh()} by {self.found_by}"
         return self.layout.describe_mesh() if self.layout else str(self.strategy)

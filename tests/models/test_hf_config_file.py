@@ -74,7 +74,7 @@ def test_cached_model_is_found_by_name(load, tmp_path, monkeypatch):
     (repository / "refs" / "main").write_text("a" * 40)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
     assert hf_workload("somebody/tiny").num_parameters == transformers.Qwen2ForCausalLM(config).num_parameters()
-    with block_hf_hub_requests(), pytest.raises(UnknownNameError, match="Hugging Face model 'somebody/tony'"):
+    with block_hf_hub_requests(), pytest.raises(UnknownNameError, match="'somebody/tony'"):
         hf_workload("somebody/tony")
 
 

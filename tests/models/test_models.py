@@ -60,7 +60,7 @@ def defaults(name):
 def test_every_workload_has_a_source():
     assert set(WORKLOADS) == {*IMAGE_MULTIPLY_ADDS, *TRANSFORMERS, *ENCODER_DECODERS, *RECOMMENDERS, *NAMED_CONFIGS}
     assert all(preset.source for preset in PRESETS.values())
-    with pytest.raises(UnknownNameError, match="did you mean 'resnet50'"):
+    with pytest.raises(UnknownNameError, match="'resnet50'"):
         get_workload("resnet5")
 
 

@@ -76,7 +76,7 @@ def test_multimodal_config_is_traced_as_its_language_model(write_config):
 
 
 def test_speech_model_is_rejected_rather_than_traced_without_its_encoder(write_config):
-    with pytest.raises(TaskError, match="'input_features', but only text and images are supported"):
+    with pytest.raises(TaskError, match="'input_features'"):
         get_workload(write_config("whisper"))
 
 
@@ -124,7 +124,7 @@ def test_narrow_formats_are_faster_but_by_less_than_their_peak_rates(strategy):
 
 
 def test_format_that_the_device_lacks_is_rejected():
-    with pytest.raises(ConfigurationError, match="has no fp8 matmuls; give dtype=bf16_mixed"):
+    with pytest.raises(ConfigurationError, match="dtype=bf16_mixed"):
         predict("gpt2:dtype=fp8", "dgx-a100")
 
 

@@ -10,18 +10,18 @@ MIB, GIB = 2**20, 2**30
 def block_workload(count=4, *, numel=2**20, flop=1e9, activation=64 * MIB):
     """Build two-layer blocks and a head. Each block saves `activation` bytes per sample, a quarter as input."""
     layers = []
-    for place in range(count):
-        weight = ParameterSpec(f"block{place}.linear.weight", (numel,), place)
+    for index in range(count):
+        weight = ParameterSpec(f"block{index}.linear.weight", (numel,), index)
         layers += [
             Layer(
-                name=f"block{place}.linear",
+                name=f"block{index}.linear",
                 parameters=(weight,),
                 forward_flop=flop,
                 backward_flop=2 * flop,
                 activation=activation / 4,
             ),
             Layer(
-                name=f"block{place}.act", forward_flop=flop / 10, backward_flop=flop / 10, activation=activation * 3 / 4
+                name=f"block{index}.act", forward_flop=flop / 10, backward_flop=flop / 10, activation=activation * 3 / 4
             ),
         ]
     head = ParameterSpec("head.weight", (1024,), count)

@@ -1,14 +1,22 @@
 """Tests for the FLOPs, workspaces and selection of convolution algorithms."""
 
 import dataclasses
+import itertools
 
 import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.workload.spec import Kernel, Layer, Workload
-from geartrain.planning.conv_algorithms import ConvShape, applicable_algorithms, iter_convolutions
-from geartrain.planning.knapsack import solve_knapsack
+from geartrain.planning.conv_algorithms import (
+    ConvAlgorithm,
+    ConvShape,
+    applicable_algorithms,
+    iter_convolutions,
+    select_algorithms,
+)
 
 DEVICE = Device(name="made up", memory=2**34, memory_bandwidth=1e30, flops={"fp32": 1e12}, source="made for tests")
 MIDDLE = ConvShape(16, 64, 56, 56, 64, 3, 3, 56, 56)
@@ -61,11 +69,33 @@ def test_larger_batches_use_fewer_workspaces():
     for samples in (1, 16, 64, 256):
         layers = [applicable_algorithms(one, DEVICE, DEFAULT_COMPUTE) for one in vgg16(samples)]
         held = 4 * sum(samples * c * side * side for c, _, side in VGG16)
-        chosen = solve_knapsack(layers, max(0, 2**33 - held))
+        chosen = select_algorithms(layers, max(0, 2**33 - held))
         names.append([choice.name for choice in chosen.choices])
     workspaces = [sum(name != "gemm" for name in layer) for layer in names]
     assert workspaces == sorted(workspaces, reverse=True)
     assert workspaces[0] == 13 and workspaces[-1] < 7
+
+
+@settings(max_examples=60, deadline=None)
+@given(
+    st.lists(st.lists(st.tuples(st.integers(1, 20), st.integers(1, 10**9)), max_size=2), min_size=1, max_size=5),
+    st.integers(0, 3 * 10**9),
+)
+def test_selection_fits_and_is_optimal_up_to_rounding(faster_algorithms, budget):
+    layers = []
+    for options in faster_algorithms:
+        layers.append([ConvAlgorithm("gemm", 20, 0), *(ConvAlgorithm("fft", *option) for option in options)])
+    selection = select_algorithms(layers, budget)
+    assert selection.memory <= budget
+    for choices in itertools.product(*layers):
+        if sum(choice.memory for choice in choices) <= 0.999 * budget:
+            assert selection.seconds <= sum(choice.seconds for choice in choices)
+
+
+def test_workspace_that_fits_only_after_rounding_is_not_selected():
+    layers = [[ConvAlgorithm("gemm", 2.0, 0), ConvAlgorithm("fft", 1.0, 2**30 + 1)]]
+    assert select_algorithms(layers, 2**30).memory == 0
+    assert select_algorithms(layers, 2**30 + 1).seconds == 1.0
 
 
 def test_convolutions_are_extracted_from_workload_kernels():

@@ -30,9 +30,9 @@ STRATEGIES = [
 
 
 def make_plan(text, **changes):
-    asked = builders.plan_request(**changes)
-    closed = predict(asked.run_spec(parse(text), 4, 8))
-    return Plan(request=asked, best=PlanCandidate(analytical=closed), explanations=("slow: slower",))
+    request = builders.plan_request(**changes)
+    prediction = predict(request.run_spec(parse(text), 4, 8))
+    return Plan(request=request, best=PlanCandidate(analytical=prediction), explanations=("slow: slower",))
 
 
 @pytest.mark.parametrize("text", STRATEGIES)
@@ -63,17 +63,17 @@ def run_exported_script(plan, names, folder):
 
 def test_workload_script_prints_prediction(tmp_path, capsys):
     plan = make_plan("dear:bucket_size=50MiB", compute_model=Roofline(0.5))
-    question = run_exported_script(plan, NAMES, tmp_path)["run"].to_spec()
-    assert (question.strategy, question.ranks, question.batch) == (plan.best.strategy, 4, 8)
-    assert (question.workload.name, question.cluster.name) == ("resnet18", "ethernet-10g")
-    assert question.compute_model == Roofline(0.5)
+    spec = run_exported_script(plan, NAMES, tmp_path)["run"].to_spec()
+    assert (spec.strategy, spec.ranks, spec.batch) == (plan.best.strategy, 4, 8)
+    assert (spec.workload.name, spec.cluster.name) == ("resnet18", "ethernet-10g")
+    assert spec.compute_model == Roofline(0.5)
     runpy.run_path(str(tmp_path / "plan.py"), run_name="__main__")
     assert "roofline:efficiency=0.5" in capsys.readouterr().out
 
 
 def test_pipeline_export_includes_resolved_options(tmp_path):
-    asked = builders.plan_request(workload=task_workload(Digits()))
-    plan = Plan(request=asked, best=PlanCandidate(analytical=predict(asked.run_spec(parse("spp:pp=2"), 2, 8))))
+    request = builders.plan_request(workload=task_workload(Digits()))
+    plan = Plan(request=request, best=PlanCandidate(analytical=predict(request.run_spec(parse("spp:pp=2"), 2, 8))))
     run = run_exported_script(plan, DIGITS, tmp_path)["run"]
     assert run.strategy.plan is not None and run.strategy.order is not None
     simulated = dataclasses.replace(run, engine="simulated", cluster="ethernet-10g", compute="roofline")
@@ -90,11 +90,9 @@ def test_exports_include_non_default_values():
     assert "batch=8,\n    batch_split='speed',\n" in as_python(plan, by_speed)
 
 
-def test_checkpointing_is_exported_as_workload_option():
-    assert NAMES.model_with_checkpointing("blocks") == "resnet18:activation_checkpoint=blocks"
-    other = ModelAndClusterNames(kind="workload", model_name="gpt2-xl:dtype=bf16", cluster="dgx-a100")
-    assert other.model_with_checkpointing("0-3+7") == "gpt2-xl:dtype=bf16,activation_checkpoint=0-3+7"
-    assert (
-        ModelAndClusterNames(kind="workload", model_name="a/b.py:make", cluster="").model_with_checkpointing("all")
-        == "a/b.py:make:activation_checkpoint=all"
-    )
+def test_checkpointing_is_exported_as_a_strategy_option():
+    plan = make_plan("fsdp:activation_checkpoint=full", workload=task_workload(Digits()))
+    exported = as_json(plan, NAMES)
+    assert (exported["workload"], exported["activation_checkpoint"]) == ("resnet18", "full")
+    assert parse(exported["strategy"]).activation_checkpoint == "full"
+    assert as_json(make_plan("ddp"), NAMES)["activation_checkpoint"] is None

@@ -6,6 +6,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.common.options import Option
 from tests.planning import builders
 
 
@@ -24,12 +25,13 @@ def test_plan_report_explains_choice(found, tmp_path):
     text = found.details()
     assert text.startswith("alexnet on ethernet-10g with ") and "How it was chosen" in text and "lemma" not in text
     assert len(found.records()) == 1 + len(found.plan.runners_up)
-    told = json.loads((found.save(tmp_path) / "plan.json").read_text())
-    assert told["strategy"] == str(found.run.strategy)
+    saved = json.loads((found.save(tmp_path) / "plan.json").read_text())
+    assert saved["strategy"] == str(found.run.strategy)
 
 
 def test_invalid_or_infeasible_request_raises():
-    with pytest.raises(ConfigurationError, match="efficiency=2 is out of range"):
+    with pytest.raises(ConfigurationError) as caught:
         gt.plan(workload="alexnet", min_efficiency=2)
+    assert caught.value.options == (Option("min_efficiency", 2),)
     with pytest.raises(InsufficientMemoryError):
         gt.plan(workload="alexnet", cluster=builders.cluster(memory="64 MiB"), workers=2, batch=200)

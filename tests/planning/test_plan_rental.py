@@ -11,6 +11,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.common.options import Option
 from geartrain.perf.cluster import typical_cluster
 from geartrain.planning.gpu_prices import load_list_prices
 from geartrain.planning.rental_cost import choose_cheapest_job
@@ -116,15 +117,17 @@ def test_max_time_adds_gpus():
     relaxed = gt.plan(**options).job
     hurried = gt.plan(**options, max_time=relaxed.seconds / 3).job
     assert hurried.plan.best.ranks > relaxed.plan.best.ranks and hurried.seconds <= relaxed.seconds / 3
-    with pytest.raises(ConfigurationError, match="no plan finishes within max_time"):
+    with pytest.raises(ConfigurationError) as caught:
         gt.plan(**options, workers=1, max_time="1 min")
+    assert caught.value.options == (Option("max_time"), Option("workers"))
 
 
 def test_suggested_device_count_fits():
     options = {"workload": "llama3-8b", "gpu": "a100-40gb", "framework": "transformers"}
-    with pytest.raises(InsufficientMemoryError, match="GiB too much") as caught:
+    with pytest.raises(InsufficientMemoryError) as caught:
         gt.plan(**options, workers=1)
-    enough = int(re.search(r"(\d+) devices would be enough", str(caught.value))[1])
+    assert caught.value.missing_bytes > 2**30
+    enough = int(re.search(r"workers=(\d+)", str(caught.value))[1])
     best = gt.plan(**options, workers=enough).plan.best
     assert best.analytical.fits and not best.layout.cpu_offload and enough <= 16
 
@@ -165,11 +168,11 @@ def test_emitted_train_command_trains(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"emit": "accelerate", "workload": f"{LLAMA},optimizer=sgd"}, "trains with AdamW"),
-        ({"emit": "torchtitan"}, "torchtitan does not define"),
-        ({"emit": "megatron", "workload": f"{LLAMA},tuning=lora"}, "cannot write tuning=lora"),
-        ({"emit": "accelerate", "framework": "transformers:compile=true"}, "writes files for transformers"),
-        ({"emit": "deepspeed", "batch": 3}, "no supported layout splits a batch of 3"),
+        ({"emit": "accelerate", "workload": f"{LLAMA},optimizer=sgd"}, "optimizer=sgd"),
+        ({"emit": "torchtitan"}, "qwen3-8b"),
+        ({"emit": "megatron", "workload": f"{LLAMA},tuning=lora"}, "tuning=lora"),
+        ({"emit": "accelerate", "framework": "transformers:compile=true"}, "compile=true"),
+        ({"emit": "deepspeed", "batch": 3}, "batch of 3"),
     ],
 )
 def test_what_the_target_cannot_express_is_rejected(options, message):

@@ -38,32 +38,36 @@ def all_option_combinations(name, ranks):
 
 @pytest.mark.parametrize("rate", ["1 Gbit/s", "25 Gbit/s"])
 def test_search_is_close_to_exhaustive_optimum(rate):
-    asked = builders.plan_request(workload=builders.block_workload(flop=1e10), cluster=builders.cluster(rate), batch=8)
-    found = plan(asked)
+    request = builders.plan_request(
+        workload=builders.block_workload(flop=1e10), cluster=builders.cluster(rate), batch=8
+    )
+    found = plan(request)
     times = {}
     for name in ("ddp", "dear", "mg_wfbp", "peer_to_peer", "parameter_server"):
         for strategy in all_option_combinations(name, 4):
             try:
-                times[str(strategy)] = predict(asked.run_spec(strategy, 4, 8)).step_time
+                times[str(strategy)] = predict(request.run_spec(strategy, 4, 8)).step_time
             except ConfigurationError:
                 continue
     assert len(times) > 80
     assert found.best.step_time <= 1.01 * min(times.values())
     assert found.best.ranks == 4
-    assert found.best.analytical == predict(asked.run_spec(found.best.strategy, 4, 8))
+    assert found.best.analytical == predict(request.run_spec(found.best.strategy, 4, 8))
 
 
 def test_plan_ranks_one_candidate_per_strategy():
     found = plan(builders.plan_request(batch=8))
-    few = [found.best, *found.runners_up]
-    names = [one.strategy.name for one in few]
+    candidates = [found.best, *found.runners_up]
+    names = [candidate.strategy.name for candidate in candidates]
     exact = ["bytescheduler", "ddp", "dear", "fsdp", "mg_wfbp", "parameter_server", "pbox", "peer_to_peer"]
     assert sorted(names) == exact
-    assert [one.effective_time_per_sample for one in few] == sorted(one.effective_time_per_sample for one in few)
+    assert [candidate.effective_time_per_sample for candidate in candidates] == sorted(
+        candidate.effective_time_per_sample for candidate in candidates
+    )
     assert len(found.explanations) == len(found.runners_up)
     rejected = dict(found.rejected)
     assert "switch that sums" in rejected["switchml"]
-    assert {one.strategy.name for one in found.faster_inexact_candidates} <= set(
+    assert {candidate.strategy.name for candidate in found.faster_inexact_candidates} <= set(
         search_space.convergence_changing_strategies()
     )
 
@@ -96,51 +100,52 @@ def test_very_slow_network_selects_single_worker():
 
 def test_workers_that_add_nothing_are_left_out():
     """Two more devices behind a slow link do not help, and the best strategy differs for two and four."""
-    told = builders.cluster("1 Mbit/s", memory="4 GiB")
-    inner = told.topology.model_copy(update={"intra_node": builders.cluster("100 Gbit/s").topology.link})
-    pairs = told.nodes[0].model_copy(update={"devices_per_node": 2})
-    found = plan(builders.plan_request(cluster=told.model_copy(update={"nodes": (pairs,), "topology": inner}), batch=4))
+    base = builders.cluster("1 Mbit/s", memory="4 GiB")
+    inner = base.topology.model_copy(update={"intra_node": builders.cluster("100 Gbit/s").topology.link})
+    pairs = base.nodes[0].model_copy(update={"devices_per_node": 2})
+    found = plan(builders.plan_request(cluster=base.model_copy(update={"nodes": (pairs,), "topology": inner}), batch=4))
     assert found.best.ranks == 2
-    assert {one.ranks for one in found.slower_inexact_candidates} == {4}
+    assert {candidate.ranks for candidate in found.slower_inexact_candidates} == {4}
     assert all(
-        one.effective_time_per_sample < found.best.effective_time_per_sample for one in found.faster_inexact_candidates
+        candidate.effective_time_per_sample < found.best.effective_time_per_sample
+        for candidate in found.faster_inexact_candidates
     )
-    assert not {str(one.strategy) for one in found.faster_inexact_candidates} & {
-        str(one.strategy) for one in found.slower_inexact_candidates
+    assert not {str(candidate.strategy) for candidate in found.faster_inexact_candidates} & {
+        str(candidate.strategy) for candidate in found.slower_inexact_candidates
     }
 
 
 def test_failed_simulation_does_not_use_up_a_slot(monkeypatch):
-    asked = builders.plan_request(batch=8, num_simulated=1)
-    predictor = Predictor(asked)
+    request = builders.plan_request(batch=8, num_simulated=1)
+    predictor = Predictor(request)
     first, second = (PlanCandidate(analytical=predictor(parse(text), 4, 8)) for text in ("mg_wfbp", "ddp"))
     real = reranking.simulate
 
-    def simulate(question, steps):
-        if question.strategy.name == "mg_wfbp":
+    def simulate(spec, steps):
+        if spec.strategy.name == "mg_wfbp":
             raise ConfigurationError("no shapes")
-        return real(question, steps=steps)
+        return real(spec, steps=steps)
 
     monkeypatch.setattr(reranking, "simulate", simulate)
     found = reranking.rerank_by_simulation([first, second], predictor, lambda what: None)
-    assert [one.strategy.name for one in found if one.simulated] == ["ddp"]
+    assert [candidate.strategy.name for candidate in found if candidate.simulated] == ["ddp"]
     assert predictor.rejected["simulation of mg_wfbp"] == "no shapes"
 
 
 def test_min_efficiency_limits_worker_count():
     workload, cluster = builders.block_workload(flop=3e8), builders.cluster("10 Gbit/s", memory="64 GiB")
-    asked = builders.plan_request(cluster=cluster, batch=64, ranks=16, workload=workload)
-    most = plan(asked).best
+    request = builders.plan_request(cluster=cluster, batch=64, ranks=16, workload=workload)
+    most = plan(request).best
     wanted = (most.analytical.efficiency + 1) / 2
-    found = plan(dataclasses.replace(asked, min_efficiency=wanted)).best
+    found = plan(dataclasses.replace(request, min_efficiency=wanted)).best
     assert most.analytical.efficiency < wanted <= found.analytical.efficiency
     assert 1 <= found.ranks < 16
-    more = predict(asked.run_spec(found.strategy, 2 * found.ranks, 64)) if found.ranks > 1 else None
+    more = predict(request.run_spec(found.strategy, 2 * found.ranks, 64)) if found.ranks > 1 else None
     assert more is None or more.efficiency < wanted
 
 
-def _notes(asked, candidate):
-    return list(explanation.plan_notes(Predictor(asked), candidate, candidate, ()))
+def _notes(request, candidate):
+    return list(explanation.plan_notes(Predictor(request), candidate, candidate, ()))
 
 
 def test_unreachable_efficiency_due_to_memory_raises():
@@ -150,10 +155,10 @@ def test_unreachable_efficiency_due_to_memory_raises():
 
 
 def test_server_search_starts_from_the_count_that_hides_traffic():
-    asked = builders.plan_request(batch=8)
-    alone = predict(asked.run_spec(parse("ddp"), 4, 8)).compute
+    request = builders.plan_request(batch=8)
+    alone = predict(request.run_spec(parse("ddp"), 4, 8)).compute
     size = 4 * (4 * 2**20 + 1024)
-    assert explanation.required_servers(Predictor(asked), 4, 8) == scaling_bounds.min_parameter_servers(
+    assert explanation.required_servers(Predictor(request), 4, 8) == scaling_bounds.min_parameter_servers(
         size, 4, 1.25e9, alone
     )
     slow = builders.plan_request(batch=8, cluster=builders.cluster("1 Gbit/s"))
@@ -162,9 +167,9 @@ def test_server_search_starts_from_the_count_that_hides_traffic():
 
 
 def test_out_of_memory_error_gives_the_shortfall():
-    asked = builders.plan_request(cluster=builders.cluster(memory="64 MiB"), allow_recompute=True, batch=4)
+    request = builders.plan_request(cluster=builders.cluster(memory="64 MiB"), batch=4)
     with pytest.raises(InsufficientMemoryError) as caught:
-        plan(asked)
+        plan(request)
     error = caught.value
     assert 256 * builders.MIB < error.required_bytes < 320 * builders.MIB  # one sample's activations, and model state
     assert (error.available_bytes, error.missing_bytes) == (64 * builders.MIB, error.required_bytes - 64 * builders.MIB)
@@ -180,7 +185,7 @@ def test_out_of_memory_error_gives_the_shortfall():
 
 def test_model_too_large_for_one_device_selects_fsdp():
     """The 768 MiB of model state exceed one device, but a quarter of it fits on each of four."""
-    parts = tuple(Block(modules=(f"block{place}",), shape=(1,), has_single_output=False) for place in range(4))
+    parts = tuple(Block(modules=(f"block{index}",), shape=(1,), has_single_output=False) for index in range(4))
     large = dataclasses.replace(builders.block_workload(numel=2**24, activation=builders.MIB), blocks=parts)
     found = plan(builders.plan_request(workload=large, cluster=builders.cluster(memory="704 MiB"), batch=8))
     assert found.best.strategy.name == "fsdp"
@@ -201,38 +206,38 @@ def test_invalid_batch_is_not_reported_as_out_of_memory():
 
 
 def test_the_best_are_simulated_and_reordered():
-    asked = builders.plan_request(batch=8, num_simulated=2)
-    found = plan(asked)
-    few = [found.best, *found.runners_up]
-    assert [one.simulated is not None for one in few[:3]] == [True, True, False]
-    assert found.best.step_time <= few[1].step_time
-    for one in few[:2]:
-        assert one.step_time == pytest.approx(one.simulated.step_time, rel=1e-12)
-        assert one.simulated.estimator == "simulated"
+    request = builders.plan_request(batch=8, num_simulated=2)
+    found = plan(request)
+    candidates = [found.best, *found.runners_up]
+    assert [candidate.simulated is not None for candidate in candidates[:3]] == [True, True, False]
+    assert found.best.step_time <= candidates[1].step_time
+    for candidate in candidates[:2]:
+        assert candidate.step_time == pytest.approx(candidate.simulated.step_time, rel=1e-12)
+        assert candidate.simulated.estimator == "simulated"
 
 
 def test_large_job_is_corrected_by_smaller_simulation(monkeypatch):
     monkeypatch.setattr(reranking, "MAX_SIMULATED_RANKS", 2)
-    asked = builders.plan_request(batch=8, num_simulated=1)
-    predictor = Predictor(asked)
+    request = builders.plan_request(batch=8, num_simulated=1)
+    predictor = Predictor(request)
     first = PlanCandidate(analytical=predictor(parse("ddp"), 4, 8))
     (found,) = reranking.rerank_by_simulation([first], predictor, lambda what: None)
     assert (found.simulated.spec.ranks, found.simulated.spec.batch) == (2, 4)
-    form = predict(asked.run_spec(parse("ddp"), 2, 4))
-    assert found.step_time == pytest.approx(first.step_time * found.simulated.step_time / form.step_time)
-    assert any(note.startswith("simulated with 2 of 4 workers: a full step has ") for note in _notes(asked, found))
+    analytical = predict(request.run_spec(parse("ddp"), 2, 4))
+    assert found.step_time == pytest.approx(first.step_time * found.simulated.step_time / analytical.step_time)
+    assert any(note.startswith("simulated with 2 of 4 workers: a full step has ") for note in _notes(request, found))
 
 
 def test_explanation_lists_components_of_the_gap():
-    asked = builders.plan_request(batch=8)
-    base = predict(asked.run_spec(parse("ddp"), 4, 8))
+    request = builders.plan_request(batch=8)
+    base = predict(request.run_spec(parse("ddp"), 4, 8))
     best = PlanCandidate(
         analytical=dataclasses.replace(base, step_time=0.010, compute=0.008, exposed_communication=0.002)
     )
     slow = dataclasses.replace(base, step_time=0.016, compute=0.007, exposed_communication=0.005, wait=0.004)
-    told = ranking_explanation.explain_slowdown(best, PlanCandidate(analytical=slow))
-    assert told.startswith("ddp: 60.0% slower, 6 ms more a step: ")
-    assert "4 ms more waiting, 3 ms more exposed communication, although 1 ms less computing" in told
+    text = ranking_explanation.explain_slowdown(best, PlanCandidate(analytical=slow))
+    assert text.startswith("ddp: 60.0% slower, 6 ms more a step: ")
+    assert "4 ms more waiting, 3 ms more exposed communication, although 1 ms less computing" in text
     twice = ranking_explanation.explain_slowdown(
         best, PlanCandidate(analytical=base, relative_step_count=2.0, simulated_time_ratio=0.010 / base.step_time)
     )
@@ -240,7 +245,7 @@ def test_explanation_lists_components_of_the_gap():
     fewer = ranking_explanation.explain_slowdown(best, PlanCandidate(analytical=slow, relative_step_count=0.8))
     assert fewer.endswith("(it needs 20% fewer steps)")
     assert "the same time" in ranking_explanation.explain_slowdown(best, best)
-    larger = dataclasses.replace(base, spec=asked.run_spec(parse("ddp"), 4, 16), step_time=0.030)
+    larger = dataclasses.replace(base, spec=request.run_spec(parse("ddp"), 4, 16), step_time=0.030)
     assert "50.0% slower, 5 ms more for 8 samples" in ranking_explanation.explain_slowdown(
         best, PlanCandidate(analytical=larger)
     )
@@ -259,20 +264,20 @@ def statistics(**factors):
 
 
 def test_inexact_strategies_are_ranked_by_measured_steps():
-    asked = builders.plan_request(
+    request = builders.plan_request(
         workload=builders.block_workload(flop=1e10), batch=8, cluster=builders.cluster("500 Mbit/s")
     )
-    plain = plan(asked)
+    plain = plan(request)
     assert plain.best.strategy.name in search_space.sync_equivalent_strategies()
-    assert "local_sgd" in {one.strategy.name for one in plain.faster_inexact_candidates}
-    few_steps = plan(dataclasses.replace(asked, statistics=statistics(ddp=1.0, local_sgd=1.1)))
+    assert "local_sgd" in {candidate.strategy.name for candidate in plain.faster_inexact_candidates}
+    few_steps = plan(dataclasses.replace(request, statistics=statistics(ddp=1.0, local_sgd=1.1)))
     assert str(few_steps.best.strategy) == "local_sgd"
     assert few_steps.best.relative_step_count == 1.1
     assert few_steps.best.effective_time_per_sample == pytest.approx(1.1 * few_steps.best.analytical.step_time / 8)
     assert any(re.search("measured on digits with 2 workers .* is assumed", note) for note in few_steps.notes)
     assert dict(few_steps.rejected)["dasgd"] == "it did not reach the target within 50 steps"
-    assert "dasgd" not in {one.strategy.name for one in few_steps.faster_inexact_candidates}
-    many_steps = plan(dataclasses.replace(asked, statistics=statistics(ddp=1.0, local_sgd=50.0)))
+    assert "dasgd" not in {candidate.strategy.name for candidate in few_steps.faster_inexact_candidates}
+    many_steps = plan(dataclasses.replace(request, statistics=statistics(ddp=1.0, local_sgd=50.0)))
     assert many_steps.best.strategy.name in search_space.sync_equivalent_strategies()
 
 
@@ -285,20 +290,22 @@ def test_every_measured_option_value_is_ranked(steps, best):
     )
     found = plan(dataclasses.replace(slow, statistics=measured))
     assert str(found.best.strategy) == best
-    few = {str(one.strategy): one.relative_step_count for one in (found.best, *found.runners_up)}
-    assert (few["local_sgd"], few["local_sgd:period=8"]) == (1.1, steps)
-    assert "keeps no more of it than its name" in dict(found.rejected)["star"]
+    candidates = {
+        str(candidate.strategy): candidate.relative_step_count for candidate in (found.best, *found.runners_up)
+    }
+    assert (candidates["local_sgd"], candidates["local_sgd:period=8"]) == (1.1, steps)
+    assert "not built in" in dict(found.rejected)["star"]
 
 
 def test_inexact_strategies_are_evaluated_with_all_workers():
     """On these links one worker beats four synchronous workers, but not four that rarely average."""
-    asked = builders.plan_request(batch=4, cluster=builders.cluster("500 Mbit/s", memory="4 GiB"))
-    plain = plan(asked)
+    request = builders.plan_request(batch=4, cluster=builders.cluster("500 Mbit/s", memory="4 GiB"))
+    plain = plan(request)
     assert plain.best.ranks == 1
-    diloco = next(one for one in plain.faster_inexact_candidates if one.strategy.name == "diloco")
+    diloco = next(candidate for candidate in plain.faster_inexact_candidates if candidate.strategy.name == "diloco")
     assert diloco.ranks == 4
     assert diloco.analytical.throughput > plain.best.analytical.throughput
-    found = plan(dataclasses.replace(asked, statistics=statistics(ddp=1.0, diloco=1.0)))
+    found = plan(dataclasses.replace(request, statistics=statistics(ddp=1.0, diloco=1.0)))
     assert (found.best.strategy.name, found.best.ranks) == ("diloco", 4)
     assert any("it has 1 worker(s)" in line for line in found.explanations)
 

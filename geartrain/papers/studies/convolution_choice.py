@@ -16,8 +16,12 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.models.workloads import get_workload
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.planning.conv_algorithms import applicable_algorithms, iter_convolutions
-from geartrain.planning.knapsack import KnapsackSolution, solve_knapsack
+from geartrain.planning.conv_algorithms import (
+    AlgorithmSelection,
+    applicable_algorithms,
+    iter_convolutions,
+    select_algorithms,
+)
 
 K80_DEVICE = Device(name="K80/2", flops={"fp32": 2.8e12}, memory=12 << 30, memory_bandwidth=240e9, source="recalled")
 _PARAM_SIZED_BUFFERS_IN_MEMORY = 3
@@ -31,19 +35,18 @@ def workspace_budget(*, workload: str, samples: int) -> int:
 
 
 @lru_cache
-def best_algorithms(workload: str, samples: int) -> KnapsackSolution:
+def best_algorithms(workload: str, samples: int) -> AlgorithmSelection:
     """Return the fastest forward algorithm for each convolution such that all workspaces fit in GPU memory."""
     free_bytes = workspace_budget(workload=workload, samples=samples)
     layers = [
         applicable_algorithms(conv, K80_DEVICE, DEFAULT_COMPUTE)
         for conv in iter_convolutions(get_workload(workload), samples)
     ]
-    best = solve_knapsack(layers, free_bytes) if free_bytes >= 0 else None
-    if best is None:
+    if free_bytes < 0:
         raise ConfigurationError(
             f"{samples} samples of {workload} need {-free_bytes} bytes more than {K80_DEVICE.name} has"
         )
-    return best
+    return select_algorithms(layers, free_bytes)
 
 
 def conv_time_without_workspace(*, workload: str, samples: int) -> float:

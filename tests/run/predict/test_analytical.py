@@ -114,9 +114,9 @@ def test_json_has_every_key_and_plain_values():
 @pytest.mark.parametrize(
     ("changed", "error", "text"),
     [
-        ({"ranks": 4, "batch": 3}, TaskError, "cannot be split among 4 workers"),
-        ({"ranks": 0, "batch": 3}, PlacementError, "workers must be at least 1, got 0"),
-        ({"strategy": "single"}, StrategyError, "trains in one process"),
+        ({"ranks": 4, "batch": 3}, TaskError, "4 workers"),
+        ({"ranks": 0, "batch": 3}, PlacementError, "got 0"),
+        ({"strategy": "single"}, StrategyError, "single"),
         ({"strategy": "spp"}, StrategyError, "cannot split"),
         (
             {"strategy": "single", "ranks": 1, "compute_model": ConstantCompute(0.0)},

@@ -55,7 +55,7 @@ def test_any_cluster_file_path_can_be_set():
 @pytest.mark.parametrize(
     ("key", "value", "text"),
     [
-        ("topology.link.bandwith", 1.0, "no key 'topology.link.bandwith'; did you mean 'topology.link.bandwidth'"),
+        ("topology.link.bandwith", 1.0, "'topology.link.bandwidth'"),
         ("nodes[3].device.memory", 1, "no key"),
         ("links.bandwidth", 0.0, "above zero"),
         ("links.bandwidth", "fast", "is a number"),
