@@ -110,8 +110,6 @@ def _plan_batch_if_fits(predict: Predictor, strategy: Strategy, ranks: int, batc
     if recomputes:
         if request.layouts_only or "full" not in request.layout_space.checkpoints:
             return None
-        if ranks == 1:
-            strategy = parse("ddp")  # `single` has no such option
         prediction = predict(with_options(strategy, {"activation_checkpoint": "full"}), ranks, batch)
         if prediction is None or not prediction.fits:
             return None

@@ -164,12 +164,11 @@ def _simulation_notes(best: PlanCandidate) -> Iterator[str]:
     if not best.fully_simulated:
         messages = best.analytical.messages_per_rank * best.ranks
         simulated_spec = best.simulated.spec
-        microbatch_counts = [accumulation_steps(strategy) or 1 for strategy in (simulated_spec.strategy, best.strategy)]
-        fewer = (
-            f", and {microbatch_counts[0]} of {microbatch_counts[1]} passes"
-            if microbatch_counts[0] < microbatch_counts[1]
-            else ""
-        )
+        simulated_count = accumulation_steps(simulated_spec.strategy) or 1
+        full_count = accumulation_steps(best.strategy) or 1
+        fewer = ""
+        if simulated_count < full_count:
+            fewer = f", and {simulated_count} of {full_count} micro-batches"
         yield (
             f"simulated with {simulated_spec.ranks} of {best.ranks} workers{fewer}: a full step has {messages:,.0f} "
             "messages"

@@ -34,6 +34,7 @@ from geartrain.run.predict.memory_remedy import required_accumulation_factor
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.strategies.model_parallel.search_space import list_hybrid_sharding_variants
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_parser import with_options
 
 _MIN_SPEEDUP_FOR_MORE_WORKERS = 1.01
 """The planner uses more workers only if that multiplies the throughput by at least this factor."""
@@ -283,6 +284,8 @@ def _evaluate_on_fewer_workers(
         return None
     if ranks == 1:
         strategy = strategy_for_batch_search(1)
+    if strategy != best.strategy and best.activation_checkpoint:  # it has to hold the same activations
+        strategy = with_options(strategy, {"activation_checkpoint": best.activation_checkpoint})
     return _evaluate_candidate(predict, strategy, ranks, batch)
 
 
