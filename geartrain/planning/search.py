@@ -33,6 +33,7 @@ from geartrain.planning.types import Plan, PlanCandidate, PlanRequest
 from geartrain.run.predict.memory_remedy import required_accumulation_factor
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.strategies.model_parallel.search_space import list_hybrid_sharding_variants
+from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import with_options
 
@@ -180,6 +181,8 @@ def _retry_search_with_smaller_batch(
 def _tune_strategy_options(predict: Predictor, start: Strategy, ranks: int, batch: int) -> PlanCandidate | None:
     """Search for a strategy's fastest option values, one option at a time. Return None if none fit in memory."""
     best = _evaluate_candidate(predict, start, ranks, batch)
+    if best is None:
+        best = _fit_by_checkpointing(predict, start, ranks, batch)
     for option, values in search_space.options_to_tune(start, predict.request.workload):
         if option == "servers":
             values = _server_counts_to_try(predict, ranks, batch)
@@ -190,6 +193,15 @@ def _tune_strategy_options(predict: Predictor, start: Strategy, ranks: int, batc
                 trials.append(_evaluate_candidate(predict, variant, ranks, batch))
         best = _best_candidate(trials)
     return best
+
+
+def _fit_by_checkpointing(predict: Predictor, strategy: Strategy, ranks: int, batch: int) -> PlanCandidate | None:
+    """Return the strategy with the fastest activation checkpointing mode that fits, if it has that option."""
+    if not isinstance(strategy, CheckpointOptions):
+        return None
+    modes = predict.request.layout_space.checkpoints
+    variants = _valid_strategy_variants(predict, strategy, "activation_checkpoint", modes)
+    return _best_candidate(_evaluate_candidate(predict, variant, ranks, batch) for variant in variants)
 
 
 def _valid_strategy_variants(

@@ -10,13 +10,18 @@ from geartrain.models.workloads import get_workload
 from geartrain.perf.workload.transforms import with_activation_checkpointing
 from geartrain.planning import batch_size
 from geartrain.planning.predictor import Predictor
+from geartrain.planning.search import search
+from geartrain.run.predict.simulated import simulate
+from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.search_space import LayoutSearchSpace
 from tests.planning import builders
+
+SMALL_GPT = "gpt2:num_layers=8,hidden_size=96,vocab_size=128,dtype=fp32"
 
 
 @pytest.mark.parametrize("ranks", [1, 4])
 def test_batches_grow_further_with_the_checkpointing_option_of_the_strategy(ranks):
-    workload = get_workload("gpt2:num_layers=8,hidden_size=96,vocab_size=128,dtype=fp32")
+    workload = get_workload(SMALL_GPT)
     request = builders.plan_request(workload=workload, ranks=ranks)
     plans = batch_size.feasible_batch_plans(Predictor(request), ranks)
     kept = [plan for plan in plans if not plan.recomputes]
@@ -29,6 +34,16 @@ def test_batches_grow_further_with_the_checkpointing_option_of_the_strategy(rank
 
     request = replace(request, layout_space=LayoutSearchSpace(checkpoints=("none",)))
     assert batch_size.feasible_batch_plans(Predictor(request), ranks) == tuple(kept)
+
+
+def test_server_strategy_is_checkpointed_if_the_batch_does_not_fit_otherwise():
+    request = builders.plan_request(workload=get_workload(SMALL_GPT), ranks=2, batch=48)
+    predict = Predictor(request)
+    assert not predict(parse("pbox"), 2, 48).fits
+    (candidate,) = [found for found in search(predict, 2, batches=()) if found.strategy.name == "pbox"]
+    assert candidate.activation_checkpoint and candidate.analytical.fits
+    simulated = simulate(candidate.analytical.spec)
+    assert simulated.compute == pytest.approx(candidate.analytical.compute, rel=0.001)
 
 
 def test_without_recompute_batches_stop_when_memory_is_full():

@@ -6,10 +6,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import torch
+from torch import nn
 
 from geartrain.distributed.parallel.layout.activation_checkpointing import apply_activation_checkpointing
 from geartrain.distributed.parallel.side_effects import preserve_numeric_attributes, preserved_buffers
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.models.tasks.workload_cache import cached_task_workload
 from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
 from geartrain.perf.layout import ActivationCheckpoint, single_rank_layout
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
@@ -34,36 +38,45 @@ class CheckpointingWorker(TaskWorker):
         mode: ActivationCheckpoint,
     ) -> None:
         super().__init__(ctx, task, attach, num_microbatches=num_microbatches)
+        self._checkpointing = BlockCheckpointing(task, self.model, mode, ctx.device)
+
+    def step(self, batches: Batches) -> StepResult:
+        with self._checkpointing.applied():
+            return super().step(batches)
+
+
+class BlockCheckpointing:
+    """Checkpoints the blocks of a task's whole model for the duration of a step."""
+
+    def __init__(self, task: Task, model: nn.Module, mode: ActivationCheckpoint, device: torch.device) -> None:
+        self._model = model
         self._layout = single_rank_layout(mode)
         self._blocks: list[str] = []
-        for block in task.sharding_blocks(self.model):
+        for block in task.sharding_blocks(self._model):
             self._blocks.extend(block.modules)
-        self._changed_buffers = self._find_changed_buffers(task, ctx.device)
+        self._changed_buffers = self._find_changed_buffers(task, device)
 
     @uncharged()
     def _find_changed_buffers(self, task: Task, device: torch.device) -> list[str]:
         """Return the buffers that a forward pass updates. Recomputation must see their earlier values."""
-        if not list(self.model.buffers()):
+        if not list(self._model.buffers()):
             return []
         with (
             fork_rng(0),
             torch.no_grad(),
-            preserve_numeric_attributes(self.model),
-            preserved_buffers(self.model) as changed,
+            preserve_numeric_attributes(self._model),
+            preserved_buffers(self._model) as changed,
         ):
-            task.compute_loss(self.model, task.example_batch(_PROBE_BATCH_SIZE).to(device))
+            task.compute_loss(self._model, task.example_batch(_PROBE_BATCH_SIZE).to(device))
         return changed
 
-    def step(self, batches: Batches) -> StepResult:
-        with self._checkpointed_blocks():
-            return super().step(batches)
-
     @contextmanager
-    def _checkpointed_blocks(self) -> Iterator[None]:
+    def applied(self) -> Iterator[None]:
+        """Recompute the blocks in backward, for each forward pass inside this context."""
         # Between steps the model is left as the user built it: a copy of a wrapped block would call the original.
-        modules = [self.model.get_submodule(name) for name in self._blocks]
+        modules = [self._model.get_submodule(name) for name in self._blocks]
         own_forwards = [vars(module).get("forward") for module in modules]
-        apply_activation_checkpointing(self.model, self._blocks, self._layout, self._changed_buffers)
+        apply_activation_checkpointing(self._model, self._blocks, self._layout, self._changed_buffers)
         try:
             yield
         finally:
@@ -71,3 +84,9 @@ class CheckpointingWorker(TaskWorker):
                 vars(module).pop("forward", None)
                 if forward is not None:
                     module.forward = forward
+
+
+def checkpointed_timing_task(task: Task, mode: ActivationCheckpoint) -> TimingOnlyTask:
+    """Return a stand-in for `task` on meta tensors, whose costs include the recomputation."""
+    workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
+    return TimingOnlyTask(checkpointed_workload(workload, mode))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Literal
 
@@ -24,8 +25,11 @@ from geartrain.distributed.collectives.groups import new_world_group
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, sum_in_fixed_order
+from geartrain.distributed.parallel.checkpointing_worker import BlockCheckpointing, checkpointed_timing_task
 from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.distributed.servers.synchronous_cost import sync_server_step_cost
+from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_parameters
 from geartrain.training.core.optimizer_step import blocked_overlap_warnings, reason_update_needs_all_gradients
 from geartrain.training.core.shardability import check_optimizer_shardable
@@ -42,9 +46,11 @@ class SyncServerStrategy(Strategy):
 
     Attributes:
         placement: "dedicated" gives servers their own nodes. "colocated" shares devices with workers.
+        activation_checkpoint: What the workers recompute in backward.
     """
 
     placement: Literal["dedicated", "colocated"]
+    activation_checkpoint: ActivationCheckpoint
     needs_dense_gradients = True
     on_resize = "equal"
 
@@ -64,14 +70,18 @@ class SyncServerStrategy(Strategy):
         return blocked_overlap_warnings(task, "updates and replies do not overlap with backward or with other pushes")
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
-        if ctx.role == "worker":
-            return SyncServerWorker(ctx, task, self.make_partition)
-        return SyncServerService(ctx, task, self.make_partition)
+        if ctx.role != "worker":
+            return SyncServerService(ctx, task, self.make_partition)
+        if ctx.uses_meta_tensors and self.activation_checkpoint != "none":
+            timing_task = checkpointed_timing_task(task, self.activation_checkpoint)
+            return SyncServerWorker(ctx, timing_task, self.make_partition, "none")
+        return SyncServerWorker(ctx, task, self.make_partition, self.activation_checkpoint)
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         cost_terms.check_services(placement, self.roles(placement.num_workers).services, self)
+        workload = checkpointed_workload(workload, self.activation_checkpoint)
         return sync_server_step_cost(
             self.make_partition, workload, placement, batch, compute_model, colocated=self.placement == "colocated"
         )
@@ -80,9 +90,14 @@ class SyncServerStrategy(Strategy):
 class SyncServerWorker(Worker):
     """Worker that pushes gradients to synchronous servers and pulls new values, chunk by chunk."""
 
-    def __init__(self, ctx: Context, task: Task, partition_fn: PartitionFn) -> None:
+    def __init__(
+        self, ctx: Context, task: Task, partition_fn: PartitionFn, activation_checkpoint: ActivationCheckpoint
+    ) -> None:
         self._ctx = ctx
         self.model = task.build_model(ctx.seed).to(ctx.device)
+        self._checkpointing = None
+        if activation_checkpoint != "none":
+            self._checkpointing = BlockCheckpointing(task, self.model, activation_checkpoint, ctx.device)
         self._backward = TaskBackward(task, self.model, ctx.workers)
         partition = ServerPartition.from_model(self.model, partition_fn)
         self._partition = partition
@@ -110,7 +125,9 @@ class SyncServerWorker(Worker):
 
     def step(self, batches: Batches) -> StepResult:
         batch = batches.take().to(self._ctx.device)
-        loss = self._backward.backward_into_buckets(self._buckets, batch)
+        checkpointing = self._checkpointing.applied() if self._checkpointing else nullcontext()
+        with checkpointing:
+            loss = self._backward.backward_into_buckets(self._buckets, batch)
         wait_all(self._works)
         self._works.clear()
         if self._new_params is not self._flat:

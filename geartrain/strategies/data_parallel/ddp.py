@@ -17,9 +17,7 @@ from geartrain.distributed.cost_terms import (
     sum_traffic,
 )
 from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
-from geartrain.distributed.parallel.checkpointing_worker import CheckpointingWorker
-from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tasks.workload_cache import cached_task_workload
+from geartrain.distributed.parallel.checkpointing_worker import CheckpointingWorker, checkpointed_timing_task
 from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.options import AccumulationOptions, CheckpointOptions
@@ -59,8 +57,7 @@ class WholeModelStrategy(AccumulationOptions, CheckpointOptions, Strategy):
         attach = replace(self, activation_checkpoint="none").attach
         if not ctx.uses_meta_tensors:
             return CheckpointingWorker(ctx, task, attach, num_microbatches, self.activation_checkpoint)
-        workload = task.workload if isinstance(task, TimingOnlyTask) else cached_task_workload(task)
-        timing_task = TimingOnlyTask(checkpointed_workload(workload, self.activation_checkpoint))
+        timing_task = checkpointed_timing_task(task, self.activation_checkpoint)
         return TaskWorker(ctx, timing_task, attach, num_microbatches=num_microbatches)
 
     def _reject_checkpointing_in_attach(self) -> None:

@@ -9,11 +9,12 @@ from typing import Literal
 from geartrain.distributed.servers.partition import ServerPartition
 from geartrain.distributed.servers.synchronous import SyncServerStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.strategy_api import Equivalence, RankCount, Roles, ServicePlacement, Size, StrategyError
 
 
 @dataclass(frozen=True, kw_only=True)
-class ParameterServer(SyncServerStrategy):
+class ParameterServer(CheckpointOptions, SyncServerStrategy):
     """Servers hold the parameters; workers push gradients and pull parameters.
 
         worker i:   push weight_i * g_i, a shard to each server;  pull the new shards

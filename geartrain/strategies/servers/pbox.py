@@ -9,13 +9,14 @@ from typing import Literal
 from geartrain.distributed.servers.partition import ServerPartition, rack_workers
 from geartrain.distributed.servers.synchronous import SyncServerStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
+from geartrain.strategies.options import CheckpointOptions
 from geartrain.strategies.servers.parameter_server import ParameterServer
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import Equivalence, RankCount, Roles, ServicePlacement, Size, StrategyError
 
 
 @dataclass(frozen=True, kw_only=True)
-class PBox(SyncServerStrategy):
+class PBox(CheckpointOptions, SyncServerStrategy):
     """Sums gradients on a parameter server machine in each rack, then across the racks.
 
         worker:               push each chunk of the gradients during backward, to its rack's server for that chunk
