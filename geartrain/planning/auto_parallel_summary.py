@@ -66,19 +66,26 @@ def describe_link_use(candidate: PlanCandidate) -> str | None:
     if not isinstance(strategy, Parallel) or not is_heterogeneous_cluster(spec.cluster):
         return None
     layout = strategy.layout(spec.ranks)
-    pairs_by_use = {
-        "stages pass activations": [pair for row in layout.groups(("pp",)) for pair in pairwise(row)],
-        "data-parallel ranks sum gradients": [
-            pair for row in layout.groups(layout.replica_axes()) for pair in pairwise((*row, row[0])) if len(row) > 1
-        ],
-    }
-    parts = [f"{use} {_describe_links(spec.placement(), pairs)}" for use, pairs in pairs_by_use.items() if pairs]
+    pipeline_pairs: list[tuple[int, int]] = []
+    for stages in layout.groups(("pp",)):
+        pipeline_pairs.extend(pairwise(stages))
+    ring_pairs: list[tuple[int, int]] = []
+    for replicas in layout.groups(layout.replica_axes()):
+        if len(replicas) > 1:
+            ring_pairs.extend(pairwise((*replicas, replicas[0])))
+    parts = []
+    if pipeline_pairs:
+        parts.append(f"stages pass activations {_describe_links(spec.placement(), pipeline_pairs)}")
+    if ring_pairs:
+        parts.append(f"data-parallel ranks sum gradients {_describe_links(spec.placement(), ring_pairs)}")
     share = candidate.analytical.exposed_communication / candidate.analytical.step_time
     return "; ".join([*parts, f"{share:.0%} of a step waits for the network"])
 
 
 def _describe_links(placement: Placement, pairs: Iterable[tuple[int, int]]) -> str:
-    directed = [edge for first, second in pairs for edge in ((first, second), (second, first))]
+    directed = []
+    for first, second in pairs:
+        directed += [(first, second), (second, first)]
     bandwidth = min(placement.bandwidth(*edge) for edge in directed)
     latency = max(placement.route(*edge).latency for edge in directed)
     return f"at {format_bandwidth(bandwidth)} and {format_duration(latency)} at worst"

@@ -9,7 +9,7 @@ Source: Nagrecha and Kumar, Saturn (2023, arXiv 2309.01226).
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -45,14 +45,17 @@ def longest_first_schedule(times: TrialTimes, num_gpus: int) -> list[ScheduledTr
     """
     schedules = []
     for target in trial_gpu_counts(num_gpus):
-        counts = [min((abs(count - target), count) for count in seconds)[1] for seconds in times]
-        order = sorted((-times[trial][count], trial) for trial, count in enumerate(counts))
-        schedules.append(
-            _assign_earliest_free_gpus(
-                times, {trial: _aligned_gpu_ranges(counts[trial], num_gpus) for _, trial in order}
-            )
-        )
+        counts = [_nearest_count(seconds, target) for seconds in times]
+        durations = [seconds[count] for seconds, count in zip(times, counts, strict=True)]
+        longest_first = sorted(range(len(times)), key=durations.__getitem__, reverse=True)
+        choices = {trial: _aligned_gpu_ranges(counts[trial], num_gpus) for trial in longest_first}
+        schedules.append(_assign_earliest_free_gpus(times, choices))
     return min(schedules, key=schedule_makespan)
+
+
+def _nearest_count(counts: Iterable[int], target: int) -> int:
+    """Return the GPU count that is closest to `target`, and the smaller of two that are equally close."""
+    return min(counts, key=lambda count: (abs(count - target), count))
 
 
 def schedule_trials(times: TrialTimes, num_gpus: int) -> tuple[list[ScheduledTrial], bool]:
@@ -60,8 +63,11 @@ def schedule_trials(times: TrialTimes, num_gpus: int) -> tuple[list[ScheduledTri
     from scipy.optimize import Bounds, LinearConstraint, milp  # slow to import
 
     queue = longest_first_schedule(times, num_gpus)
-    counts = sorted(((count, trial) for trial, seconds in enumerate(times) for count in seconds), key=lambda c: -c[0])
-    choices = [(trial, gpus) for count, trial in counts for gpus in _aligned_gpu_ranges(count, num_gpus)]
+    choices = []
+    for trial, seconds in enumerate(times):
+        for count in seconds:
+            choices += [(trial, gpus) for gpus in _aligned_gpu_ranges(count, num_gpus)]
+    choices.sort(key=lambda choice: -len(choice[1]))  # the widest trials run first, which leaves no gaps
     # There is a binary variable for each choice. The last variable is the makespan, relative to that of the queue.
     is_makespan = np.arange(len(choices) + 1) == len(choices)
     chosen_once = np.zeros((len(times), len(choices) + 1))
@@ -91,7 +97,9 @@ def _assign_earliest_free_gpus(times: TrialTimes, choices: Mapping[int, Sequence
     free_at = dict[int, float]()
     schedule = {}
     for trial, ranges in choices.items():
-        start, index = min((max(free_at.get(gpu, 0.0) for gpu in gpus), index) for index, gpus in enumerate(ranges))
-        schedule[trial] = ScheduledTrial(ranges[index], start, start + times[trial][len(ranges[index])])
-        free_at.update(dict.fromkeys(ranges[index], schedule[trial].end))
+        starts = [max(free_at.get(gpu, 0.0) for gpu in gpus) for gpus in ranges]
+        start = min(starts)
+        gpus = ranges[starts.index(start)]
+        schedule[trial] = ScheduledTrial(gpus, start, start + times[trial][len(gpus)])
+        free_at.update(dict.fromkeys(gpus, schedule[trial].end))
     return [schedule[trial] for trial in range(len(times))]

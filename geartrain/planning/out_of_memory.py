@@ -21,8 +21,9 @@ _MAX_LISTED_REJECTIONS = 8
 
 def describe_memory_shortage(memory: RankMemory) -> str:
     """Describe the memory that a rank needs and the capacity available to it."""
-    need, capacity, where = memory.shortage or (memory.required, memory.limit or 0, "its device")
-    return f"{memory.role} {memory.rank} needs {format_memory(need)} and {where} has {format_memory(capacity)}"
+    usage = memory.limiting_usage
+    required = format_memory(usage.required)
+    return f"{memory.role} {memory.rank} needs {required} and {usage.location} has {format_memory(usage.capacity)}"
 
 
 def weights_and_gradients_fit(request: PlanRequest) -> bool:

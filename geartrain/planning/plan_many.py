@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache
 from typing import Any
 
 from geartrain.common.aliases import accepts_ranks
@@ -80,8 +79,9 @@ class PlanManyResult(Result):
             yield Paragraph("The solver reached its time limit, so a shorter schedule may exist.", "yellow")
 
     def records(self) -> list[dict[str, Any]]:
-        return [
-            {
+        records = []
+        for name, job, trial, completed in zip(self.names, self.jobs, self.schedule, self.completed_steps, strict=True):
+            record = {
                 "workload": name,
                 "gpus": list(trial.gpus),
                 "start_time": trial.start,
@@ -92,10 +92,8 @@ class PlanManyResult(Result):
                 "steps": job.num_steps,
                 "completed_steps": completed,
             }
-            for name, job, trial, completed in zip(
-                self.names, self.jobs, self.schedule, self.completed_steps, strict=True
-            )
-        ]
+            records.append(record)
+        return records
 
     def as_json(self) -> dict[str, Any]:
         """Return the object that `geartrain plan --json` prints for several workloads."""
@@ -148,11 +146,13 @@ def plan_many(
     length = None if tokens is None else parse_token_count(tokens)
     options = PlanOptions(workload=None, task=None, batch=batch, tokens=length, framework=framework, compute=compute)
     with status_reporter(progress) as report_status:
-        estimate = cache(
-            lambda name: _best_plan_by_gpu_count(replace(options, workload=name), gpu, workers, report_status)
-        )
-        jobs = [estimate(name) for name in workloads]
-        times = list(map(_remaining_seconds_by_gpu_count, workloads, jobs, completed))
+        jobs_by_name = {}
+        for name in dict.fromkeys(workloads):  # trials of the same workload share one search
+            jobs_by_name[name] = _best_plan_by_gpu_count(replace(options, workload=name), gpu, workers, report_status)
+        jobs = [jobs_by_name[name] for name in workloads]
+        times = []
+        for name, steps in zip(workloads, completed, strict=True):
+            times.append(_remaining_seconds_by_gpu_count(name, jobs_by_name[name], steps))
         report_status("scheduling the trials")
         schedule, is_optimal = schedule_trials(times, workers)
     return PlanManyResult(

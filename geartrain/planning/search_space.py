@@ -85,8 +85,11 @@ def initial_search_strategies(ranks: int, workload: Workload) -> Iterator[Strate
 
 def embedding_sharding_strategies(ranks: int, workload: Workload) -> list[Strategy]:
     """Return the strategies that shard the workload's embedding tables by table and by row, if it has any."""
-    by_row = [] if workload.sparse_gradient_modules else [Parallel(dp_shard=ranks, ep=ranks)]
-    return [TableWise(), *by_row] if ranks > 1 and embedding_table_specs(workload) else []
+    if ranks == 1 or not embedding_table_specs(workload):
+        return []
+    if workload.sparse_gradient_modules:  # only table_wise models sparse gradients
+        return [TableWise()]
+    return [TableWise(), Parallel(dp_shard=ranks, ep=ranks)]
 
 
 def supports_world_size(strategy: Strategy, ranks: int) -> bool:
@@ -109,12 +112,13 @@ def sync_equivalent_strategies() -> list[str]:
 
 def unrankable_strategies() -> dict[str, str]:
     """Return the strategies that the planner cannot rank by step time, as a map from name to reason."""
-    return {
-        name: reason
-        for name, entry in general_strategies().items()
-        for requirement, reason in _EXCLUSION_REASON_BY_REQUIREMENT.items()
-        if getattr(entry.kind().requirements, requirement)
-    }
+    reasons = {}
+    for name, entry in general_strategies().items():
+        requirements = entry.kind().requirements
+        for requirement, reason in _EXCLUSION_REASON_BY_REQUIREMENT.items():
+            if getattr(requirements, requirement):
+                reasons[name] = reason
+    return reasons
 
 
 def options_to_tune(strategy: Strategy, workload: Workload) -> Iterator[tuple[str, Sequence[str]]]:

@@ -88,15 +88,12 @@ def _describe_batch(job: JobEstimate) -> str:
 
 def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate], abbreviate: bool = False) -> Table:
     """Return the throughput and memory of other configurations, and their time relative to the plan's."""
-    rows = [
-        (
-            _abbreviate_label(candidate.label) if abbreviate else candidate.label,
-            format_number(candidate.batch * (job.seq_len or 1) / candidate.step_time),
-            f"{candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1:+.0%}",
-            _format_required_memory(candidate),
-        )
-        for candidate in candidates
-    ]
+    rows = []
+    for candidate in candidates:
+        label = _abbreviate_label(candidate.label) if abbreviate else candidate.label
+        throughput = candidate.batch * (job.seq_len or 1) / candidate.step_time
+        slowdown = candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1
+        rows.append((label, format_number(throughput), f"{slowdown:+.0%}", _format_required_memory(candidate)))
     return _compact_table(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
 
 
@@ -108,17 +105,13 @@ def _abbreviate_label(label: str) -> str:
 
 def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Table:
     """Return a row for each GPU type and count, cheapest first. A star marks `chosen`."""
-    rows = [
-        (
-            job.hardware + (" *" if job is chosen else ""),
-            format_duration(job.seconds),
-            "-" if job.cost is None else format_dollars(job.cost),
-            f"{job.hourly_gpu_price.usd_per_hour:.2f}" if job.hourly_gpu_price else "-",
-            format_number(job.throughput),
-            _format_required_memory(job.plan.best),
-        )
-        for job in sorted(jobs, key=lambda job: (round_to_digits(job.cost or math.inf, 2), job.seconds))
-    ]
+    rows = []
+    for job in sorted(jobs, key=lambda job: (round_to_digits(job.cost or math.inf, 2), job.seconds)):
+        hardware = f"{job.hardware} *" if job is chosen else job.hardware
+        cost = "-" if job.cost is None else format_dollars(job.cost)
+        price = f"{job.hourly_gpu_price.usd_per_hour:.2f}" if job.hourly_gpu_price else "-"
+        memory = _format_required_memory(job.plan.best)
+        rows.append((hardware, format_duration(job.seconds), cost, price, format_number(job.throughput), memory))
     return _compact_table(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.work_unit}/s", "memory"), rows)
 
 
@@ -160,23 +153,22 @@ def _describe_rejected_strategies(plan: Plan) -> list[str]:
 
 
 def _describe_faster_strategies(plan: Plan) -> list[str]:
-    return [
-        f"{candidate.strategy}: {format_duration(candidate.step_time)} a step "
-        f"of {candidate.batch} samples with {candidate.ranks} worker(s), "
-        "so it wins if it needs less than "
-        f"{plan.best.effective_time_per_sample / candidate.effective_time_per_sample:.3g} times the steps"
-        for candidate in plan.faster_inexact_candidates
-    ]
+    lines = []
+    for candidate in plan.faster_inexact_candidates:
+        speedup = plan.best.effective_time_per_sample / candidate.effective_time_per_sample
+        lines.append(
+            f"{candidate.strategy}: {format_duration(candidate.step_time)} a step of {candidate.batch} samples with "
+            f"{candidate.ranks} worker(s), so it wins if it needs less than {speedup:.3g} times the steps"
+        )
+    return lines
 
 
 def _describe_slower_strategies(plan: Plan) -> list[str]:
     """Return a report line naming the strategies that would affect convergence without making steps faster."""
-    descriptions = ", ".join(
-        f"{candidate.strategy} {format_duration(candidate.effective_time_per_sample * plan.best.batch)}"
-        for candidate in plan.slower_inexact_candidates
-    )
-    return (
-        [f"with {plan.slower_inexact_candidates[0].ranks} worker(s), for {plan.best.batch} samples: {descriptions}"]
-        if descriptions
-        else []
-    )
+    slower = plan.slower_inexact_candidates
+    if not slower:
+        return []
+    times = []
+    for candidate in slower:
+        times.append(f"{candidate.strategy} {format_duration(candidate.effective_time_per_sample * plan.best.batch)}")
+    return [f"with {slower[0].ranks} worker(s), for {plan.best.batch} samples: {', '.join(times)}"]

@@ -96,6 +96,23 @@ def test_ddp_recomputes_blocks_and_leaves_the_model_unwrapped():
     assert SIMULATED.run(program, CLUSTER, workers=2).results[0] == (2, True)
 
 
+def test_server_workers_recompute_blocks_and_get_the_same_weights():
+    def train(strategy):
+        calls = []
+
+        def counting_model():
+            model = noisy_model()
+            model[0].layers.register_forward_pre_hook(lambda *inputs: calls.append(torch.is_grad_enabled()))
+            return model
+
+        return mlp_recipe(counting_model).train(strategy, 2), sum(calls)
+
+    plain, plain_calls = train("pbox:chunk_size=100B")
+    checkpointed, checkpointed_calls = train("pbox:chunk_size=100B,activation_checkpoint=full")
+    torch.testing.assert_close(checkpointed, plain, rtol=0, atol=0)
+    assert checkpointed_calls > plain_calls
+
+
 def test_step_hooks_reject_checkpointing_instead_of_ignoring_it():
     with pytest.raises(StrategyError, match="activation_checkpoint"):
         gt.DDP(activation_checkpoint="full").attach(None, None)

@@ -131,12 +131,12 @@ PRESETS = {
     "dlrm": _preset(
         _DEFAULT_MODEL_SIZE,
         514_499_137,
-        "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 1,000,000 x 64, 100 look-ups in each",
+        "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 1,000,000 x 64, 100 lookups in each",
     ),
     "dlrm-ddp": _preset(
         _DDP_MODEL_SIZE,
         82_710_913,
-        "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 80,000 x 128, 100 look-ups in each (chosen)",
+        "Naumov et al. 2019, arXiv 1906.00091; 8 tables of 80,000 x 128, 100 lookups in each (chosen)",
     ),
     "dlrm-mlperf": _preset(
         _MLPERF_MODEL_SIZE,

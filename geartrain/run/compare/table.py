@@ -260,7 +260,9 @@ def out_of_memory_messages(comparison: GridResults) -> list[str]:
         cost = seed_group.runs[0].analytical_cost
         ranks = rank_memory(cost, seed_group.cell.placement()) if cost else ()
         if shortage := next((rank.shortage for rank in ranks if rank.shortage), None):
-            needed, capacity, location = shortage
+            needed = shortage.required
+            capacity = shortage.capacity
+            location = shortage.location
             shortages.append(
                 f"  {seed_group.cell}: a rank needs {format_memory(needed)}, {location} has {format_memory(capacity)}"
             )

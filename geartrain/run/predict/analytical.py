@@ -25,9 +25,8 @@ def predict(spec: RunSpec) -> Prediction:
     placement = spec.placement()
     cost = estimate_step_cost(spec, placement)
     memory = rank_memory(cost, placement)
-    overhead = metrics.loop_and_overlap_overhead(
-        spec, placement, cost.hidden_communication, simulated=not spec.strategy.has_analytical_model
-    )
+    simulated = not spec.strategy.has_analytical_model
+    overhead = metrics.loop_and_overlap_overhead(spec, placement, cost.hidden_communication, simulated=simulated)
     memory_pressure = metrics.memory_pressure_overhead(spec, memory, cost.step_time)
     compute = cost.compute + overhead + memory_pressure
     step_time = cost.step_time + overhead + memory_pressure
@@ -39,7 +38,7 @@ def predict(spec: RunSpec) -> Prediction:
     workers = cost.sent[: placement.num_workers]
     return Prediction(
         spec=spec,
-        estimator="analytical model" if spec.strategy.has_analytical_model else "simulated",
+        estimator="simulated" if simulated else "analytical model",
         step_time=step_time,
         compute=compute,
         exposed_communication=cost.exposed_communication,
@@ -75,7 +74,10 @@ def estimate_step_cost(spec: RunSpec, placement: Placement) -> Cost:
     cost_args = (spec.workload, placement, spec.batch, compute_model)
     strategy = spec.resolve_strategy(placement, compute_model)
     check_batch_size(strategy, spec.ranks, spec.batch)  # planning may add DP replicas
-    cost = strategy.cost(*cost_args) if strategy.has_analytical_model else simulate_step_cost(strategy, *cost_args)
+    if strategy.has_analytical_model:
+        cost = strategy.cost(*cost_args)
+    else:
+        cost = simulate_step_cost(strategy, *cost_args)
     if isinstance(spec.strategy, LayoutSearch):
         cost = replace(cost, notes=(f"{spec.strategy.name} chose {strategy}", *cost.notes))
     return cost.scale_times(spec.framework_profile.time_scale)

@@ -8,6 +8,7 @@ from typing import Any
 
 from geartrain.perf.graph.framework_overhead import FrameworkComputeModel
 from geartrain.perf.graph.framework_profiles import StepTimeAccuracy
+from geartrain.perf.graph.kernel_fusion import contains_op
 from geartrain.perf.workload.spec import Workload
 from geartrain.report.result import Paragraph
 from geartrain.run.predict.metrics import compute_estimate_caveats
@@ -41,20 +42,24 @@ def describe_training_settings(workload: Workload) -> str:
 def _effective_precision(workload: Workload) -> str:
     """Return the workload's precision, which a strategy's `param_dtype` may have changed since it was traced."""
     traced = workload.recipe.precision
-    return f"{workload.dtype}_mixed" if workload.has_master_weights and traced in ("fp32", "tf32") else traced
+    if workload.has_master_weights and traced in ("fp32", "tf32"):
+        return f"{workload.dtype}_mixed"
+    return traced
 
 
 def step_time_accuracy(spec: RunSpec) -> StepTimeAccuracy | None:
     """Return the step time error seen on measured GPU runs, or None if they do not apply to this compute model."""
-    return (
-        spec.framework_profile.validation if isinstance(spec.framework_compute_model, FrameworkComputeModel) else None
-    )
+    if isinstance(spec.framework_compute_model, FrameworkComputeModel):
+        return spec.framework_profile.validation
+    return None
 
 
 def prediction_interval(spec: RunSpec, value: float | None) -> tuple[float, float] | None:
     """Return the 10th and 90th percentile of a predicted time or cost, or None if the error is unknown."""
     accuracy = step_time_accuracy(spec)
-    return (value * accuracy.low, value * accuracy.high) if accuracy and value is not None else None
+    if accuracy is None or value is None:
+        return None
+    return value * accuracy.low, value * accuracy.high
 
 
 def format_prediction_interval(spec: RunSpec, value: float, format_value: Callable[[float], str]) -> str:
@@ -62,17 +67,21 @@ def format_prediction_interval(spec: RunSpec, value: float, format_value: Callab
     bounds = prediction_interval(spec, value)
     if bounds is None:
         return format_value(value)
-    low, high = map(format_value, bounds)
-    return f"{format_value(value)} (likely {low.removesuffix(' ' + high.partition(' ')[2])} to {high})"
+    low = format_value(bounds[0])
+    high = format_value(bounds[1])
+    unit = high.partition(" ")[2]
+    low = low.removesuffix(f" {unit}")  # a unit that both bounds share is written once
+    return f"{format_value(value)} (likely {low} to {high})"
 
 
 def list_caveats(spec: RunSpec) -> list[str]:
     """Return warnings about kernel efficiencies taken from another GPU and about model parts of uncertain cost."""
     caveats = list(compute_estimate_caveats(spec))
-    if operators := spec.workload.unmodeled_ops:
-        caveats.append(f"no cost formula for {', '.join(operators)}; counted as one pass over their tensors")
-    if part := spec.workload.recipe.omitted_part:
-        caveats.append(f"predicted without {part}")
+    if spec.workload.unmodeled_ops:
+        operators = ", ".join(spec.workload.unmodeled_ops)
+        caveats.append(f"no cost formula for {operators}; counted as one pass over their tensors")
+    if spec.workload.recipe.omitted_part:
+        caveats.append(f"predicted without {spec.workload.recipe.omitted_part}")
     if spec.workload.sparse_gradient_modules and spec.strategy.name != "table_wise":
         caveats.append(
             "only table_wise models sparse gradients; others count them as dense, and most cannot train them"
@@ -83,7 +92,7 @@ def list_caveats(spec: RunSpec) -> list[str]:
 
 
 def _list_moe_caveats(workload: Workload) -> list[str]:
-    if not any("_grouped_mm" in kernel.op for layer in workload.layers for kernel in layer.forward_kernels):
+    if not contains_op(workload.layers, "_grouped_mm"):
         return []
     caveats = ["the error range is that of dense models; MoE step times were off by 22 % (median), at worst 2.7x"]
     if workload.recipe.tuning != "full":
@@ -94,18 +103,26 @@ def _list_moe_caveats(workload: Workload) -> list[str]:
 def assumption_paragraphs(specs: Sequence[RunSpec]) -> Iterator[Paragraph]:
     """Yield the assumptions, accuracy and caveats of predicted runs. Those that differ name the runs they apply to."""
     for label, describe in (("Assumes", _describe_assumptions), ("Accuracy", _describe_accuracy)):
-        runs_by_text = dict[str, dict[str, None]]()
+        runs_by_text = dict[str, list[str]]()
         for spec in specs:
-            runs_by_text.setdefault(describe(spec), {})[f"{spec.strategy.name} on {spec.cluster.name}"] = None
+            runs = runs_by_text.setdefault(describe(spec), [])
+            runs.append(f"{spec.strategy.name} on {spec.cluster.name}")
         for text, runs in runs_by_text.items():
-            yield Paragraph(f"{', '.join(runs)}: {text}" if len(runs_by_text) > 1 else text, label=label)
-    for caveat in dict.fromkeys(caveat for spec in specs for caveat in list_caveats(spec)):
+            if len(runs_by_text) > 1:
+                text = f"{', '.join(dict.fromkeys(runs))}: {text}"
+            yield Paragraph(text, label=label)
+    caveats = []
+    for spec in specs:
+        caveats += list_caveats(spec)
+    for caveat in dict.fromkeys(caveats):
         yield Paragraph(caveat, "yellow", label="Caveat")
 
 
 def _describe_assumptions(spec: RunSpec) -> str:
     options = spec.framework_spec_string.partition(":")[2].replace(":", ", ")
-    framework = spec.framework_profile.source + (f" ({options})" if options else "")
+    framework = spec.framework_profile.source
+    if options:
+        framework += f" ({options})"
     return f"{describe_training_settings(spec.workload_in_compute_dtype)}, {framework}"
 
 
@@ -114,10 +131,12 @@ def _describe_accuracy(spec: RunSpec) -> str:
     if accuracy is None:
         return f"unknown: not validated on these devices with compute model {spec.compute_model}"
     spread = f"took {accuracy.low:.2f} to {accuracy.high:.2f} times the prediction"
-    if accuracy.runs:
-        models = spec.framework_profile.validated_on
-        return f"80% of {accuracy.runs:,} measured runs {spread}" + (f" ({models})" if models else "")
-    return f"no measured runs of this framework; 80% of those of others {spread}"
+    if not accuracy.runs:
+        return f"no measured runs of this framework; 80% of those of others {spread}"
+    text = f"80% of {accuracy.runs:,} measured runs {spread}"
+    if spec.framework_profile.validated_on:
+        text += f" ({spec.framework_profile.validated_on})"
+    return text
 
 
 def assumptions_as_json(spec: RunSpec) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.units import format_bandwidth, format_memory
@@ -50,29 +50,32 @@ def explain_bottleneck(prediction: Prediction, others: Sequence[Prediction] = ()
     Args:
         others: Predictions of the same run with other strategies.
     """
-    base = prediction if prediction.estimator == "analytical model" else predict(prediction.spec)
+    base = _as_analytical(prediction)
     if isinstance(base.spec.strategy, LayoutSearch):  # vary the hardware under its layout, without searching each time
         layout = base.spec.resolve_strategy(base.spec.placement(), base.spec.framework_compute_model)
         base = predict(replace(base.spec, strategy=layout))
-    gains = dict(_what_if_improvements(base))
+    gains = _what_if_improvements(base)
     bound, fraction = _find_bottleneck(prediction, base, gains)
-    analytical = [
-        other if other.estimator == "analytical model" else predict(other.spec) for other in others if other.fits
-    ]
-    improvements = [
-        item
-        for item in (*gains.values(), *(_gain_from_other_strategy(base, other) for other in analytical))
-        if item.gain >= _MIN_REPORTED_TIME_SAVING
-    ]
+    analytical = [_as_analytical(other) for other in others if other.fits]
+    improvements = list(gains.values())
+    for other in analytical:
+        improvements.append(_gain_from_other_strategy(base, other))
+    improvements = [item for item in improvements if item.gain >= _MIN_REPORTED_TIME_SAVING]
     improvements.sort(key=lambda item: -item.gain)
     if bound == "memory":
         return BottleneckExplanation(bound, fraction, _describe_memory_shortage(prediction), tuple(improvements))
     sentence = _BOTTLENECK_MESSAGE_TEMPLATES[bound].format(share=fraction)
     if bound in ("bandwidth", "latency"):
         sentence += _describe_best_alternative(base, analytical) + _describe_break_even_bandwidth(base)
-    return BottleneckExplanation(
-        bound, fraction, sentence + _describe_best_improvement(improvements), tuple(improvements)
-    )
+    sentence += _describe_best_improvement(improvements)
+    return BottleneckExplanation(bound, fraction, sentence, tuple(improvements))
+
+
+def _as_analytical(prediction: Prediction) -> Prediction:
+    """Return the analytical prediction of the same run, so that gains compare results of the same estimator."""
+    if prediction.estimator == "analytical model":
+        return prediction
+    return predict(prediction.spec)
 
 
 def _describe_best_improvement(improvements: Sequence[SuggestedImprovement]) -> str:
@@ -80,10 +83,14 @@ def _describe_best_improvement(improvements: Sequence[SuggestedImprovement]) -> 
 
     A larger batch also affects convergence, so it is mentioned separately.
     """
-    best = next((item for item in improvements if item.change != _DOUBLE_BATCH_LABEL), None)
-    batch = next((item for item in improvements if item.change == _DOUBLE_BATCH_LABEL), None)
-    text = f"; best upgrade: {best.change}, {best.gain:.0%} less time per sample" if best else ""
-    return text + (f" ({_DOUBLE_BATCH_LABEL}: {batch.gain:.0%})" if batch and best else "")
+    upgrades = [item for item in improvements if item.change != _DOUBLE_BATCH_LABEL]
+    if not upgrades:
+        return ""
+    text = f"; best upgrade: {upgrades[0].change}, {upgrades[0].gain:.0%} less time per sample"
+    for item in improvements:
+        if item.change == _DOUBLE_BATCH_LABEL:
+            text += f" ({_DOUBLE_BATCH_LABEL}: {item.gain:.0%})"
+    return text
 
 
 def find_break_even_value(
@@ -107,40 +114,50 @@ def find_break_even_value(
         if high / low < _BISECTION_STOP_RATIO:
             break
         middle = math.sqrt(low * high)
-        low, high = (middle, high) if advantage_at(middle) * first > 0 else (low, middle)
+        if advantage_at(middle) * first > 0:  # the same sign as at `low`
+            low = middle
+        else:
+            high = middle
     return math.sqrt(low * high)
 
 
-def _what_if_improvements(base: Prediction) -> Iterator[tuple[str, SuggestedImprovement]]:
-    """Predict the time saved by faster links, faster devices and a doubled batch; yield (parameter, saving)."""
+def _what_if_improvements(base: Prediction) -> dict[str, SuggestedImprovement]:
+    """Predict the time saved by faster links, faster devices and a doubled batch, by the parameter that changes."""
     spec = base.spec
-    for key, factor, description in _link_upgrades_to_try(spec):
-        current = get_cluster_value(spec.cluster, key)
+    gains = {}
+    for upgrade in _link_upgrades_to_try(spec):
+        current = get_cluster_value(spec.cluster, upgrade.key)
         if current:
-            yield (
-                key,
-                _gain_from_changed_cluster(base, description, with_cluster_value(spec.cluster, key, current * factor)),
-            )
-    yield "device", _gain_from_changed_cluster(base, "devices twice as fast", with_faster_devices(spec.cluster, 2.0))
+            cluster = with_cluster_value(spec.cluster, upgrade.key, current * upgrade.factor)
+            gains[upgrade.key] = _gain_from_changed_cluster(base, upgrade.description, cluster)
+    gains["device"] = _gain_from_changed_cluster(base, "devices twice as fast", with_faster_devices(spec.cluster, 2.0))
     try:
         doubled = predict(replace(spec, batch=2 * spec.batch))
     except ConfigurationError:  # some strategies accept only the batch size they were planned for
-        return
+        return gains
     if doubled.fits:
-        yield (
-            "batch",
-            SuggestedImprovement(_DOUBLE_BATCH_LABEL, doubled.step_time, 1 - doubled.step_time / (2 * base.step_time)),
-        )
+        gain = 1 - doubled.step_time / (2 * base.step_time)
+        gains["batch"] = SuggestedImprovement(_DOUBLE_BATCH_LABEL, doubled.step_time, gain)
+    return gains
 
 
-def _link_upgrades_to_try(spec: RunSpec) -> Iterator[tuple[str, float, str]]:
+@dataclass(frozen=True)
+class _LinkUpgrade:
+    """A factor on the cluster parameter `key`, and its name in the explanation."""
+
+    key: str
+    factor: float
+    description: str
+
+
+def _link_upgrades_to_try(spec: RunSpec) -> Iterator[_LinkUpgrade]:
     placement = spec.placement()
     if placement.num_nodes > 1:
-        yield "links.bandwidth", 2.0, "twice the network bandwidth"
-        yield "links.latency", 0.5, "half the network latency"
+        yield _LinkUpgrade("links.bandwidth", 2.0, "twice the network bandwidth")
+        yield _LinkUpgrade("links.latency", 0.5, "half the network latency")
     if len(set(placement.nodes)) < placement.num_ranks:
-        yield "intra_node.bandwidth", 2.0, "twice the bandwidth inside nodes"
-        yield "intra_node.latency", 0.5, "half the latency inside nodes"
+        yield _LinkUpgrade("intra_node.bandwidth", 2.0, "twice the bandwidth inside nodes")
+        yield _LinkUpgrade("intra_node.latency", 0.5, "half the latency inside nodes")
 
 
 def _gain_from_changed_cluster(base: Prediction, description: str, cluster: Cluster) -> SuggestedImprovement:
@@ -167,16 +184,17 @@ def _find_bottleneck(
     }
     bound = max(parts, key=lambda item: parts[item])
     fraction = parts[bound] / prediction.step_time
-    if bound == "bandwidth":
-        bandwidth, latency = (
-            max(
-                (gains[f"{where}.{name}"].gain for where in ("links", "intra_node") if f"{where}.{name}" in gains),
-                default=0,
-            )
-            for name in ("bandwidth", "latency")
-        )
-        bound = "latency" if latency > bandwidth else "bandwidth"
-    return (_classify_compute_bottleneck(base) if bound == "compute" else bound), fraction
+    if bound == "compute":
+        bound = _classify_compute_bottleneck(base)
+    elif bound == "bandwidth" and _best_link_gain(gains, "latency") > _best_link_gain(gains, "bandwidth"):
+        bound = "latency"
+    return bound, fraction
+
+
+def _best_link_gain(gains: Mapping[str, SuggestedImprovement], field: str) -> float:
+    """Return the larger gain from a better "bandwidth" or "latency", between nodes or inside them."""
+    keys = (f"links.{field}", f"intra_node.{field}")
+    return max((gains[key].gain for key in keys if key in gains), default=0)
 
 
 def _classify_compute_bottleneck(base: Prediction) -> Bottleneck:
@@ -190,10 +208,10 @@ def _classify_compute_bottleneck(base: Prediction) -> Bottleneck:
         ("memory traffic", "device.memory_bandwidth", 2 * device.memory_bandwidth),
         ("launches", "device.launch_overhead", device.launch_overhead / 2),
     )
-    gains = {
-        kind: _gain_from_changed_cluster(base, key, with_cluster_value(base.spec.cluster, key, value)).gain
-        for kind, key, value in kinds
-    }
+    gains = {}
+    for kind, key, value in kinds:
+        cluster = with_cluster_value(base.spec.cluster, key, value)
+        gains[kind] = _gain_from_changed_cluster(base, key, cluster).gain
     return max(gains, key=lambda kind: gains[kind])
 
 
@@ -209,8 +227,11 @@ def _describe_break_even_bandwidth(base: Prediction) -> str:
         spec, "links.bandwidth", lambda item: item.throughput - throughput, bandwidth / 1e4, bandwidth * 1e4
     )
     if value is not None:
-        return f"; faster than one node above {format_bandwidth(round_to_digits(8 * value) / 8)}"
-    return "" if base.throughput > throughput else "; slower than one node at any bandwidth"
+        rounded = round_to_digits(8 * value) / 8  # it is shown in bits per second
+        return f"; faster than one node above {format_bandwidth(rounded)}"
+    if base.throughput > throughput:
+        return ""
+    return "; slower than one node at any bandwidth"
 
 
 def single_node_spec(spec: RunSpec) -> RunSpec | None:
@@ -243,11 +264,11 @@ def _describe_best_alternative(base: Prediction, others: Sequence[Prediction]) -
 
 def _describe_memory_shortage(prediction: Prediction) -> str:
     worst = prediction.peak_memory
-    need, capacity, where = worst.shortage or (worst.total, worst.limit or 0, "its device")
-    kinds = worst.kinds if where == "its device" else worst.host
+    usage = worst.limiting_usage
+    kinds = worst.host if usage.on_host else worst.kinds
     kind, largest = max(kinds.items(), key=lambda item: item[1])
-    excess = format_memory(need - capacity)
-    needs = f"{worst.role} {worst.rank} needs {format_memory(need)}, {excess} more than {where} has"
+    excess = format_memory(usage.required - usage.capacity)
+    needs = f"{worst.role} {worst.rank} needs {format_memory(usage.required)}, {excess} more than {usage.location} has"
     return f"memory: {needs}; most of it is {kind}, {format_memory(largest)}{_describe_max_batch(prediction.spec)}"
 
 
@@ -260,7 +281,8 @@ def _describe_max_batch(spec: RunSpec) -> str:
         middle = (low + high) // 2
         try:
             if predict(replace(spec, batch=middle * spec.ranks)).fits:
-                low = largest = middle
+                low = middle
+                largest = middle
             else:
                 high = middle
         except ConfigurationError:  # fewer samples than micro-batches

@@ -15,6 +15,20 @@ from geartrain.perf.step_cost import Cost
 MemoryVerdict = Literal["fits", "tight", "does not fit"]
 
 
+@dataclass(frozen=True)
+class MemoryUsage:
+    """The bytes that a rank needs and the bytes that it has, on its device or else on the host."""
+
+    required: int
+    capacity: int
+    on_host: bool = False
+
+    @property
+    def location(self) -> str:
+        """The kind of memory, as it is named in a sentence about the rank."""
+        return "its share of the host" if self.on_host else "its device"
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RankMemory:
     """Peak memory of one rank, in bytes.
@@ -61,15 +75,24 @@ class RankMemory:
         """Whether the rank fits in memory. It is "tight" if less than 8 % of the device stays free."""
         if not self.fits:
             return "does not fit"
-        return "tight" if self.limit and self.required > TIGHT_MEMORY_FRACTION * self.limit else "fits"
+        if self.limit and self.required > TIGHT_MEMORY_FRACTION * self.limit:
+            return "tight"
+        return "fits"
 
     @property
-    def shortage(self) -> tuple[int, int, str] | None:
-        """(bytes needed, bytes available, device or host) if the rank runs out of memory, else None."""
+    def shortage(self) -> MemoryUsage | None:
+        """The memory that the rank runs out of, or None if it fits."""
         on_host = sum(self.host.values())
         if self.host_limit is not None and on_host > self.host_limit:
-            return on_host, self.host_limit, "its share of the host"
-        return None if self.limit is None or self.required <= self.limit else (self.required, self.limit, "its device")
+            return MemoryUsage(on_host, self.host_limit, on_host=True)
+        if self.limit is not None and self.required > self.limit:
+            return MemoryUsage(self.required, self.limit)
+        return None
+
+    @property
+    def limiting_usage(self) -> MemoryUsage:
+        """The memory that the rank runs out of, or else that of its device."""
+        return self.shortage or MemoryUsage(self.required, self.limit or 0)
 
 
 def rank_memory(cost: Cost, placement: Placement) -> tuple[RankMemory, ...]:
@@ -77,11 +100,10 @@ def rank_memory(cost: Cost, placement: Placement) -> tuple[RankMemory, ...]:
 
     Analytical models give the highest peak of any worker, which is an upper bound for the others.
     """
-    workers = [_build_rank_memory(rank, cost.memory, cost, placement) for rank in range(placement.num_workers)]
-    services = [
-        _build_rank_memory(rank, kinds, cost, placement) for rank, kinds in enumerate(cost.services, len(workers))
-    ]
-    return (*workers, *services)
+    memory = [_build_rank_memory(rank, cost.memory, cost, placement) for rank in range(placement.num_workers)]
+    for rank, kinds in enumerate(cost.services, start=placement.num_workers):
+        memory.append(_build_rank_memory(rank, kinds, cost, placement))
+    return tuple(memory)
 
 
 def most_memory_constrained_rank(memory: Iterable[RankMemory]) -> RankMemory:
@@ -90,19 +112,31 @@ def most_memory_constrained_rank(memory: Iterable[RankMemory]) -> RankMemory:
 
 
 def _build_rank_memory(rank: int, kinds: Mapping[str, int], cost: Cost, placement: Placement) -> RankMemory:
-    device = None if placement.node(rank) == SWITCH_NODE_INDEX else placement.device(rank)
-    total = sum(kinds.values())
-    is_worker = rank < placement.num_workers
-    num_groups = cost.num_process_groups if placement.num_workers > 1 else 0
-    overhead = gpu_memory_overhead(device, kinds.get("activations", 0), num_groups) if device else {}
+    limit = None
+    overhead = {}
+    if placement.node(rank) != SWITCH_NODE_INDEX:  # a service on the switch has no device
+        device = placement.device(rank)
+        limit = device.memory
+        num_groups = cost.num_process_groups if placement.num_workers > 1 else 0
+        overhead = gpu_memory_overhead(device, kinds.get("activations", 0), num_groups)
+
+    cached = 0
+    host: Mapping[str, int] = {}
+    host_limit = None
+    if rank < placement.num_workers:
+        if overhead:  # only GPUs have overhead, and only they have a caching allocator
+            cached = cost.cached_memory
+        host = cost.host
+        if host:
+            host_limit = host_resources_per_rank(placement, rank).memory
     return RankMemory(
         rank=rank,
         role=placement.role(rank),
         kinds=kinds,
-        total=total,
-        limit=device.memory if device else None,
+        total=sum(kinds.values()),
+        limit=limit,
         overhead=overhead,
-        cached=cost.cached_memory if is_worker and overhead else 0,
-        host=cost.host if is_worker else {},
-        host_limit=host_resources_per_rank(placement, rank).memory if is_worker and cost.host else None,
+        cached=cached,
+        host=host,
+        host_limit=host_limit,
     )

@@ -48,11 +48,13 @@ def find_memory_remedy(prediction: Prediction) -> MemoryRemedy | None:
     spec = prediction.spec
     if not spec.strategy.has_analytical_model:
         return None
-    variants = (
-        accumulate_until_fit(replace(spec, strategy=strategy, framework=spec.framework_spec_string))
-        for strategy in _memory_saving_strategies(spec)
-    )
-    best = min(filter(None, variants), key=lambda variant: variant.step_time, default=None)
+    variants = []
+    for strategy in _memory_saving_strategies(spec):
+        # Name the framework, or another strategy would be predicted with its own default.
+        variant = accumulate_until_fit(replace(spec, strategy=strategy, framework=spec.framework_spec_string))
+        if variant is not None:
+            variants.append(variant)
+    best = min(variants, key=lambda variant: variant.step_time, default=None)
     if best is None and not prediction.fits:
         best = _shard_over_more_devices(spec)
     if best is None:
@@ -73,8 +75,10 @@ def _memory_saving_strategies(spec: RunSpec) -> Iterator[Strategy]:
     yield strategy
     bases = [strategy]
     if strategy.effect == "exact":
-        bases += _sharded_strategies(spec) if spec.ranks > 1 else []
-        bases += [] if isinstance(strategy, Parallel | ParallelPreset) else [Parallel()]
+        if spec.ranks > 1:
+            bases += _sharded_strategies(spec)
+        if not isinstance(strategy, Parallel | ParallelPreset):
+            bases.append(Parallel())
     for base, mode in product(dict.fromkeys(bases), _layouts_supported_by_framework(spec).checkpoints):
         with suppress(ConfigurationError):  # the strategy has no such option
             yield with_options(base, {"activation_checkpoint": mode})
@@ -88,25 +92,30 @@ def _sharded_strategies(spec: RunSpec) -> list[Strategy]:
     """Return those of the strategies ZeRO-1 and FSDP that the run's training framework supports, in this order."""
     dtype = getattr(spec.strategy, "param_dtype", None)
     by_stage = {"zero1": ZeRO1(param_dtype=dtype), "zero3": FSDP(param_dtype=dtype)}
-    return [
-        strategy for stage, strategy in by_stage.items() if stage in _layouts_supported_by_framework(spec).shardings
-    ]
+    supported = _layouts_supported_by_framework(spec).shardings
+    return [strategy for stage, strategy in by_stage.items() if stage in supported]
 
 
 def accumulate_until_fit(spec: RunSpec) -> Prediction | None:
     """Predict the run `spec` with the fewest micro-batches that leave memory headroom, or return None if none do."""
-    with suppress(ConfigurationError):
-        local_batch = spec.batch // spec.strategy.data_shard(0, spec.ranks)[1]
+    try:
+        _, num_shards = spec.strategy.data_shard(0, spec.ranks)
+        local_batch = spec.batch // num_shards
         limit = min(local_batch, _MAX_SUGGESTED_MICROBATCHES)
-        while (prediction := predict(spec)).verdict != "fits":
+        prediction = predict(spec)
+        while prediction.verdict != "fits":
             count = getattr(spec.strategy, "num_microbatches", None) or 1
             if count >= limit or "num_microbatches" not in format_options(spec.strategy):
                 return None
             needed = max(count + 1, count * required_accumulation_factor(prediction))
-            count = next((n for n in range(count, limit) if n >= needed and local_batch % n == 0), limit)
+            # Micro-batches of equal size are preferred, so go on to the next divisor of the local batch.
+            while count < limit and (count < needed or local_batch % count != 0):
+                count += 1
             spec = replace(spec, strategy=with_options(spec.strategy, {"num_microbatches": count}))
-        return prediction
-    return None
+            prediction = predict(spec)
+    except ConfigurationError:
+        return None
+    return prediction
 
 
 def _shard_over_more_devices(spec: RunSpec) -> Prediction | None:
@@ -114,8 +123,8 @@ def _shard_over_more_devices(spec: RunSpec) -> Prediction | None:
     cluster = with_unlimited_nodes(spec.cluster)
     strategy = with_options(_sharded_strategies(spec)[-1], {"activation_checkpoint": "full"})
     sharded = replace(spec, cluster=cluster, strategy=strategy, framework=spec.framework_spec_string)
-    variants = (
-        accumulate_until_fit(replace(sharded, ranks=ranks, batch=max(spec.batch, ranks)))
-        for ranks in larger_world_sizes(spec.ranks)
-    )
-    return next(filter(None, variants), None)
+    for ranks in larger_world_sizes(spec.ranks):
+        prediction = accumulate_until_fit(replace(sharded, ranks=ranks, batch=max(spec.batch, ranks)))
+        if prediction is not None:
+            return prediction
+    return None

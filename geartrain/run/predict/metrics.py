@@ -12,7 +12,7 @@ from geartrain.common.options import Option
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads
-from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.spec import Kernel, Workload
 from geartrain.run.predict.memory import RankMemory, most_memory_constrained_rank
 from geartrain.run.predict.run_spec import RunSpec
 
@@ -43,13 +43,12 @@ def memory_pressure_overhead(spec: RunSpec, memory: Sequence[RankMemory], step_t
     This is an average over published runs: most lose nothing, and a few lose a quarter of their speed or more.
     """
     peak_rank = most_memory_constrained_rank(memory)
-    if spec.framework_compute_model is spec.compute_model or not peak_rank.limit:
+    uses_framework_timing = spec.framework_compute_model is not spec.compute_model
+    if not uses_framework_timing or not peak_rank.limit:
         return 0.0
-    return step_time * float(
-        np.interp(
-            (peak_rank.required + peak_rank.cached) / peak_rank.limit, _MEMORY_PRESSURE_RANGE, (0, _FULL_GPU_SLOWDOWN)
-        )
-    )
+    used_fraction = (peak_rank.required + peak_rank.cached) / peak_rank.limit
+    slowdown = np.interp(used_fraction, _MEMORY_PRESSURE_RANGE, (0, _FULL_GPU_SLOWDOWN))
+    return step_time * float(slowdown)
 
 
 def mfu(spec: RunSpec, placement: Placement, step_time: float, *, count_masked: bool = False) -> float | None:
@@ -60,23 +59,32 @@ def mfu(spec: RunSpec, placement: Placement, step_time: float, *, count_masked: 
     Args:
         count_masked: Include the half of causal attention that fused kernels skip, as the PaLM paper's formula does.
     """
-    formats = {layer.matmul_format for layer in spec.workload.layers}
-    dtype = next(filter(None, formats), spec.workload_in_compute_dtype.dtype)
+    formats = [layer.matmul_format for layer in spec.workload.layers if layer.matmul_format]
+    dtype = formats[0] if formats else spec.workload_in_compute_dtype.dtype
     if dtype == "fp32" and spec.workload.recipe.precision == "tf32":
         dtype = "tf32"
     try:
         peak = sum(placement.device(rank).peak_flops_for_dtype(dtype) for rank in range(placement.num_workers))
     except UnknownNameError:
         return None
-    flop = spec.batch * (spec.workload.model_flop - (0 if count_masked else _masked_attention_flop(spec.workload)))
-    return flop / (peak * step_time) if step_time and flop <= peak * step_time * (1 + 1e-9) else None
+    flop_per_sample = spec.workload.model_flop
+    if not count_masked:
+        flop_per_sample -= _masked_attention_flop(spec.workload)
+    flop = spec.batch * flop_per_sample
+    if not step_time or flop > peak * step_time * (1 + 1e-9):
+        return None
+    return flop / (peak * step_time)
 
 
 @lru_cache(maxsize=16)
 def _masked_attention_flop(workload: Workload) -> float:
     """Return the FLOPs per sample of `Workload.model_flop` that causal attention kernels do not execute."""
-    kernels = [kernel for layer in workload.layers for kernel in layer.forward_kernels]
-    kernels += [kernel for layer in workload.layers for kernel in layer.backward_kernels if "backward" in kernel.op]
+    kernels: list[Kernel] = []
+    for layer in workload.layers:
+        kernels += layer.forward_kernels
+    for layer in workload.layers:
+        # Activation checkpointing repeats forward kernels in backward, which `model_flop` does not count.
+        kernels += [kernel for kernel in layer.backward_kernels if "backward" in kernel.op]
     return sum(kernel.count * kernel.flop[1] for kernel in kernels if kernel.causal) / 2
 
 
@@ -134,9 +142,13 @@ def compute_estimate_caveats(spec: RunSpec) -> tuple[str, ...]:
 
 def price_per_step(placement: Placement, step_time: float) -> float | None:
     """Return the USD per step of all used nodes, or None if any has no price."""
-    prices = [placement.cluster.node(node)[0].price for node in _used_nodes(placement)]
-    known = [node_price for node_price in prices if node_price is not None]
-    return step_time * sum(known) if len(known) == len(prices) else None
+    prices = []
+    for node in _used_nodes(placement):
+        group, _ = placement.cluster.node(node)
+        if group.price is None:
+            return None
+        prices.append(group.price)
+    return step_time * sum(prices)
 
 
 def _used_nodes(placement: Placement) -> list[int]:

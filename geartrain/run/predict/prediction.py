@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import cached_property
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Literal
 
 from rich.table import Table
@@ -53,6 +55,8 @@ TABLE_LEGEND = (
 
 GENERAL_MEMORY_ADVICE = "try a smaller batch or more devices; `geartrain plan` searches all layouts"
 
+_STEP_TIME_PARTS = ("compute", "exposed_communication", "wait", "bubble", "codec")
+_TABLE_CELL_BY_VERDICT = {"fits": "yes", "tight": "tight", "does not fit": "no"}
 _MAX_NOTES_IN_SUMMARY = 2
 _NUM_STEPS_IN_DISPLAYED_PRICE = 1000
 """Number of steps that the price is shown for, since one step costs a fraction of a cent."""
@@ -179,7 +183,7 @@ class Prediction(Result):
             "throughput": self.throughput,
             "efficiency": self.efficiency,
             "mfu": self.mfu,
-            "memory": list(_group_identical_ranks(self.memory)),
+            "memory": _group_identical_ranks(self.memory),
             "memory_required": self.peak_memory.required,
             "fits": self.fits,
             "verdict": self.verdict,
@@ -191,21 +195,20 @@ class Prediction(Result):
         }
 
 
-def _group_identical_ranks(memory: Iterable[RankMemory]) -> Iterable[dict[str, Any]]:
+def _group_identical_ranks(memory: Iterable[RankMemory]) -> list[dict[str, Any]]:
     """Merge consecutive ranks with identical memory use and limits into one entry with a count."""
-    last: dict[str, Any] | None = None
-    for usage in memory:
-        entry = asdict(usage) | {key: getattr(usage, key) for key in ("required", "reserved", "fits", "verdict")}
-        if last is not None and all(
-            last[key] == entry[key] for key in ("role", "kinds", "limit", "host", "host_limit")
-        ):
-            last["count"] += 1
-            continue
-        if last is not None:
-            yield last
-        last = {**entry, "count": 1}
-    if last is not None:
-        yield last
+    entries = []
+    for _, group in groupby(memory, key=attrgetter("role", "kinds", "limit", "host", "host_limit")):
+        ranks = list(group)
+        first = ranks[0]
+        entry = asdict(first)
+        entry["required"] = first.required
+        entry["reserved"] = first.reserved
+        entry["fits"] = first.fits
+        entry["verdict"] = first.verdict
+        entry["count"] = len(ranks)
+        entries.append(entry)
+    return entries
 
 
 def prediction_display_items(
@@ -219,21 +222,28 @@ def prediction_display_items(
     else:
         yield Paragraph("No run could be predicted.", "bold")
     yield from assumptions.assumption_paragraphs([prediction.spec for prediction in predictions])
-    yield from (Paragraph(problem, "red", label="Failed") for problem in failed)
+    for problem in failed:
+        yield Paragraph(problem, "red", label="Failed")
     yield from _note_paragraphs(predictions, details)
     if details and len(predictions) > 1:
         yield Paragraph(TABLE_LEGEND, "dim", label="Columns")
 
 
 def _note_paragraphs(predictions: Sequence[Prediction], details: bool) -> Iterator[Paragraph]:
-    omitted = {caveat for prediction in predictions for caveat in assumptions.list_caveats(prediction.spec)}
-    omitted.update(() if details else ENERGY_NOTES)
-    notes = dict.fromkeys(note for prediction in predictions for note in prediction.notes if note not in omitted)
-    shown = list(notes)[: None if details else _MAX_NOTES_IN_SUMMARY]
+    omitted: set[str] = set()
+    notes: list[str] = []
+    for prediction in predictions:
+        omitted.update(assumptions.list_caveats(prediction.spec))  # they are shown with the assumptions
+        notes.extend(prediction.notes)
+    if not details:
+        omitted.update(ENERGY_NOTES)  # the summary shows no energy
+    notes = [note for note in dict.fromkeys(notes) if note not in omitted]
+    shown = notes if details else notes[:_MAX_NOTES_IN_SUMMARY]
     for note in shown:
         sources = [prediction.spec for prediction in predictions if note in prediction.notes]
-        prefix = f"{sources[0]}: " if len(sources) == 1 < len(predictions) else ""
-        yield Paragraph(prefix + note, "dim", label="Note")
+        if len(sources) == 1 and len(predictions) > 1:
+            note = f"{sources[0]}: {note}"
+        yield Paragraph(note, "dim", label="Note")
     if len(shown) < len(notes):
         yield Paragraph(f"{Option('details')} shows {len(notes) - len(shown)} more note(s)", "dim", label="Note")
 
@@ -247,9 +257,11 @@ def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> It
         yield Paragraph(f"Fastest is {fastest.spec}: {format_number(fastest.throughput)} samples/s\n", "bold")
     elif closest:
         yield Paragraph(f"No run fits in memory: the smallest {_describe_memory_shortage(closest)}\n", "bold")
-    yield from (predictions_table(predictions, details), Paragraph(""))
+    yield predictions_table(predictions, details)
+    yield Paragraph("")
     if fastest and len({str(run.spec.strategy) for run in predictions}) > 1:
-        yield from (Paragraph(text, label="Inexact") for text in convergence_warnings([fastest]))
+        for text in convergence_warnings([fastest]):
+            yield Paragraph(text, label="Inexact")
     for run in predictions:
         if run.explanation and (details or run is fastest or run is closest):
             yield Paragraph(f"{run.spec}: {run.explanation.sentence}", label="Limit")
@@ -265,14 +277,12 @@ def convergence_warnings(winners: Iterable[Prediction]) -> list[str]:
 
 
 def _describe_memory_shortage(prediction: Prediction) -> str:
-    memory = prediction.peak_memory
-    needed, capacity, location = memory.shortage or (memory.required, memory.limit or 0, "its device")
-    return f"needs {format_memory(needed)}, but {location} has {format_memory(capacity)}"
+    usage = prediction.peak_memory.limiting_usage
+    return f"needs {format_memory(usage.required)}, but {usage.location} has {format_memory(usage.capacity)}"
 
 
 def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
     spec = prediction.spec
-    seq_len = prediction.spec.workload.recipe.seq_len
     step_time = assumptions.format_prediction_interval(spec, prediction.step_time, format_duration)
     if prediction.fits:
         yield Paragraph(f"A step takes {step_time}; memory: {prediction.verdict}\n", "bold")
@@ -282,15 +292,27 @@ def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Par
     yield Paragraph(_table_title([prediction]), label="Model")
     yield Paragraph(f"{spec.strategy} with {spec.ranks} worker(s), global batch {spec.batch}", label="Run")
     yield Paragraph(describe_time_breakdown(prediction), label="Step")
-    speed = f"{format_number(prediction.throughput * (seq_len or 1))} {'tokens' if seq_len else 'samples'}/s"
-    mfu = "" if prediction.mfu is None else f", {prediction.mfu:.0%} MFU"
-    yield Paragraph(f"{speed}{mfu}, {prediction.efficiency:.0%} scaling efficiency", label="Speed")
-    breakdown = f" ({describe_memory_breakdown(prediction)})" if details else ""
-    yield Paragraph(describe_memory(prediction) + breakdown, label="Memory")
+    yield Paragraph(_describe_speed(prediction), label="Speed")
+    memory = describe_memory(prediction)
+    if details:
+        memory += f" ({describe_memory_breakdown(prediction)})"
+    yield Paragraph(memory, label="Memory")
     if details:
         yield Paragraph(", ".join(_describe_resource_use(prediction)), label="Uses")
     if prediction.explanation:
         yield Paragraph(prediction.explanation.sentence, label="Limit")
+
+
+def _describe_speed(prediction: Prediction) -> str:
+    seq_len = prediction.spec.workload.recipe.seq_len
+    if seq_len:
+        parts = [f"{format_number(prediction.throughput * seq_len)} tokens/s"]
+    else:
+        parts = [f"{format_number(prediction.throughput)} samples/s"]
+    if prediction.mfu is not None:
+        parts.append(f"{prediction.mfu:.0%} MFU")
+    parts.append(f"{prediction.efficiency:.0%} scaling efficiency")
+    return ", ".join(parts)
 
 
 def _describe_resource_use(prediction: Prediction) -> Iterator[str]:
@@ -325,17 +347,24 @@ def _describe_memory_remedy(prediction: Prediction) -> Iterator[Paragraph]:
 
 def describe_time_breakdown(prediction: Prediction) -> str:
     """Return the nonzero parts of the step time, such as "compute 1.2 s, exposed communication 80 ms"."""
-    parts = {
-        name: getattr(prediction, name) for name in ("compute", "exposed_communication", "wait", "bubble", "codec")
-    }
-    return ", ".join(f"{name.replace('_', ' ')} {format_duration(time)}" for name, time in parts.items() if time > 1e-9)
+    parts = []
+    for name in _STEP_TIME_PARTS:
+        seconds = getattr(prediction, name)
+        if seconds > 1e-9:
+            parts.append(f"{name.replace('_', ' ')} {format_duration(seconds)}")
+    return ", ".join(parts)
 
 
 def describe_memory(prediction: Prediction) -> str:
     """Return whether a run fits in memory and its most loaded device's usage, such as "fits: 61.2 GiB of 80 GiB"."""
-    on_host = sum(prediction.peak_memory.host.values())
-    host = f", and {format_memory(on_host)} of host memory per device" if on_host else ""
-    return f"{prediction.verdict}: {_format_memory(prediction.peak_memory)}{host}"
+    memory = prediction.peak_memory
+    text = f"{prediction.verdict}: {format_memory(memory.required)}"
+    if memory.limit:
+        text += f" of {format_memory(memory.limit)}"
+    on_host = sum(memory.host.values())
+    if on_host:
+        text += f", and {format_memory(on_host)} of host memory per device"
+    return text
 
 
 def memory_by_category(memory: RankMemory) -> dict[str, int]:
@@ -359,7 +388,7 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
         "cluster": clusters if len(set(clusters)) > 1 else [],
         "workers": [str(spec.ranks) for spec in specs],
     }
-    verdicts = [{"fits": "yes", "does not fit": "no"}.get(run.verdict, run.verdict) for run in predictions]
+    verdicts = [_TABLE_CELL_BY_VERDICT[run.verdict] for run in predictions]
     factor, unit = choose_time_unit(run.step_time for run in predictions)
     values = {
         "batch": [str(spec.batch) for spec in specs],
@@ -369,24 +398,29 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
         "fits": verdicts,
     }
     if details:
-        for name in ("compute", "exposed_communication", "wait", "bubble", "codec"):
-            if any(times := [getattr(run, name) / factor for run in predictions]):
-                values[f"{name.replace('exposed_communication', 'comm.')}\n{unit}"] = list(map(format_number, times))
+        for name in _STEP_TIME_PARTS:
+            times = [getattr(run, name) / factor for run in predictions]
+            if any(times):
+                header = name.replace("exposed_communication", "comm.")
+                values[f"{header}\n{unit}"] = [format_number(time) for time in times]
         values |= _resource_columns(predictions)
     return build_table(labels, values, _table_title(predictions), [(spec.cluster.name, spec.ranks) for spec in specs])
 
 
 def _resource_columns(predictions: Sequence[Prediction]) -> dict[str, list[str]]:
     steps = _NUM_STEPS_IN_DISPLAYED_PRICE
-    return {
-        "efficiency": [f"{run.efficiency:.0%}" for run in predictions],
-        "MFU": ["-" if run.mfu is None else f"{run.mfu:.0%}" for run in predictions],
-        "sent": [format_size(run.bytes_per_rank) for run in predictions],
-        "energy\nJ": ["-" if run.energy is None else format_number(run.energy) for run in predictions],
-        f"USD per\n{steps} steps": [
-            "-" if run.price is None else format_number(run.price * steps) for run in predictions
-        ],
-    }
+    columns = dict[str, list[str]]()
+    for run in predictions:
+        cells = {
+            "efficiency": f"{run.efficiency:.0%}",
+            "MFU": "-" if run.mfu is None else f"{run.mfu:.0%}",
+            "sent": format_size(run.bytes_per_rank),
+            "energy\nJ": "-" if run.energy is None else format_number(run.energy),
+            f"USD per\n{steps} steps": "-" if run.price is None else format_number(run.price * steps),
+        }
+        for header, cell in cells.items():
+            columns.setdefault(header, []).append(cell)
+    return columns
 
 
 def _table_title(predictions: Sequence[Prediction]) -> str:
@@ -394,8 +428,3 @@ def _table_title(predictions: Sequence[Prediction]) -> str:
     clusters = ", ".join(dict.fromkeys(prediction.spec.cluster.name for prediction in predictions))
     estimators = " and ".join(dict.fromkeys(prediction.estimator for prediction in predictions))
     return f"{spec.workload.name} on {clusters}, {estimators}, compute model: {spec.compute_model}"
-
-
-def _format_memory(memory: RankMemory) -> str:
-    """Format the memory that a rank needs and its capacity, such as "2.1 GiB of 16 GiB"."""
-    return format_memory(memory.required) + (f" of {format_memory(memory.limit)}" if memory.limit else "")

@@ -10,6 +10,7 @@ from geartrain.common.errors import GeartrainError
 from geartrain.common.options import Option
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
 from geartrain.perf.trace.run_files import pretty_json
+from geartrain.perf.workload.spec import Workload
 from geartrain.report.result import DisplayItem, Result, as_csv, render_result_page
 from geartrain.run.predict.analytical import predict
 from geartrain.run.predict.bottleneck import explain_bottleneck
@@ -42,6 +43,11 @@ class FailedPrediction:
     def __str__(self) -> str:
         return f"{self.spec}: {self.error}"
 
+    def as_json(self) -> dict[str, Any]:
+        """Return the run and its error as plain values."""
+        spec = self.spec
+        return {"strategy": str(spec.strategy), "cluster": spec.cluster.name, "ranks": spec.ranks, "error": self.error}
+
 
 @dataclass(frozen=True, repr=False)
 class Predictions(Result):
@@ -69,7 +75,10 @@ class Predictions(Result):
 
     def records(self) -> list[dict[str, Any]]:
         """Return one dict of predicted times, traffic and memory per run, for a CSV file or data frame."""
-        return [record for entry in self.predictions for record in entry.records()]
+        records = []
+        for prediction in self.predictions:
+            records += prediction.records()
+        return records
 
     def files(self) -> Mapping[str, bytes]:
         return {"predictions.json": pretty_json(self.as_json()), "predictions.csv": as_csv(self.records())}
@@ -79,34 +88,21 @@ class Predictions(Result):
 
     def as_json(self) -> dict[str, Any]:
         """Return the object that `geartrain predict --json` prints."""
-        return {
-            "format": JSON_FORMAT_VERSION,
-            "predictions": [
-                {**entry.as_json(), "explanation": asdict(entry.explanation) if entry.explanation else None}
-                for entry in self.predictions
-            ],
-            "failed": [
-                {
-                    "strategy": str(entry.spec.strategy),
-                    "cluster": entry.spec.cluster.name,
-                    "ranks": entry.spec.ranks,
-                    "error": entry.error,
-                }
-                for entry in self.failed
-            ],
-        }
+        predictions = []
+        for prediction in self.predictions:
+            explanation = asdict(prediction.explanation) if prediction.explanation else None
+            predictions.append({**prediction.as_json(), "explanation": explanation})
+        failed = [failure.as_json() for failure in self.failed]
+        return {"format": JSON_FORMAT_VERSION, "predictions": predictions, "failed": failed}
 
 
 def predict_one(spec: RunSpec, *, simulated: bool = False) -> Prediction:
     """Predict one run's step cost, without a bottleneck analysis. Raises `GeartrainError` if that is impossible."""
     prediction = simulate(spec) if simulated else predict(spec)
-    unexplained = (f"the bottleneck is analyzed only for up to {MAX_EXPLAINED_WORKERS:,} workers",)
-    notes = (
-        *prediction.notes,
-        *_embedding_skew_warnings(spec),
-        *(unexplained if spec.ranks > MAX_EXPLAINED_WORKERS else ()),
-    )
-    return replace(prediction, notes=notes)
+    notes = [*prediction.notes, *_embedding_skew_warnings(spec)]
+    if spec.ranks > MAX_EXPLAINED_WORKERS:
+        notes.append(f"the bottleneck is analyzed only for up to {MAX_EXPLAINED_WORKERS:,} workers")
+    return replace(prediction, notes=tuple(notes))
 
 
 def predict_all(
@@ -134,20 +130,15 @@ def with_explanation(prediction: Prediction, others: Sequence[Prediction] = ()) 
     spec = prediction.spec
     if spec.ranks > MAX_EXPLAINED_WORKERS:
         return prediction
-    peers = [
-        entry
-        for entry in others
-        if entry is not prediction and _cluster_and_world_size(entry.spec) == _cluster_and_world_size(spec)
-    ]
-    return replace(
-        prediction,
-        explanation=explain_bottleneck(prediction, peers or _predict_alternative_strategies(spec)),
-        remedy=None if prediction.verdict == "fits" else find_memory_remedy(prediction),
-    )
-
-
-def _cluster_and_world_size(spec: RunSpec) -> tuple[str, int]:
-    return spec.cluster.name, spec.ranks
+    peers = []
+    for other in others:
+        if other is not prediction and other.spec.cluster.name == spec.cluster.name and other.spec.ranks == spec.ranks:
+            peers.append(other)
+    explanation = explain_bottleneck(prediction, peers or _predict_alternative_strategies(spec))
+    remedy = None
+    if prediction.verdict != "fits":
+        remedy = find_memory_remedy(prediction)
+    return replace(prediction, explanation=explanation, remedy=remedy)
 
 
 def _predict_alternative_strategies(spec: RunSpec) -> list[Prediction]:
@@ -165,8 +156,14 @@ def _predict_alternative_strategies(spec: RunSpec) -> list[Prediction]:
 
 def _embedding_skew_warnings(spec: RunSpec) -> tuple[str, ...]:
     """Return a warning if some embedding rows are looked up far more often, but caching is not modeled."""
-    kernels = (kernel for layer in spec.workload.layers for kernel in layer.forward_kernels)
-    if spec.compute_model.models_embedding_cache or not any(kernel.lookup and kernel.lookup.skew for kernel in kernels):
+    if spec.compute_model.models_embedding_cache or not _has_skewed_lookups(spec.workload):
         return ()
     with_cache = Option("compute", "profile:v100")
-    return (f"the skew of look-ups has no effect: {spec.compute_model} does not model a cache, but {with_cache} does",)
+    return (f"the skew of lookups has no effect: {spec.compute_model} does not model a cache, but {with_cache} does",)
+
+
+def _has_skewed_lookups(workload: Workload) -> bool:
+    for layer in workload.layers:
+        if any(kernel.lookup and kernel.lookup.skew for kernel in layer.forward_kernels):
+            return True
+    return False

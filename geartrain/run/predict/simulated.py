@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import lru_cache
 
 from geartrain.common.errors import StrategyError
@@ -28,7 +29,7 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
 
     Args:
         spec: Run to predict.
-        steps: Steps to simulate, including one for warm-up. Extended to cover full cycles of the strategy.
+        steps: Steps to simulate, including one for warm-up. Extended to cover full periods of the strategy.
 
     Raises:
         StrategyError: If the strategy's communication cannot be determined from shapes.
@@ -45,12 +46,13 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
         )
     placement = spec.placement()
     warmup = WARMUP_STEPS + spec.strategy.profiling_steps
-    record = run_on_meta_tensors(
-        spec, warmup + _round_steps_up_to_period(steps - WARMUP_STEPS, spec.strategy.steps_per_period)
-    )
+    # Only whole periods give the true mean of a strategy that communicates every few steps.
+    period = spec.strategy.steps_per_period
+    num_periods = max(1, math.ceil((steps - WARMUP_STEPS) / period))
+    record = run_on_meta_tensors(spec, warmup + num_periods * period)
     breakdown = compute_run_time_breakdown(record)
-    mean = mean_step_statistics(breakdown, warmup, spec.strategy.steps_per_period)
-    assert mean is not None, "a run that came to its end has steps"
+    mean = mean_step_statistics(breakdown, warmup, period)
+    assert mean is not None, "a finished run has steps"
     cost = estimate_step_cost(spec, placement)
     memory = rank_memory(cost, placement)
     overhead = metrics.loop_and_overlap_overhead(spec, placement, mean.hidden_communication, simulated=True)
@@ -58,7 +60,7 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     compute = mean.compute + overhead
     step_time = mean.step_time + overhead
     joules, notes = metrics.energy_per_step(placement, step_time, compute, mean.exposed_communication)
-    bubble_notes = ("the simulation has the bubble in its wait",) if cost.bubble else ()
+    bubble_notes = ("the simulation counts the pipeline bubble as wait",) if cost.bubble else ()
     return Prediction(
         spec=spec,
         estimator="simulated",
@@ -109,8 +111,3 @@ def run_on_meta_tensors(spec: RunSpec, steps: int) -> RunRecord:
 def _meta_tensor_task(workload: Workload) -> TimingOnlyTask:
     """Return a task that runs `workload` on meta tensors, cached so that its operators are traced only once."""
     return TimingOnlyTask(workload)
-
-
-def _round_steps_up_to_period(steps: int, cycle: int) -> int:
-    """Round `steps` up to a positive multiple of `cycle`."""
-    return cycle * max(1, -(-steps // cycle))

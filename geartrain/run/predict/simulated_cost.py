@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Literal
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
@@ -32,8 +33,7 @@ _WARMUP_STEPS = 2  # a strategy with a one-step delay needs the second step to r
 _NUM_MEASURED_PERIODS = 2  # to notice if they differ
 NON_PERIODIC_TRAFFIC_WARNING = (
     "the simulated cycles sent different amounts, so the average may be wrong: set the strategy's steps_per_period "
-    "to its "
-    "full period, and profiling_steps to the steps before it repeats"
+    "to its full period, and profiling_steps to the steps before it repeats"
 )
 
 _cache: LRUCache[Cost] = LRUCache(512)
@@ -71,12 +71,18 @@ def _simulate(
         run, placement.cluster, workers=placement.num_workers, services=placement.services, meta=True
     )
     mean = mean_step_statistics(compute_run_time_breakdown(record), warmup, strategy.steps_per_period)
-    assert mean is not None, "a run that came to its end has steps"
-    peak_bytes, owned_grad_bytes = record.results[0]
+    assert mean is not None, "a finished run has steps"
+    allocated: _StrategyMemory = record.results[0]
     samples = max(local_batch_sizes(placement, batch))
     sent = traffic_per_step(record, warmup, steps - warmup)
     last_cycle = traffic_per_step(record, steps - strategy.steps_per_period, strategy.steps_per_period)
     is_steady = math.isclose(sum(rank.nbytes for rank in sent), sum(rank.nbytes for rank in last_cycle), rel_tol=0.01)
+    notes = [SIMULATED_COST_NOTE]
+    if not is_steady:
+        notes.append(NON_PERIODIC_TRAFFIC_WARNING)
+    # `worker_memory` counts the gradients, so those that the strategy allocates must not be counted again.
+    gradients: Literal["kept", "fresh"] = "kept" if allocated.gradient_bytes else "fresh"
+    strategy_bytes = allocated.peak_bytes - allocated.gradient_bytes
     return Cost(
         compute=mean.compute - mean.codec,
         codec=mean.codec,
@@ -84,18 +90,21 @@ def _simulate(
         wait=mean.wait,
         hidden_communication=mean.hidden_communication,
         sent=sent,
-        memory=worker_memory(
-            workload, samples, gradients="kept" if owned_grad_bytes else "fresh", method=peak_bytes - owned_grad_bytes
-        ),
-        notes=(SIMULATED_COST_NOTE,) if is_steady else (SIMULATED_COST_NOTE, NON_PERIODIC_TRAFFIC_WARNING),
+        memory=worker_memory(workload, samples, gradients=gradients, method=strategy_bytes),
+        notes=tuple(notes),
     )
 
 
-class _MetaTrainingProgram:
-    """Callable for each rank that trains on meta tensors to estimate a strategy's cost.
+@dataclass(frozen=True)
+class _StrategyMemory:
+    """The peak bytes that a strategy allocates on one rank, and how many of them are gradients."""
 
-    Rank 0 returns the peak bytes that the strategy allocates, and how many of them are gradients.
-    """
+    peak_bytes: int
+    gradient_bytes: int
+
+
+class _MetaTrainingProgram:
+    """Callable for each rank that trains on meta tensors to estimate a strategy's cost. Rank 0 measures memory."""
 
     seed = 0
 
@@ -108,14 +117,14 @@ class _MetaTrainingProgram:
         self.worker_speeds = speeds
         self._steps = steps
 
-    def __call__(self, ctx: Context) -> tuple[int, int] | None:
+    def __call__(self, ctx: Context) -> _StrategyMemory | None:
         if ctx.rank:
             self._train(ctx)
             return None
         # The proxy model hides its own tensors, so only the strategy's are tracked.
         with op_cost_cache_disabled(), AllocationTracker() as footprint:
             owned_grad_bytes = self._train(ctx, footprint)
-        return footprint.peak_bytes, owned_grad_bytes
+        return _StrategyMemory(footprint.peak_bytes, owned_grad_bytes)
 
     def _train(self, ctx: Context, footprint: AllocationTracker | None = None) -> int:
         worker: Any = self.strategy.bind(ctx, self.task)
@@ -128,12 +137,10 @@ class _MetaTrainingProgram:
                 ctx.mark_step(step, "begin")
                 worker.step(batches)
                 ctx.mark_step(step, "end")
-            gradients = [
-                parameter.grad for parameter in trainable_parameters(worker.model) if parameter.grad is not None
-            ]
-            owned_grad_bytes = sum(
-                gradient.nbytes for gradient in gradients if footprint is not None and footprint.is_tracked(gradient)
-            )
+            owned_grad_bytes = 0
+            for parameter in trainable_parameters(worker.model):
+                if footprint is not None and parameter.grad is not None and footprint.is_tracked(parameter.grad):
+                    owned_grad_bytes += parameter.grad.nbytes
             worker.finish()
         finally:
             worker.close()
@@ -143,10 +150,16 @@ class _MetaTrainingProgram:
 def traffic_per_step(record: RunRecord, warmup: int, steps: int) -> tuple[Traffic, ...]:
     """Return each rank's traffic per step, averaged over the steps after warm-up."""
     marked = [log.steps for log in record.logs if len(log.steps) > warmup]  # a server may see fewer steps
-    window = min(marks[warmup].begin for marks in marked), max(marks[-1].end for marks in marked)
+    earliest_begin = min(marks[warmup].begin for marks in marked)
+    latest_end = max(marks[-1].end for marks in marked)
     traffic = []
     for log in record.logs:
-        begin, end = (log.steps[warmup].begin, log.steps[-1].end) if len(log.steps) > warmup else window
+        if len(log.steps) > warmup:
+            begin = log.steps[warmup].begin
+            end = log.steps[-1].end
+        else:
+            begin = earliest_begin
+            end = latest_end
         if end < 0:  # a real server can be shut down between its last reply and marking the end of that step
             end = float("inf")
         ops = [op for op in log.ops if begin <= op.posted < end]

@@ -14,12 +14,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, closest_name
-from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.measurements import nested_key_paths
 from geartrain.perf.cluster.overrides import NodeOverride
 from geartrain.perf.cluster.spec import Cluster, Matrix, TwoLevelTopology
@@ -54,38 +54,29 @@ def with_unlimited_nodes(cluster: Cluster) -> Cluster:
 
 def with_faster_devices(cluster: Cluster, factor: float) -> Cluster:
     """Return a copy of `cluster` whose devices are `factor` times as fast under any compute model."""
-    existing = cluster.overrides.nodes
-    overrides = (
-        NodeOverride(node="all", speed=factor),
-        *(_scale_node_speed(override, factor) for override in existing),
-    )
-    return cluster.model_copy(update={"overrides": cluster.overrides.model_copy(update={"nodes": overrides})})
+    nodes = [NodeOverride(node="all", speed=factor)]
+    for override in cluster.overrides.nodes:
+        if override.speed is not None:  # it replaces the speed of the override above, so it is scaled too
+            override = override.model_copy(update={"speed": override.speed * factor})
+        nodes.append(override)
+    return cluster.model_copy(update={"overrides": cluster.overrides.model_copy(update={"nodes": tuple(nodes)})})
 
 
-def _scale_node_speed(override: NodeOverride, factor: float) -> NodeOverride:
-    return override if override.speed is None else override.model_copy(update={"speed": override.speed * factor})
-
-
-def _make_link_field_setter(name: str) -> ClusterSetter:
-    def change(cluster: Cluster, value: float) -> Cluster:
-        topology = cluster.topology
-        if isinstance(topology, Matrix):
-            rows = getattr(topology, name)
-            cells = tuple(tuple(None if cell is None else value for cell in row) for row in rows)
-            return _with_topology_fields(cluster, **{name: cells})
+def _set_link_field(name: str, cluster: Cluster, value: float) -> Cluster:
+    topology = cluster.topology
+    if not isinstance(topology, Matrix):
         return _with_topology_fields(cluster, link=topology.link.model_copy(update={name: value}))
+    rows = []
+    for row in getattr(topology, name):
+        rows.append(tuple(None if cell is None else value for cell in row))
+    return _with_topology_fields(cluster, **{name: tuple(rows)})
 
-    return change
 
-
-def _make_intra_node_link_setter(name: str) -> ClusterSetter:
-    def change(cluster: Cluster, value: float) -> Cluster:
-        intra_node = cluster.topology.intra_node
-        if intra_node is None:
-            raise ClusterError(f"intra_node.{name}: the nodes of cluster {cluster.name!r} have no links inside")
-        return _with_topology_fields(cluster, intra_node=intra_node.model_copy(update={name: value}))
-
-    return change
+def _set_intra_node_field(name: str, cluster: Cluster, value: float) -> Cluster:
+    intra_node = cluster.topology.intra_node
+    if intra_node is None:
+        raise ClusterError(f"intra_node.{name}: the nodes of cluster {cluster.name!r} have no links inside")
+    return _with_topology_fields(cluster, intra_node=intra_node.model_copy(update={name: value}))
 
 
 def _set_oversubscription(cluster: Cluster, value: float) -> Cluster:
@@ -101,28 +92,28 @@ def _with_topology_fields(cluster: Cluster, **update: Any) -> Cluster:
     return cluster.model_copy(update={"topology": cluster.topology.model_copy(update=update)})
 
 
-def _make_device_field_setter(update: Callable[[Device, float], dict[str, Any]]) -> ClusterSetter:
-    def change(cluster: Cluster, value: float) -> Cluster:
-        groups = tuple(
-            group.model_copy(update={"device": group.device.model_copy(update=update(group.device, value))})
-            for group in cluster.nodes
-        )
-        return cluster.model_copy(update={"nodes": groups})
-
-    return change
+def _set_device_field(name: str, cluster: Cluster, value: float) -> Cluster:
+    groups = []
+    for group in cluster.nodes:
+        new_value: object = value
+        if name == "flops":  # a device has a peak for each dtype, so the value is a factor on all of them
+            new_value = {dtype: peak * value for dtype, peak in group.device.flops.items()}
+        elif name == "memory":
+            new_value = int(value)
+        device = group.device.model_copy(update={name: new_value})
+        groups.append(group.model_copy(update={"device": device}))
+    return cluster.model_copy(update={"nodes": tuple(groups)})
 
 
 CLUSTER_SETTERS: Mapping[str, ClusterSetter] = {
-    "links.bandwidth": _make_link_field_setter("bandwidth"),
-    "links.latency": _make_link_field_setter("latency"),
-    "intra_node.bandwidth": _make_intra_node_link_setter("bandwidth"),
-    "intra_node.latency": _make_intra_node_link_setter("latency"),
-    "device.flops": _make_device_field_setter(
-        lambda device, factor: {"flops": {k: v * factor for k, v in device.flops.items()}}
-    ),
-    "device.memory_bandwidth": _make_device_field_setter(lambda _, value: {"memory_bandwidth": value}),
-    "device.memory": _make_device_field_setter(lambda _, value: {"memory": int(value)}),
-    "device.launch_overhead": _make_device_field_setter(lambda _, value: {"launch_overhead": value}),
+    "links.bandwidth": partial(_set_link_field, "bandwidth"),
+    "links.latency": partial(_set_link_field, "latency"),
+    "intra_node.bandwidth": partial(_set_intra_node_field, "bandwidth"),
+    "intra_node.latency": partial(_set_intra_node_field, "latency"),
+    "device.flops": partial(_set_device_field, "flops"),
+    "device.memory_bandwidth": partial(_set_device_field, "memory_bandwidth"),
+    "device.memory": partial(_set_device_field, "memory"),
+    "device.launch_overhead": partial(_set_device_field, "launch_overhead"),
     "core.oversubscription": _set_oversubscription,
 }
 """Maps a hardware parameter, such as "links.bandwidth", to a function that sets it throughout a cluster."""
@@ -140,14 +131,18 @@ def get_cluster_value(cluster: Cluster, key: str) -> float | None:
     section, _, name = key.partition(".")
     if section == "links":
         if isinstance(topology, Matrix):
-            return next((cell for row in getattr(topology, name) for cell in row if cell is not None), None)
+            for row in getattr(topology, name):
+                for cell in row:
+                    if cell is not None:
+                        return float(cell)
+            return None
         return float(getattr(topology.link, name))
     if section == "intra_node":
         return None if topology.intra_node is None else float(getattr(topology.intra_node, name))
     if section == "core":
-        return (
-            topology.oversubscription if isinstance(topology, TwoLevelTopology) and topology.nodes_per_switch else None
-        )
+        if isinstance(topology, TwoLevelTopology) and topology.nodes_per_switch:
+            return topology.oversubscription
+        return None
     return 1.0 if name == "flops" else float(getattr(device, name))
 
 
@@ -162,11 +157,10 @@ def _set_cluster_field(cluster: Cluster, key: str, value: float | str) -> Cluste
         parent[segments[-1]]  # only existing fields can be changed
     except (KeyError, IndexError, TypeError):
         suggestion = closest_name(key, known)
-        hint = (
-            f"; did you mean {suggestion!r}?"
-            if suggestion
-            else f"; known are {', '.join(CLUSTER_SETTERS)} and the keys of its file"
-        )
+        if suggestion:
+            hint = f"; did you mean {suggestion!r}?"
+        else:
+            hint = f"; known are {', '.join(CLUSTER_SETTERS)} and the keys of its file"
         raise ClusterError(f"cluster {cluster.name!r} has no key {key!r}{hint}") from None
     if isinstance(parent, tuple):
         raise ClusterError(

@@ -18,24 +18,26 @@ COMM_TIME = 2 * 3 / 4 * SIZE / RATE  # a ring of four
 
 
 def test_step_breakdown_matches_hand_calculation():
-    one = predict(make_spec())
-    assert one.compute == pytest.approx(COMPUTE)
-    assert one.exposed_communication == pytest.approx(COMM_TIME)
-    assert one.step_time == pytest.approx(COMPUTE + COMM_TIME)
-    parts = one.compute + one.exposed_communication + one.wait + one.bubble + one.codec
-    assert parts == pytest.approx(one.step_time)
-    assert one.bytes_per_rank == one.max_bytes_sent == pytest.approx(1.5 * SIZE)
-    assert one.messages_per_rank == 6
-    assert one.estimator == "analytical model"
+    prediction = predict(make_spec())
+    assert prediction.compute == pytest.approx(COMPUTE)
+    assert prediction.exposed_communication == pytest.approx(COMM_TIME)
+    assert prediction.step_time == pytest.approx(COMPUTE + COMM_TIME)
+    parts = (
+        prediction.compute + prediction.exposed_communication + prediction.wait + prediction.bubble + prediction.codec
+    )
+    assert parts == pytest.approx(prediction.step_time)
+    assert prediction.bytes_per_rank == prediction.max_bytes_sent == pytest.approx(1.5 * SIZE)
+    assert prediction.messages_per_rank == 6
+    assert prediction.estimator == "analytical model"
 
 
 def test_throughput_mfu_and_efficiency_follow_from_step_time():
-    one = predict(make_spec())
+    prediction = predict(make_spec())
     step = COMPUTE + COMM_TIME
-    assert one.throughput == pytest.approx(32 / step)
-    assert one.mfu == pytest.approx(COMPUTE / step)  # alone, every operation runs at the peak
-    assert one.efficiency == pytest.approx(COMPUTE / step)
-    assert (one.energy, one.price) == (None, None)
+    assert prediction.throughput == pytest.approx(32 / step)
+    assert prediction.mfu == pytest.approx(COMPUTE / step)  # alone, every operation runs at the peak
+    assert prediction.efficiency == pytest.approx(COMPUTE / step)
+    assert (prediction.energy, prediction.price) == (None, None)
 
 
 def test_recomputed_flops_do_not_count_toward_mfu():
@@ -64,11 +66,11 @@ def test_mfu_is_none_without_peak_for_dtype():
 def test_energy_matches_power_draw(per_node, power, idle, node, watts):
     inner = LinkSpec(bandwidth=RATE, latency=0.0) if per_node > 1 else None
     machines = cluster(per_node=per_node, inner=inner, power=power, idle_power=idle, group={"power": node})
-    one = predict(make_spec(cluster=machines))
-    expected = one.step_time * eval(watts, {"busy": COMPUTE / one.step_time})
-    assert one.energy == pytest.approx(expected)
-    assert any("gives no `idle_power`" in note for note in one.notes) == (idle is None)
-    assert any("gives no `power` for the rest of a node" in note for note in one.notes) == (node is None)
+    prediction = predict(make_spec(cluster=machines))
+    expected = prediction.step_time * eval(watts, {"busy": COMPUTE / prediction.step_time})
+    assert prediction.energy == pytest.approx(expected)
+    assert any("gives no `idle_power`" in note for note in prediction.notes) == (idle is None)
+    assert any("gives no `power` for the rest of a node" in note for note in prediction.notes) == (node is None)
 
 
 def test_price_counts_nodes_of_servers_too():
@@ -79,36 +81,36 @@ def test_price_counts_nodes_of_servers_too():
 
 
 def test_memory_and_whether_it_fits():
-    one = predict(make_spec())
-    assert one.fits
-    assert [memory.rank for memory in one.memory] == [0, 1, 2, 3]
-    assert all(memory.total == sum(memory.kinds.values()) and memory.limit == 2**34 for memory in one.memory)
-    assert one.memory[0].kinds["parameters"] == SIZE
+    prediction = predict(make_spec())
+    assert prediction.fits
+    assert [memory.rank for memory in prediction.memory] == [0, 1, 2, 3]
+    assert all(memory.total == sum(memory.kinds.values()) and memory.limit == 2**34 for memory in prediction.memory)
+    assert prediction.memory[0].kinds["parameters"] == SIZE
     tight = predict(make_spec(cluster=cluster(memory=SIZE)))
     assert not tight.fits
-    told = tight.as_json()["memory"]
-    assert [(entry["rank"], entry["count"], entry["fits"]) for entry in told] == [(0, 4, False)]
+    data = tight.as_json()["memory"]
+    assert [(entry["rank"], entry["count"], entry["fits"]) for entry in data] == [(0, 4, False)]
 
 
 @pytest.mark.parametrize("how", [predict, simulate])
 def test_overlapped_communication_slows_compute(how):
-    asked = make_spec("ddp:bucket_size=4MiB")
+    spec = make_spec("ddp:bucket_size=4MiB")
     sharing = Measurements(
         ranks=4, backend="gloo", contention=(HostContention(ranks=4, slowdown=1.0, overlap_slowdown=0.5),)
     )
-    shared = asked.cluster.model_copy(update={"measured": sharing})
-    alone, together = how(asked), how(replace(asked, cluster=shared))
+    shared = spec.cluster.model_copy(update={"measured": sharing})
+    alone, together = how(spec), how(replace(spec, cluster=shared))
     assert alone.hidden_communication > 0
     assert together.compute - alone.compute == pytest.approx(alone.hidden_communication / 2)
     assert together.step_time - alone.step_time == pytest.approx(alone.hidden_communication / 2)
 
 
 def test_json_has_every_key_and_plain_values():
-    told = predict(make_spec()).as_json()
-    assert (told["workload"], told["cluster"], told["ranks"], told["batch"]) == ("small", "c", 4, 32)
-    assert told["compute_model"] == "fitted"
-    assert told["bytes_sent_per_rank"] == pytest.approx(1.5 * SIZE)
-    assert (told["energy"], told["price"], told["notes"]) == (None, None, list(predict(make_spec()).notes))
+    data = predict(make_spec()).as_json()
+    assert (data["workload"], data["cluster"], data["ranks"], data["batch"]) == ("small", "c", 4, 32)
+    assert data["compute_model"] == "fitted"
+    assert data["bytes_sent_per_rank"] == pytest.approx(1.5 * SIZE)
+    assert (data["energy"], data["price"], data["notes"]) == (None, None, list(predict(make_spec()).notes))
 
 
 @pytest.mark.parametrize(
@@ -131,15 +133,15 @@ def test_invalid_spec_raises(changed, error, text):
 
 
 def test_cost_is_that_of_the_planned_strategy():
-    asked = make_spec("mg_wfbp", cluster=cluster(latency=1e-3))
-    place = asked.placement()
-    planned = asked.strategy.resolve_options(asked.workload, place, asked.batch, asked.compute_model)
-    assert estimate_step_cost(asked, place) == planned.cost(asked.workload, place, asked.batch, asked.compute_model)
+    spec = make_spec("mg_wfbp", cluster=cluster(latency=1e-3))
+    placement = spec.placement()
+    planned = spec.strategy.resolve_options(spec.workload, placement, spec.batch, spec.compute_model)
+    assert estimate_step_cost(spec, placement) == planned.cost(spec.workload, placement, spec.batch, spec.compute_model)
 
 
 def test_single_worker_efficiency_is_one_despite_loop_overhead():
     class Looping(ConstantCompute):
         training_loop_overhead = 0.5
 
-    one = predict(replace(make_spec("single", ranks=1), compute_model=Looping(1.0)))
-    assert one.efficiency == pytest.approx(1.0)
+    prediction = predict(replace(make_spec("single", ranks=1), compute_model=Looping(1.0)))
+    assert prediction.efficiency == pytest.approx(1.0)

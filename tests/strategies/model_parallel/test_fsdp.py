@@ -13,6 +13,7 @@ from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.memory import total_bytes
+from geartrain.run.predict.memory import MemoryUsage
 from geartrain.run.run import Run
 from geartrain.strategies import parse
 from tests.conformance.cases import SIMULATED
@@ -88,7 +89,7 @@ def test_cpu_offload_moves_model_state_to_host():
     }
     assert host.host_limit == 2e12 / 8
     small = replace(host, host_limit=1000)
-    assert small.shortage == (sum(host.host.values()), 1000, "its share of the host")
+    assert small.shortage == MemoryUsage(sum(host.host.values()), 1000, on_host=True)
 
 
 def test_backend_staging_copy_adds_one_block_of_memory():
