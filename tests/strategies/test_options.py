@@ -105,7 +105,9 @@ def test_server_workers_recompute_blocks_and_get_the_same_weights():
             model[0].layers.register_forward_pre_hook(lambda *inputs: calls.append(torch.is_grad_enabled()))
             return model
 
-        return mlp_recipe(counting_model).train(strategy, 2), sum(calls)
+        task = mlp_recipe(counting_model).task()
+        result = gt.train(task, strategy=strategy, workers=2, batch=8, steps=3, engine="simulated")
+        return result.model.state_dict(), sum(calls)
 
     plain, plain_calls = train("pbox:chunk_size=100B")
     checkpointed, checkpointed_calls = train("pbox:chunk_size=100B,activation_checkpoint=full")
