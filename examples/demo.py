@@ -23,7 +23,7 @@ class DigitsWithAdam(Digits):
         return torch.optim.Adam(model.parameters(), lr=0.01)
 
 
-def train_model() -> gt.TrainResult:
+def train_model() -> gt.RunResult:
     return gt.train(
         DigitsWithAdam(), workers=2, batch=64, steps=100, evaluate_every=20, out=OUT / "train", overwrite=True
     )

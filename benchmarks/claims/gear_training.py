@@ -21,7 +21,7 @@ from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.report.charts import ChartAxis, LineSeries, line_chart
 from geartrain.report.rendering import render_svg
-from geartrain.run.compare.seed_aggregation import SeedGroup
+from geartrain.report.trials import Trial
 from geartrain.strategies import parse
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
@@ -89,7 +89,7 @@ class EncoderAndHead(Digits):
         return ("conv1", "conv2", "conv3", "hidden", "output")
 
 
-def tune_learning_rate(strategy: str, cluster: Cluster, lr_scales: Sequence[float], steps: int) -> SeedGroup:
+def tune_learning_rate(strategy: str, cluster: Cluster, lr_scales: Sequence[float], steps: int) -> Trial:
     """Train with every seed and learning rate, and return the runs of the best rate."""
     comparison = gt.compare(
         task=EncoderAndHead(),
@@ -104,22 +104,22 @@ def tune_learning_rate(strategy: str, cluster: Cluster, lr_scales: Sequence[floa
         evaluate_every=4,
         jobs=1,
     )
-    return comparison.best_lr_seed_groups[0]
+    return comparison.best_trials[0]
 
 
-def draw_accuracy(trials: Sequence[SeedGroup], bandwidth: str) -> alt.LayerChart:
+def draw_accuracy(trials: Sequence[Trial], bandwidth: str) -> alt.LayerChart:
     """Return a chart of accuracy against training time, which leaves out gathering the weights for evaluation."""
     series = []
     for color, trial in enumerate(trials):
-        step_time = fmean(run.mean.step_time for run in trial.runs if run.mean)
+        step_time = fmean(run.step_time for run in trial.runs if run.step_time)
         points = []
         band = []
-        for evaluations in zip(*(run.evaluations for run in trial.runs), strict=False):
-            seconds = (evaluations[0][0] + 1) * step_time
+        for evaluations in zip(*(run.evaluations.items() for run in trial.runs), strict=False):
+            seconds = evaluations[0][0] * step_time
             accuracies = [metrics["accuracy"] for _, metrics in evaluations]
             points.append((seconds, fmean(accuracies)))
             band.append((seconds, min(accuracies), max(accuracies)))
-        name = trial.cell.strategy.name
+        name = trial.strategy.partition(":")[0]
         series.append(LineSeries(name=name, points=points, band=band, color=color))
     axes = ChartAxis(title="training time", quantity="time", log=True), ChartAxis(title="test accuracy")
     return line_chart(series, *axes, f"{bandwidth}: mean and range of three seeds").properties(width=680, height=260)
@@ -156,7 +156,7 @@ def draw_timeline(strategy: gt.Strategy, cluster: Cluster) -> alt.LayerChart:
     return alt.LayerChart(layer=[bars], title=f"Two steps of {strategy}", width=640, height=130)
 
 
-def compare_strategies(cluster: Cluster, quick: bool) -> list[SeedGroup]:
+def compare_strategies(cluster: Cluster, quick: bool) -> list[Trial]:
     """Return the tuned runs of gear, asynchronous SGD and the exact strategies with the shortest predicted steps."""
     setup = (task_workload(EncoderAndHead()), Placement(cluster, WORKERS), BATCH)
     ddp, *pipelines = (min(texts, key=lambda text: parse(text).cost(*setup).step_time) for texts in EXACT_BASELINES)
@@ -164,11 +164,11 @@ def compare_strategies(cluster: Cluster, quick: bool) -> list[SeedGroup]:
         return [tune_learning_rate("gear", cluster, [1], 4)]
     trials = [tune_learning_rate(strategy, cluster, LR_SCALES, MAX_STEPS) for strategy in (ddp, "gear", "async_sgd")]
     # Exact strategies compute the same updates, so they share the best learning rate.
-    exact_lr = [trials[0].cell.lr_scale or 1]
+    exact_lr = [trials[0].lr_scale or 1]
     return trials + [tune_learning_rate(strategy, cluster, exact_lr, MAX_STEPS) for strategy in (*pipelines, "single")]
 
 
-def format_trial(trial: SeedGroup) -> tuple[str, str]:
+def format_trial(trial: Trial) -> tuple[str, str]:
     """Return the seconds to the target and the milliseconds per step."""
     step = trial.statistics("step_time")
     target = trial.statistics("time_to_target")
@@ -184,7 +184,7 @@ def time_to_accuracy(quick: bool) -> Outputs:
     fast_trials = compare_strategies(fast, quick)
     yield Header("strategy", "100 Mbit/s", "ms per step", "1 Gbit/s", "ms per step")
     for on_slow, on_fast in zip(slow_trials, fast_trials, strict=True):
-        name = on_slow.cell.strategy.name
+        name = on_slow.strategy.partition(":")[0]
         yield f"`{name}`", *format_trial(on_slow), *format_trial(on_fast)
     gear = gt.Gear().resolve_options(task_workload(EncoderAndHead()), Placement(fast, WORKERS), BATCH)
     yield File("docs/images/gear-accuracy-100mbit.svg", render_svg(draw_accuracy(slow_trials, "100 Mbit/s")))

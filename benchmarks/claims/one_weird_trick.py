@@ -45,7 +45,7 @@ def step_times(quick: bool) -> Outputs:
             jobs=1,
         )
         single = gt.compare(workload=model, strategies="single", cluster=cluster, workers=1, batch=LOCAL_BATCH, jobs=1)
-        times = [1e3 * result.mean.step_time for result in (*single.results, *comparison.results) if result.mean]
+        times = [1e3 * result.step_time for result in (*single.results, *comparison.results) if result.step_time]
         yield f"`{cluster}`", f"`{model}`", *(f"{time:.0f}" for time in times)
 
 

@@ -41,7 +41,7 @@ def simulate_step_times(workload: str, batch: int) -> dict[str, float]:
     strategies = {f"`{name}`": name for name in UNTUNED}
     strategies |= {f"`{text.partition(':')[0]}`, tuned": text for text in choose_tuned_strategies(workload, batch)}
     setup = {"workload": workload, "cluster": CLUSTER, "workers": WORKERS, "batch": batch, "jobs": 1}
-    return {label: gt.compare(strategies=text, **setup).results[0].mean.step_time for label, text in strategies.items()}
+    return {label: gt.compare(strategies=text, **setup).results[0].step_time for label, text in strategies.items()}
 
 
 def step_times(quick: bool) -> Outputs:

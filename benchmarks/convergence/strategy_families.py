@@ -127,7 +127,7 @@ class Experiment:
             target_metric=self.target_loss / math.log(2),  # the main metric is bits per byte
             jobs=1,
         ).results
-        losses = [(step + 1, metrics["loss"]) for step, metrics in result.evaluations]
+        losses = [(step, metrics["loss"]) for step, metrics in result.evaluations.items()]
         run = Run([point.time for point in result.loss_curve], losses, result.error)
         if self.saved_runs:
             self.saved_runs.parent.mkdir(exist_ok=True)

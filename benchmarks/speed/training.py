@@ -71,7 +71,7 @@ def make_data(steps: int) -> TensorDataset:
     return TensorDataset(torch.randint(VOCAB_SIZE, (steps * BATCH, SEQ_LEN), generator=generator))
 
 
-def run_geartrain(strategy: str, steps: int) -> gt.TrainResult:
+def run_geartrain(strategy: str, steps: int) -> gt.RunResult:
     loss = TimedLoss()
     task = gt.Task(
         model=SmallTransformer,

@@ -13,7 +13,6 @@ from geartrain.cli.commands import (
     check,
     compare,
     doctor,
-    export,
     plan,
     predict,
     report,
@@ -62,7 +61,6 @@ _add_command(calibrate.calibrate, calibrate.HELP_EPILOG)
 _add_command(check.check, check.HELP_EPILOG, takes_script=True)
 _add_command(compare.compare, compare.HELP_EPILOG)
 _add_command(doctor.doctor, doctor.HELP_EPILOG)
-_add_command(export.export, export.HELP_EPILOG)
 _add_command(list_command.list_builtins, list_command.HELP_EPILOG, name="list")
 _add_command(plan.plan, plan.HELP_EPILOG)
 _add_command(predict.predict, predict.HELP_EPILOG)

@@ -13,8 +13,7 @@ COMMAND_GROUPS = {
     "Train and compare": {
         "train": "Train a model with one strategy, and save it.",
         "compare": "Find the strategy that trains a model fastest on a cluster.",
-        "report": "Make an HTML page of finished runs.",
-        "export": "Send finished runs to an experiment tracker, CSV or Parquet.",
+        "report": "Make an HTML page of finished runs, or export them.",
     },
     "Plan a job": {
         "plan": "Choose GPUs and a parallel layout, with time and cost.",

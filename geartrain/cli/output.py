@@ -9,21 +9,17 @@ import re
 import sys
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rich.console import Console
 from rich.text import Text
 
 from geartrain.common.errors import OutputError, TaskError
-from geartrain.common.terminal_text import wrap_text
-from geartrain.perf.trace.progress import ProgressReporter
-from geartrain.report.progress import console_progress
+from geartrain.common.terminal_text import escape_control_characters, wrap_text
 
 if TYPE_CHECKING:
     from geartrain.report.result import DisplayItem
-
-_CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
 
 
 _TERMINAL_SIZE_VARS = ("COLUMNS", "LINES", "TERMINAL_WIDTH")
@@ -42,7 +38,7 @@ class _EscapingConsole(Console):
     """A console that escapes control characters, so that names read from files cannot manipulate the terminal."""
 
     def render_str(self, text: str, **options: Any) -> Text:
-        return super().render_str(text.translate(_CONTROL_CHAR_ESCAPES), **options)
+        return super().render_str(escape_control_characters(text), **options)
 
 
 def stdout_console() -> Console:
@@ -109,11 +105,6 @@ def print_result(result: _Printable, as_json: bool, details: bool) -> None:
         print_json(result.as_json())
     else:
         print_display_items(stdout_console(), result.display_items(details))
-
-
-def stderr_progress(total: int) -> AbstractContextManager[ProgressReporter]:
-    """Return a context manager that shows the progress of `total` runs on stderr."""
-    return console_progress(total, stderr_console())
 
 
 def unset_invalid_terminal_sizes() -> None:

@@ -19,6 +19,12 @@ _SHELL_COMMAND = re.compile(r"\s*(?:geartrain [a-z]+ --|torchrun -|srun -|pip in
 _SHELL_ARGUMENT = re.compile(r"""(?:--?[\w-]+ (?!-))?(?:"[^"]*"|'[^']*'|\S)+""")
 _SOURCE_LINE = re.compile(r"( {1,20})(\S+:\d+ in \S+:) (.+)")
 _TRACEBACK_LOCATION = re.compile(r'\s*File ".*", line \d+')
+_CONTROL_CHAR_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
+
+
+def escape_control_characters(text: str) -> str:
+    """Make control characters visible, so that names read from files cannot manipulate the terminal."""
+    return text.translate(_CONTROL_CHAR_ESCAPES)
 
 
 def expand_plural_markers(text: str) -> str:

@@ -17,7 +17,8 @@ from pydantic import BaseModel, NonNegativeInt, PositiveInt
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_json, validate_data
 from geartrain.common.options import Option
-from geartrain.run.compare.output_folder import COMPARISON_RESULTS_FILE, read_comparison_config
+from geartrain.report.loader import read_grid
+from geartrain.run.compare.output_folder import RESULTS_FILE
 
 _REFERENCE_STRATEGY = "ddp"
 
@@ -45,9 +46,9 @@ class ConvergenceStats:
     @staticmethod
     def read(folder: Path) -> ConvergenceStats:
         """Read step counts from a comparison folder. Raises `ConfigurationError` if none are comparable."""
-        grid = read_comparison_config(folder)
+        grid = read_grid(folder)
         rows = _read_comparison_results(folder)
-        options = grid["asked"]
+        options = grid.arguments
         if options.get("target_loss") is None and options.get("target_metric") is None:
             raise ConfigurationError(
                 f"the runs in {str(folder)!r} had no target, so they do not show how many steps a strategy needs\n"
@@ -59,8 +60,8 @@ class ConvergenceStats:
             task=str(options.get("task")),
             target=_describe_stopping_target(options),
             ranks=ranks,
-            batch=next(iter(grid["cells"].values()))["batch"],
-            date=datetime.fromtimestamp((folder / COMPARISON_RESULTS_FILE).stat().st_mtime, UTC).date().isoformat(),
+            batch=next(iter(grid.runs.values())).batch,
+            date=datetime.fromtimestamp((folder / RESULTS_FILE).stat().st_mtime, UTC).date().isoformat(),
             relative_steps_to_target={
                 strategy: count / steps[_REFERENCE_STRATEGY] for strategy, count in steps.items()
             },
@@ -81,20 +82,20 @@ class _ResultRow(BaseModel):
 
     strategy: str
     cluster: str
-    ranks: PositiveInt
+    workers: PositiveInt
     steps: NonNegativeInt
     time_to_target: float | None
     error: str | None
 
 
 def _read_comparison_results(folder: Path) -> list[_ResultRow]:
-    if not (folder / COMPARISON_RESULTS_FILE).is_file():
+    if not (folder / RESULTS_FILE).is_file():
         raise ConfigurationError(
             f"the grid in {str(folder)!r} is not finished\n  continue with geartrain compare --resume {folder}"
         )
-    content = read_json(folder / COMPARISON_RESULTS_FILE, "list of results", ConfigurationError)
+    content = read_json(folder / RESULTS_FILE, "list of results", ConfigurationError)
     rows = validate_data(
-        list[_ResultRow], content, repr(str(folder / COMPARISON_RESULTS_FILE)), "list of results", ConfigurationError
+        list[_ResultRow], content, repr(str(folder / RESULTS_FILE)), "list of results", ConfigurationError
     )
     return [row for row in rows if row.error is None and row.steps]
 
@@ -116,8 +117,10 @@ def _results_comparable_to_synchronous(folder: Path, rows: Sequence[_ResultRow])
             Option("strategies"),
             Option("steps"),
         )
-    reference = max(reached, key=lambda row: row.ranks)
-    return reference.ranks, [row for row in rows if (row.cluster, row.ranks) == (reference.cluster, reference.ranks)]
+    reference = max(reached, key=lambda row: row.workers)
+    return reference.workers, [
+        row for row in rows if (row.cluster, row.workers) == (reference.cluster, reference.workers)
+    ]
 
 
 def _describe_stopping_target(options: Mapping[str, Any]) -> str:

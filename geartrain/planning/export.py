@@ -173,7 +173,7 @@ run = gt.Run(
 
 if __name__ == "__main__":
     # Workers are processes of this machine, so a step takes another time than on the cluster.
-    print(run.train(steps={steps}))
+    print(gt.train(run.task, strategy=run.strategy, workers=run.workers, batch=run.batch, steps={steps}))
 """
 
 _PREDICTION_SCRIPT_TEMPLATE = """\

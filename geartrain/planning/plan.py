@@ -34,8 +34,7 @@ from geartrain.planning.search import plan as find_plan
 from geartrain.planning.types import Plan, PlanRequest
 from geartrain.report.progress import ProgressOption, ProgressUpdate
 from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike, TaskLike, WorkloadLike
-from geartrain.run.config import DEFAULT_BATCH_PER_WORKER
+from geartrain.run.arguments import DEFAULT_BATCH_PER_WORKER, ClusterLike, TaskLike, WorkloadLike
 from geartrain.run.run import Run
 from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 from geartrain.training.task.definition import Task

@@ -15,8 +15,10 @@ from geartrain.report.charts import (
     line_chart,
     stacked_time_chart,
 )
-from geartrain.report.loader import LossPoint, SavedRun
-from geartrain.report.summary import RunGroup, format_workers
+from geartrain.report.loader import read_step_records
+from geartrain.report.number_format import format_workers
+from geartrain.report.run_result import LossPoint, RunResult
+from geartrain.report.trials import Trial
 from geartrain.report.views import FigureView
 
 MAX_CURVE_POINTS = 240
@@ -31,65 +33,71 @@ class LineStyles:
     worker_counts: Sequence[int]
 
     @classmethod
-    def from_runs(cls, runs: Sequence[SavedRun]) -> LineStyles:
-        return cls(list(dict.fromkeys(run.label_without_seed for run in runs)), sorted({run.workers for run in runs}))
+    def from_runs(cls, runs: Sequence[RunResult]) -> LineStyles:
+        return cls(list(dict.fromkeys(run.strategy for run in runs)), sorted({run.workers for run in runs}))
 
-    def make_series(self, run: SavedRun, points: Sequence[tuple[float, float]]) -> LineSeries:
+    def make_series(self, run: RunResult, points: Sequence[tuple[float, float]]) -> LineSeries:
         """Return a chart line through `points`, colored by the run's strategy and dashed by its worker count."""
         return LineSeries(
-            name=run.label_without_seed,
+            name=run.strategy,
             points=points,
-            color=self.strategies.index(run.label_without_seed),
+            color=self.strategies.index(run.strategy),
             dash=self.worker_counts.index(run.workers),
             dash_legend_label=format_workers(run.workers) if len(self.worker_counts) > 1 else "",
         )
 
 
-def step_time_bar(run: SavedRun, suffix: str = "", is_best: bool = False) -> StackedTimeBar:
+def step_time_bar(run: RunResult, suffix: str = "") -> StackedTimeBar:
     """Return the mean step of `run` as a bar of compute, exposed communication and wait."""
-    phases = (run.compute, run.exposed, run.wait)
     return StackedTimeBar(
-        name=run.strategy,
+        name=run.label,
         label_suffix=suffix,
-        segments=phases,
+        segments=(run.compute, run.exposed_communication, run.wait),
         analytical_seconds=run.analytical_step_time,
-        is_best=is_best,
     )
 
 
-def step_breakdown_figure(group: RunGroup) -> FigureView:
-    """Return a figure with a stacked bar for the mean step of each run."""
-    title = _figure_title("Step time breakdown", group)
-    runs = sorted(group.averaged_over_seeds().timed_runs, key=lambda run: run.workers)
+def _timed_mean_runs(trials: Sequence[Trial]) -> list[RunResult]:
+    """Return the mean over seeds of each trial that has a step time, by increasing number of workers."""
+    runs = [trial.mean_run() for trial in trials]
+    return sorted((run for run in runs if run.step_time), key=lambda run: run.workers)
+
+
+def step_breakdown_figure(trials: Sequence[Trial], group_title: str = "") -> FigureView:
+    """Return a figure with a stacked bar for the mean step of each trial."""
+    title = _figure_title("Step time breakdown", group_title)
+    runs = _timed_mean_runs(trials)
     if not runs:
         return FigureView(title, "No run has finished a step.")
-    workers_vary = runs[0].workers != runs[-1].workers
-    chart = stacked_time_chart(
-        [step_time_bar(run, f", {format_workers(run.workers)}" if workers_vary else "") for run in runs]
-    )
-    return FigureView(title, "Each bar is the mean step of the slowest worker.", chart)
+    bars = []
+    for run in runs:
+        suffix = ""
+        if runs[0].workers != runs[-1].workers:
+            suffix += f", {format_workers(run.workers)}"
+        if not run.covers_period:
+            suffix += " (part of a period)"
+        bars.append(step_time_bar(run, suffix))
+    return FigureView(title, "Each bar is the mean step of the slowest worker.", stacked_time_chart(bars))
 
 
-def scaling_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
+def scaling_figures(trials: Sequence[Trial], styles: LineStyles, group_title: str = "") -> list[FigureView]:
     """Return figures of step time and throughput against the number of workers."""
-    time_title = _figure_title("Step time vs. workers", group)
-    throughput_title = _figure_title("Throughput vs. workers", group)
-    runs = sorted(group.averaged_over_seeds().timed_runs, key=lambda run: run.workers)
-    if all(len({run.workers for run in runs if run.strategy == name}) < 2 for name in styles.strategies):
+    time_title = _figure_title("Step time vs. workers", group_title)
+    throughput_title = _figure_title("Throughput vs. workers", group_title)
+    runs = _timed_mean_runs(trials)
+    if len({(run.strategy, run.workers) for run in runs}) == len({run.strategy for run in runs}):
         return [FigureView(time_title, "Shown if a strategy ran with at least two worker counts.")]
     counts = sorted({run.workers for run in runs})
     x = ChartAxis(title="workers", log=counts[-1] > 4 * counts[0], include_zero=False, ticks=counts)
 
     def make_figure(title: str, caption: str, series: Sequence[LineSeries], y_title: str, quantity: str) -> FigureView:
-        if not series:
-            return FigureView(title, "Unknown, because the batch size is not recorded.")
-        y = auto_axis([value for line in series for _, value in line.points], y_title, quantity)
-        return FigureView(title, caption, line_chart(series, x, y))
+        values = []
+        for line in series:
+            values += [value for _, value in line.points]
+        return FigureView(title, caption, line_chart(series, x, auto_axis(values, y_title, quantity)))
 
     times = _scaling_series(runs, styles, lambda run, seconds: seconds)
-    throughputs = _scaling_series(
-        [run for run in runs if run.batch], styles, lambda run, seconds: (run.batch or 0) / seconds
-    )
+    throughputs = _scaling_series(runs, styles, lambda run, seconds: run.samples_per_step / seconds)
     caption = "Higher is better. With perfect scaling, throughput is proportional to the number of workers."
     return [
         make_figure(time_title, "Lower is better.", times, "step time", "time"),
@@ -98,7 +106,7 @@ def scaling_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
 
 
 def _scaling_series(
-    runs: Sequence[SavedRun], styles: LineStyles, metric: Callable[[SavedRun, float], float]
+    runs: Sequence[RunResult], styles: LineStyles, metric: Callable[[RunResult, float], float]
 ) -> list[LineSeries]:
     """Return chart lines of `metric` against worker count for each strategy.
 
@@ -106,61 +114,90 @@ def _scaling_series(
     """
     series = []
     for color, name in enumerate(styles.strategies):
-        for dash, variant in enumerate(("run", "analytical model")):
-            points = [
-                (run.workers, metric(run, seconds))
-                for run in runs
-                if run.strategy == name and (seconds := run.step_time if variant == "run" else run.analytical_step_time)
-            ]
-            if points:
-                series.append(
-                    LineSeries(
-                        name=name, points=points, color=color, dash=dash, dash_legend_label=variant, markers=not dash
-                    )
+        measured = []
+        predicted = []
+        for run in runs:
+            if run.strategy == name and run.step_time:
+                measured.append((run.workers, metric(run, run.step_time)))
+            if run.strategy == name and run.analytical_step_time:
+                predicted.append((run.workers, metric(run, run.analytical_step_time)))
+        if measured:
+            series.append(LineSeries(name=name, points=measured, color=color, dash_legend_label="run"))
+        if predicted:
+            series.append(
+                LineSeries(
+                    name=name,
+                    points=predicted,
+                    color=color,
+                    dash=1,
+                    dash_legend_label="analytical model",
+                    markers=False,
                 )
+            )
     return series
 
 
-def loss_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
+def loss_figures(trials: Sequence[Trial], styles: LineStyles, group_title: str = "") -> list[FigureView]:
     """Return charts of the loss against time and steps and, if logged, of how far the replicas drift apart."""
-    runs = [run for run in group.runs if len(run.curve) > 1]
+    runs = []
+    for trial in trials:
+        runs += [run for run in trial.runs if len(run.loss_curve) > 1]
     if not runs:
-        return [FigureView(_figure_title("Loss", group), "No loss: workloads do not train.")]
-    curves = [(run, downsample_curve(run.curve)) for run in runs]
-    by_time = [styles.make_series(run, [(point.time, point.loss) for point in curve]) for run, curve in curves]
-    by_step = [styles.make_series(run, [(point.step, point.loss) for point in curve]) for run, curve in curves]
-    stride = max(_downsampling_stride(run.curve) for run in runs)
-    smoothing = f" Each point is a mean over up to {stride} steps." if stride > 1 else ""
-    smoothing += " Each seed has its own line." if group.has_multiple_seeds else ""
-    clock = "virtual time" if any(run.raw_json.get("virtual") for run in runs) else "time"
+        return [FigureView(_figure_title("Loss", group_title), "No loss: workloads do not train.")]
+    by_time = []
+    by_step = []
+    for run in runs:
+        curve = downsample_curve(run.loss_curve)
+        by_time.append(styles.make_series(run, [(point.time, point.loss) for point in curve]))
+        by_step.append(styles.make_series(run, [(point.step, point.loss) for point in curve]))
+
+    remarks = ""
+    stride = max(_downsampling_stride(run.loss_curve) for run in runs)
+    if stride > 1:
+        remarks += f" Each point is a mean over up to {stride} steps."
+    if any(len(trial.runs) > 1 for trial in trials):
+        remarks += " Each seed has its own line."
+    if any(run.lr_scale is not None for run in runs):
+        remarks += " Each strategy is shown at its best learning rate."
+    clock = "virtual time" if any(run.virtual for run in runs) else "time"
     y = ChartAxis(title="loss", include_zero=False)
     return [
         FigureView(
-            _figure_title("Loss vs. time", group),
-            f"The curve that falls first converges fastest in {clock}.{smoothing}",
+            _figure_title("Loss vs. time", group_title),
+            f"The curve that falls first converges fastest in {clock}.{remarks}",
             line_chart(by_time, ChartAxis(title=clock, quantity="time"), y),
         ),
         FigureView(
-            _figure_title("Loss vs. steps", group),
-            f"Strategies with the same curve make the same progress per step and differ only in speed.{smoothing}",
+            _figure_title("Loss vs. steps", group_title),
+            f"Strategies with the same curve make the same progress per step and differ only in speed.{remarks}",
             line_chart(by_step, ChartAxis(title="step"), y),
         ),
-        *_replica_divergence_figures(group, styles),
+        *_consensus_figures(runs, styles, group_title),
     ]
 
 
-def _replica_divergence_figures(group: RunGroup, styles: LineStyles) -> list[FigureView]:
-    runs = [run for run in group.runs if run.consensus_distances]
-    if not runs:
+def _consensus_figures(runs: Sequence[RunResult], styles: LineStyles, group_title: str) -> list[FigureView]:
+    series = []
+    values = []
+    for run in runs:
+        points = consensus_distances(run)
+        if points:
+            series.append(styles.make_series(run, points[:: _downsampling_stride(points)]))
+            values += [distance for _, distance in points]
+    if not series:
         return []
-    series = [
-        styles.make_series(run, run.consensus_distances[:: _downsampling_stride(run.consensus_distances)])
-        for run in runs
-    ]
-    y = auto_axis([distance for run in runs for _, distance in run.consensus_distances], "distance from the mean")
     caption = "Mean distance of a worker's model from the average model. If it keeps rising, the models diverge."
-    chart = line_chart(series, ChartAxis(title="step"), y)
-    return [FigureView(_figure_title("Consensus distance vs. steps", group), caption, chart)]
+    chart = line_chart(series, ChartAxis(title="step"), auto_axis(values, "distance from the mean"))
+    return [FigureView(_figure_title("Consensus distance vs. steps", group_title), caption, chart)]
+
+
+def consensus_distances(run: RunResult) -> list[tuple[float, float]]:
+    """Return `(step, mean over replicas of ||x_i - mean x||)` for each step that logged it, counted from 1."""
+    distances_by_step: dict[int, list[float]] = {}
+    for row in read_step_records(run):
+        if row.get("consensus_distance") is not None:
+            distances_by_step.setdefault(row["step"] + 1, []).append(row["consensus_distance"])
+    return [(step, sum(distances) / len(distances)) for step, distances in sorted(distances_by_step.items())]
 
 
 def downsample_curve(curve: Sequence[LossPoint]) -> list[LossPoint]:
@@ -174,5 +211,5 @@ def _downsampling_stride(curve: Sequence[object]) -> int:
     return max(1, math.ceil(len(curve) / MAX_CURVE_POINTS))
 
 
-def _figure_title(name: str, group: RunGroup) -> str:
-    return f"{name}: {group.title}" if group.title else name
+def _figure_title(name: str, group_title: str) -> str:
+    return f"{name}: {group_title}" if group_title else name

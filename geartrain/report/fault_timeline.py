@@ -6,7 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.units import format_time
-from geartrain.report.loader import JsonObject, SavedRun, read_step_records
+from geartrain.report.loader import JsonObject, read_step_records
+from geartrain.report.run_result import RunResult
 from geartrain.report.timeline import (
     RunTimeline,
     TimelineInterval,
@@ -22,22 +23,22 @@ _MAX_STEP_GAP_SECONDS = 1e-9  # seconds; steps that are closer than this count a
 _LEGEND = {"compute": "training", "wait": "lost work or restart", "background": "injected fault"}
 
 
-def fault_figure(run: SavedRun) -> FigureView | None:
+def fault_figure(run: RunResult) -> FigureView | None:
     """Return the timeline of a run's faults and restarts, or None if it had neither."""
-    faults = run.raw_json.get("events", [])
-    restarts = run.raw_json.get("restarts", [])
+    faults = run.events
+    restarts = run.restarts
     if not faults and not restarts:
         return None
-    run_end = max((float(rank.get("time") or 0.0) for rank in run.ranks), default=0.0)
+    run_end = max((rank["time"] for rank in run.ranks), default=0.0)
     steps_by_rank = defaultdict(list)
-    for step in read_step_records(run.folder) if run.folder else ():
+    for step in read_step_records(run):
         steps_by_rank[step.get("rank")].append(step)
     names = rank_names(run.ranks)
     rows = [
         TimelineRow(
             names[rank],
             main=[*_training_intervals(steps_by_rank[rank]), *_downtime_intervals(restarts)],
-            background=[_fault_interval(fault, run_end) for fault in faults if rank in fault.get("ranks", ())],
+            background=[_fault_interval(fault, run_end) for fault in faults if rank in fault["ranks"]],
         )
         for rank in select_ranks_to_display(run.ranks)
     ]

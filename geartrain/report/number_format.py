@@ -1,6 +1,9 @@
-"""Formatting of predicted values. They have errors of several percent, so at most three digits are shown."""
+"""Formats the numbers of results. Predictions have errors of several percent, so at most three digits are shown."""
 
 from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
 
 from geartrain.common.units import format_time
 
@@ -24,6 +27,32 @@ def format_number(value: float, digits: int = 3) -> str:
 def format_metric(value: float) -> str:
     """Format a loss or an evaluation metric with three significant digits, keeping trailing zeros."""
     return format_number(value) if 100 <= abs(value) < 1e6 else f"{value:#.3g}".removesuffix(".")
+
+
+def format_metrics(metrics: Mapping[str, float]) -> str:
+    """Format evaluation metrics on one line, e.g. "accuracy 0.970, loss 0.100"."""
+    return ", ".join(f"{name} {format_metric(value)}" for name, value in metrics.items())
+
+
+def format_mean_and_std(mean: float, std: float | None, format_value: Callable[[float], str]) -> str:
+    """Return "mean +/- std" with equal decimals, like "1.20 +/- 0.03 s". A negligible std is omitted."""
+    text = format_value(mean)
+    number, space, unit = text.partition(" ")
+    if not std:
+        return text
+    scaled_mean = float(number.replace(",", ""))
+    if not scaled_mean or "e" in number:
+        return f"{text} +/- {format_value(std)}"
+    decimals = max(0, 2 - math.floor(math.log10(abs(scaled_mean))))
+    scaled_std = round(std * scaled_mean / mean, decimals)
+    if not scaled_std:
+        return text
+    return f"{scaled_mean:.{decimals}f} +/- {scaled_std:.{decimals}f}{space}{unit}"
+
+
+def format_workers(count: int) -> str:
+    """Format a worker count, such as "1 worker" or "4 workers"."""
+    return "1 worker" if count == 1 else f"{count} workers"
 
 
 def format_count(value: float) -> str:

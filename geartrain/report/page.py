@@ -1,4 +1,4 @@
-"""Write the HTML report of one or more run folders.
+"""Writes the HTML report of one or more run folders.
 
     geartrain report runs/a            writes runs/a/report.html
     geartrain report runs/a runs/b     merges both into report.html
@@ -10,23 +10,21 @@ JavaScript. The same folders always produce the same bytes.
 from __future__ import annotations
 
 import json
+import math
+from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import zip_longest
 from pathlib import Path
 
 from geartrain.common.errors import TaskError
 from geartrain.common.output_files import check_output_files, write_files_atomically
-from geartrain.perf.trace.run_files import to_jsonable
-from geartrain.report.comparison_figures import (
-    LineStyles,
-    loss_figures,
-    scaling_figures,
-    step_breakdown_figure,
-)
+from geartrain.perf.trace.run_files import RUN_FILE, to_jsonable
+from geartrain.report.accuracy import ExtraSection, accuracy_view
+from geartrain.report.comparison_figures import LineStyles, loss_figures, scaling_figures, step_breakdown_figure
 from geartrain.report.fault_timeline import fault_figure
-from geartrain.report.loader import SavedRun, corruption_warnings, read_runs
-from geartrain.report.prediction_error import SavedValidation, compare_paired_runs, read_validations
+from geartrain.report.loader import read_runs
+from geartrain.report.number_format import format_workers
+from geartrain.report.prediction_error import compare_paired_runs
 from geartrain.report.ranking import ranking_figure
 from geartrain.report.rendering import render_template
 from geartrain.report.run_figures import (
@@ -36,13 +34,26 @@ from geartrain.report.run_figures import (
     staleness_figure,
     timeline_figure,
 )
+from geartrain.report.run_result import RunResult
 from geartrain.report.runs_table import build_runs_table
-from geartrain.report.summary import format_workers, group_runs, report_title, summarize_runs
 from geartrain.report.timeline import max_intervals_per_timeline
-from geartrain.report.validation_views import accuracy_view, validation_view
+from geartrain.report.trials import group_runs
+from geartrain.report.verdict import Verdict, rank_runs
 from geartrain.report.views import FigureView
 
 REPORT_FILE = "report.html"
+
+_BOTTLENECK_FRACTION = 0.5
+"""Fraction of the step time above which a phase counts as the bottleneck."""
+
+
+@dataclass(frozen=True)
+class VerdictView:
+    """A verdict, its ranking as a figure, and a sentence on the bottleneck of the first strategy."""
+
+    verdict: Verdict
+    figure: FigureView | None
+    remarks: Sequence[str]
 
 
 @dataclass(frozen=True)
@@ -57,20 +68,22 @@ class RunDetailsView:
 
 
 def write_report(
-    folder: str | Path | Sequence[str | Path],
-    target: str | Path | None = None,
-    on_warning: Callable[[str], None] = lambda message: None,
+    folders: str | Path | Sequence[str | Path],
+    out: str | Path | None = None,
     *,
     overwrite: bool = False,
+    on_damage: Callable[[str], None] = lambda message: None,
+    sections: Sequence[ExtraSection] = (),
 ) -> Path:
-    """Write an HTML report and return its path.
+    """Write an HTML page of finished runs, and return its path.
 
     Args:
-        folder: One folder, or several to merge. Each holds a run, a tree of runs, or the output of a validation.
-        target: Output file or folder. Default: report.html in `folder`, or in the working directory if there are
-            several folders.
-        on_warning: Called with a message for each corrupt run or file.
-        overwrite: Replace an existing file. The report.html of a single `folder` is always regenerated.
+        folders: An output folder of `train` or `compare`, a folder above such folders, or several to merge.
+        out: The file to write, or a folder for it. Default: report.html in the folder, or in the working directory if
+            there are several.
+        overwrite: Replace an existing file. A single folder's own report.html is always replaced.
+        on_damage: Called with a message for each damaged file. The page shows the other runs.
+        sections: Other results to show above the runs, such as those of `geartrain reproduce`.
 
     Raises:
         TaskError: If a folder holds no run, or the file cannot be written.
@@ -78,55 +91,148 @@ def write_report(
     Example:
         >>> path = write_report("runs/a")  # doctest: +SKIP
     """
-    folders = [Path(folder)] if isinstance(folder, str | Path) else [Path(name) for name in folder]
-    if not folders:
-        raise TaskError("no folder to report on; give one that `geartrain compare --out` wrote")
-    path = Path(target) if target else (folders[0] / REPORT_FILE if len(folders) == 1 else Path(REPORT_FILE))
-    if path.is_dir():
-        path = path / REPORT_FILE
-    runs = read_runs(folders)
-    for message in corruption_warnings(runs):
-        on_warning(message)
-    html = report_html(runs, read_validations(folders, runs))
-    check_output_files([path], overwrite or [path] == [folder / REPORT_FILE for folder in folders])
-    write_files_atomically({path: html.encode()})
-    return path
+    if isinstance(folders, str | Path):
+        folders = [folders]
+    paths = [Path(folder) for folder in folders]
+    if not paths:
+        raise TaskError("no folder to report on; give the output folder of `train` or `compare`")
+    own_page = paths[0] / REPORT_FILE if len(paths) == 1 else None
+    page = Path(out or own_page or REPORT_FILE)
+    if page.is_dir():
+        page = page / REPORT_FILE
+
+    # The folder of a section need not have runs.
+    section_folders = {section.folder for section in sections}
+    with_runs = [path for path in paths if path not in section_folders or any(path.rglob(RUN_FILE))]
+    damage: list[str] = []
+    runs = read_runs(with_runs, damage.append)
+    for message in damage:
+        on_damage(message)
+
+    html = report_html(runs, sections, damage)
+    check_output_files([page], overwrite or page == own_page)
+    write_files_atomically({page: html.encode()})
+    return page
 
 
-def report_html(runs: Sequence[SavedRun], validations: Sequence[SavedValidation] = ()) -> str:
-    """Return an HTML report of saved training runs and simulator validations.
+def report_html(runs: Sequence[RunResult], sections: Sequence[ExtraSection] = (), damage: Sequence[str] = ()) -> str:
+    """Return the HTML report of `runs`. Those that one of `sections` shows appear only there.
 
-    Runs made by `geartrain reproduce` appear only in the section on that validation.
+    Args:
+        damage: Messages about files that could not be read.
     """
-    validated = {folder for validation in validations for folder in validation.run_folders}
-    runs = [run for run in runs if run.folder is None or run.folder.resolve() not in validated]
-    groups = group_runs(runs)
+    shown_elsewhere: set[Path] = set()
+    for section in sections:
+        shown_elsewhere |= section.run_folders
+    runs = [run for run in runs if run.out is None or run.out.resolve() not in shown_elsewhere]
+
+    verdicts = rank_runs(runs)
     styles = LineStyles.from_runs(runs)
+    verdict_views = []
+    comparisons = []
+    for group, verdict in zip(group_runs(runs), verdicts, strict=True):
+        if len(group.runs) == 1 and not group.runs[0].in_comparison:
+            continue  # one training was not meant to be ranked
+        verdict_views.append(_verdict_view(verdict))
+        comparisons.append(
+            [
+                step_breakdown_figure(verdict.trials, group.title),
+                *scaling_figures(verdict.trials, styles, group.title),
+                *loss_figures(verdict.trials, styles, group.title),
+            ]
+        )
+
     checks = compare_paired_runs(runs)
-    rankings = [ranking_figure(group) for group in groups if group.averaged_over_seeds().completed_runs]
     # The first run is expanded, so start with the fastest of the largest.
-    on_disk = sorted((run for run in runs if run.folder), key=lambda run: (-run.workers, run.step_time or float("inf")))
+    on_disk = sorted((run for run in runs if run.out), key=lambda run: (-run.workers, run.step_time or math.inf))
     versions = _common_library_versions(on_disk)
+    max_intervals = max_intervals_per_timeline(len(runs))
     return render_template(
         "report",
         title=report_title(runs) if runs else "Prediction accuracy",
-        validations=[validation_view(validation) for validation in validations],
-        results=list(zip_longest(summarize_runs(runs), rankings)),
-        runs_table=build_runs_table(runs),
-        comparisons=[
-            [step_breakdown_figure(group), *scaling_figures(group, styles), *loss_figures(group, styles)]
-            for group in groups
-        ],
+        damage=damage,
+        sections=sections,
+        verdicts=verdict_views,
+        remarks=[*_describe_failures(runs), *_describe_analytical_model_error(runs)],
+        trainings=[run for run in runs if not run.in_comparison],
+        runs_table=build_runs_table(runs, verdicts),
+        comparisons=comparisons,
         accuracy=accuracy_view(checks, host_load_known=False) if checks else None,
-        runs=[
-            _run_details(run, max_intervals_per_timeline(len(runs)), include_versions=versions is None)
-            for run in on_disk
-        ],
+        runs=[_run_details(run, max_intervals, include_versions=versions is None) for run in on_disk],
         versions=versions,
     )
 
 
-def _run_details(run: SavedRun, max_intervals: int, include_versions: bool) -> RunDetailsView:
+def report_title(runs: Sequence[RunResult]) -> str:
+    """Return a title that names the tasks, clusters and engines of `runs`."""
+    tasks = _join_distinct([run.task for run in runs]) or "a run"
+    clusters = _join_distinct([run.cluster for run in runs]) or "unknown machines"
+    engines = _join_distinct([run.engine for run in runs]) or "unknown"
+    title = f"{tasks} on {clusters}, {engines} engine"
+    if any(run.virtual for run in runs) and "," not in engines:
+        title += " (virtual time)"
+    return title
+
+
+def _join_distinct(names: Sequence[str]) -> str:
+    return ", ".join(name for name in dict.fromkeys(names) if name)
+
+
+def _verdict_view(verdict: Verdict) -> VerdictView:
+    remarks = []
+    if verdict.ranking:
+        first = verdict.ranking[0].mean_run()
+        if first.step_time and first.has_phases:
+            remarks.append(describe_bottleneck(first))
+    return VerdictView(verdict, ranking_figure(verdict), remarks)
+
+
+def describe_bottleneck(run: RunResult) -> str:
+    """Return a sentence on the phase that takes most of the step."""
+    assert run.step_time, "the run was timed"
+    shares = {
+        "exposed communication": run.exposed_communication / run.step_time,
+        "compute": run.compute / run.step_time,
+        "wait": run.wait / run.step_time,
+    }
+    phase = max(shares, key=lambda name: shares[name])
+    share = shares.pop(phase)
+    rest = ", ".join(f"{name} {other:.1%}" for name, other in shares.items())
+    if share > _BOTTLENECK_FRACTION:
+        return f"The bottleneck of {run.strategy} is {phase}: {share:.1%} of its step ({rest})."
+    return f"{run.strategy} has no single bottleneck: {phase} {share:.1%}, {rest}."
+
+
+def _describe_failures(runs: Sequence[RunResult]) -> list[str]:
+    counts = Counter(run.label for run in runs if run.error)
+    if not counts:
+        return []
+    names = []
+    for name, count in counts.items():
+        names.append(name if count == 1 else f"{name} ({count} times)")
+    return [
+        f"{counts.total()} of {len(runs)} runs failed or ended early: {', '.join(names)}. "
+        "The errors are below the table."
+    ]
+
+
+def _describe_analytical_model_error(runs: Sequence[RunResult]) -> list[str]:
+    # The analytical model averages over a period, so a shorter run says nothing about it.
+    modeled = [run for run in runs if run.analytical_model_error is not None and run.covers_period]
+    if not modeled:
+        return []
+    worst = max(modeled, key=lambda run: abs(run.analytical_model_error or 0.0))
+    error = abs(worst.analytical_model_error or 0.0)
+    if error < 0.0005:
+        return ["The step times over whole periods are within 0.05 % of their analytical models."]
+    return [f"Step times differ from their analytical models by at most {error:.1%} ({_run_name(worst)})."]
+
+
+def _run_name(run: RunResult) -> str:
+    return f"{run.label}, {run.cluster}, {run.engine}, {format_workers(run.workers)}"
+
+
+def _run_details(run: RunResult, max_intervals: int, include_versions: bool) -> RunDetailsView:
     figures = [
         fault_figure(run),
         timeline_figure(run, max_intervals),
@@ -136,22 +242,21 @@ def _run_details(run: SavedRun, max_intervals: int, include_versions: bool) -> R
         staleness_figure(run),
     ]
     # The per-rank traffic is long, and run.json has it.
-    estimate = {key: value for key, value in (run.raw_json.get("analytical") or {}).items() if key != "sent"}
-    config = {"folder": str(run.folder), "config": run.raw_json.get("config"), "analytical": estimate}
+    analytical = {key: value for key, value in (run.analytical or {}).items() if key != "sent"}
+    config = {"folder": str(run.out), **dict(run.setup), "analytical": analytical}
     if include_versions:
-        config["versions"] = run.raw_json.get("versions")
+        config["versions"] = run.versions
     return RunDetailsView(
-        name=f"{run.strategy}, {run.cluster}, {run.engine}, {format_workers(run.workers)}",
-        summary=str(run.raw_json.get("sentence") or ""),
+        name=_run_name(run),
+        summary=run.slowest_rank,
         notes=run.notes,
         figures=[figure for figure in figures if figure],
         config_json=json.dumps(to_jsonable(config), indent=1, ensure_ascii=False),
     )
 
 
-def _common_library_versions(runs: Sequence[SavedRun]) -> str | None:
+def _common_library_versions(runs: Sequence[RunResult]) -> str | None:
     """Return the library versions as text if all runs used the same ones, else None."""
-    versions = [run.raw_json.get("versions") or {} for run in runs]
-    if not versions or any(other != versions[0] for other in versions):
+    if not runs or any(run.versions != runs[0].versions for run in runs):
         return None
-    return ", ".join(f"{name} {version}" for name, version in versions[0].items())
+    return ", ".join(f"{name} {version}" for name, version in runs[0].versions.items())

@@ -19,7 +19,7 @@ from rich.progress import (
 from rich.progress import Progress as RichProgress
 from rich.table import Column
 
-from geartrain.common.terminal_text import wrap_text
+from geartrain.common.terminal_text import escape_control_characters, wrap_text
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
 
 _DESCRIPTION_WIDTH = 32  # leaves room for the bar, the count and the times in 80 columns
@@ -68,7 +68,7 @@ class BarProgress:
         self._task = task
 
     def start(self, what: str) -> None:
-        self._progress.update(self._task, description=what)
+        self._progress.update(self._task, description=escape_control_characters(what))
 
     def done(self, what: str) -> None:
         self._progress.advance(self._task)
@@ -88,9 +88,8 @@ class LineProgress:
     def done(self, what: str) -> None:
         self._done += 1
         if what:
-            self._console.print(
-                wrap_text(what, f"{self._done}/{self._total} "), style="dim", markup=False, soft_wrap=True
-            )
+            line = wrap_text(escape_control_characters(what), f"{self._done}/{self._total} ")
+            self._console.print(line, style="dim", markup=False, soft_wrap=True)
 
 
 def progress_bar(console: Console) -> RichProgress:
@@ -123,7 +122,7 @@ def make_progress(option: ProgressOption, total: int) -> Iterator[ProgressReport
     if callable(option):
         yield CallbackProgress(total, option)
         return
-    console = Console(stderr=True, highlight=False)
+    console = Console(stderr=True, highlight=False, emoji=False)
     if option or (option is None and console.is_terminal):
         with console_progress(total, console) as progress:
             yield progress

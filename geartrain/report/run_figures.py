@@ -20,7 +20,8 @@ from geartrain.report.charts import (
     histogram_chart,
     stacked_time_chart,
 )
-from geartrain.report.loader import JsonObject, SavedRun, read_step_records, read_trace
+from geartrain.report.loader import JsonObject, read_step_records, read_trace
+from geartrain.report.run_result import RunResult
 from geartrain.report.timeline import build_timeline, rank_names, select_ranks_to_display, timeline_view
 from geartrain.report.views import FigureView
 
@@ -35,7 +36,7 @@ MAX_HISTOGRAM_BINS = 24
 _MAX_RANK_BARS = 16
 
 
-def timeline_figure(run: SavedRun, max_intervals: int) -> FigureView:
+def timeline_figure(run: RunResult, max_intervals: int) -> FigureView:
     """Return a timeline of the first steps after the warm-up step."""
     trace = read_trace(run)
     if trace is None:
@@ -50,10 +51,10 @@ def timeline_figure(run: SavedRun, max_intervals: int) -> FigureView:
     return FigureView(f"Timeline of {timeline.description}", caption, timeline=timeline_view(timeline), width="wide")
 
 
-def rank_breakdown_figure(run: SavedRun) -> FigureView:
+def rank_breakdown_figure(run: RunResult) -> FigureView:
     """Return a figure of each rank's total compute, exposed communication and wait time."""
     title = "Time breakdown by rank"
-    totals = {int(row.get("rank", index)): row for index, row in enumerate(run.ranks)}
+    totals: dict[int, JsonObject] = {row["rank"]: row for row in run.ranks}
     if not totals:
         return FigureView(title, "The folder has no per-rank times.")
     ranks = select_ranks_to_display(run.ranks)
@@ -73,7 +74,7 @@ def rank_breakdown_figure(run: SavedRun) -> FigureView:
     return FigureView(title, caption, stacked_time_chart(bars))
 
 
-def link_traffic_figure(run: SavedRun) -> FigureView:
+def link_traffic_figure(run: RunResult) -> FigureView:
     """Return a figure of the bytes per step on the busiest links."""
     title = "Bytes per link and step"
     if not any(run.link_bytes.values()):
@@ -81,7 +82,7 @@ def link_traffic_figure(run: SavedRun) -> FigureView:
             title, f"Engine {run.engine or 'unknown'} does not measure single links, or nothing was sent."
         )
     # After resuming with other workers, the log and its byte counts start at a later step.
-    first_step = min((row["step"] for row in read_step_records(run.folder)), default=0) if run.folder else 0
+    first_step = min((row["step"] for row in read_step_records(run)), default=0)
     links = sorted(run.link_bytes.items(), key=lambda item: -item[1])
     steps = max(run.steps - first_step, 1)
     bars = [
@@ -95,7 +96,7 @@ def link_traffic_figure(run: SavedRun) -> FigureView:
     return FigureView(title, caption, bar_chart(bars, ChartAxis(title="payload per step", quantity="size")))
 
 
-def rank_wait_heatmap(run: SavedRun) -> FigureView:
+def rank_wait_heatmap(run: RunResult) -> FigureView:
     """Return a heatmap of how long each rank waited for each other rank."""
     title = "Wait time between ranks"
     ranks = select_ranks_to_display(run.ranks) or sorted({rank for rank, _, _ in run.waits})
@@ -126,13 +127,13 @@ def rank_wait_heatmap(run: SavedRun) -> FigureView:
     return FigureView(title, caption, chart)
 
 
-def staleness_figure(run: SavedRun) -> FigureView | None:
+def staleness_figure(run: RunResult) -> FigureView | None:
     """Return a histogram of gradient staleness, or None if the run logged none.
 
     A step logs the staleness of applied gradients as `staleness`, and that of discarded ones as `dropped`. Each is a
     number or a list of numbers, counted in weight updates.
     """
-    rows = list(read_step_records(run.folder)) if run.folder else []
+    rows = read_step_records(run)
     used = _staleness_values(rows, "staleness")
     dropped = _staleness_values(rows, "dropped")
     if not used and not dropped:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from geartrain.report.loader import JsonObject, SavedRun, read_trace
-from geartrain.report.summary import format_workers
+from geartrain.report.loader import JsonObject, read_trace
+from geartrain.report.number_format import format_workers
+from geartrain.report.run_result import RunResult
 from geartrain.report.timeline import RunTimeline, TimelineRow, build_timeline
 
 PREDICTING_ENGINE = "simulated"
@@ -20,33 +21,32 @@ STEP_PHASE_LABELS = (STEP_TIME_LABEL, "compute", "exposed communication", "wait"
 class RunPair:
     """A simulated run and a measured run of the same configuration."""
 
-    predicted: SavedRun
-    measured: SavedRun
+    predicted: RunResult
+    measured: RunResult
 
     @property
     def name(self) -> str:
         """A label with the strategy, cluster, worker count and task."""
         run = self.measured
-        subject = f", {run.subject}" if run.subject else ""
-        return f"{run.strategy}, {run.cluster}, {format_workers(run.workers)}{subject}"
-
-    def phase_times(self) -> dict[str, tuple[float, float]]:
-        """Return (predicted, measured) seconds for the whole step and its compute, communication and wait parts."""
-        predicted, measured = (
-            (run.step_time or 0.0, run.compute, run.exposed, run.wait) for run in (self.predicted, self.measured)
-        )
-        return dict(zip(STEP_PHASE_LABELS, zip(predicted, measured, strict=True), strict=True))
+        subject = f", {run.task}" if run.task else ""
+        return f"{run.label}, {run.cluster}, {format_workers(run.workers)}{subject}"
 
 
-def pair_runs(runs: Sequence[SavedRun]) -> list[RunPair]:
+def phase_times(run: RunResult) -> dict[str, float]:
+    """Return the seconds of the whole step and of its compute, communication and wait parts."""
+    times = (run.step_time or 0.0, run.compute, run.exposed_communication, run.wait)
+    return dict(zip(STEP_PHASE_LABELS, times, strict=True))
+
+
+def pair_runs(runs: Sequence[RunResult]) -> list[RunPair]:
     """Return one pair for each simulated configuration and each engine that also measured it.
 
     Repeated runs on one engine are represented by the run with the median step time.
     """
-    groups: dict[tuple[object, ...], dict[str, list[SavedRun]]] = {}
+    groups: dict[tuple[object, ...], dict[str, list[RunResult]]] = {}
     for run in runs:
-        if run.step_time and not run.error:
-            key = (run.strategy, run.cluster, run.workers, run.subject, run.batch)
+        if run.step_time and run.has_phases and not run.error:
+            key = (run.label, run.cluster, run.workers, run.subject, run.batch)
             groups.setdefault(key, {}).setdefault(run.engine, []).append(run)
     pairs = []
     for engines in groups.values():
@@ -59,7 +59,7 @@ def pair_runs(runs: Sequence[SavedRun]) -> list[RunPair]:
     return pairs
 
 
-def _run_with_median_step_time(runs: Sequence[SavedRun]) -> SavedRun:
+def _run_with_median_step_time(runs: Sequence[RunResult]) -> RunResult:
     return sorted(runs, key=lambda run: run.step_time or 0.0)[(len(runs) - 1) // 2]
 
 
@@ -83,7 +83,7 @@ def paired_timeline(pair: RunPair, max_intervals: int) -> RunTimeline | None:
 
 
 def _build_timelines(
-    runs: Sequence[SavedRun], traces: Sequence[JsonObject | None], max_intervals: int, max_steps: int | None
+    runs: Sequence[RunResult], traces: Sequence[JsonObject | None], max_intervals: int, max_steps: int | None
 ) -> list[RunTimeline]:
     """Return a timeline for each run, or an empty list if any trace is missing or empty."""
     timelines = []

@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
+from geartrain.common.terminal_text import expand_plural_markers
 from geartrain.common.units import format_memory, format_size
 from geartrain.perf.trace.table_format import format_table_time
 from geartrain.report.charts import BEST_RUN_LABEL_PREFIX
 from geartrain.report.glossary import COLUMN_DEFINITIONS
-from geartrain.report.loader import SavedRun
-from geartrain.report.ranking import best_runs, sort_best_first
-from geartrain.report.summary import format_count, format_workers
+from geartrain.report.run_result import RunResult, main_metric_name
+from geartrain.report.trials import Trial
+from geartrain.report.verdict import Verdict
 from geartrain.report.views import CellView, RowView, TableView
 
-_Column = tuple[str, Callable[[SavedRun], str | None]]
+_Column = tuple[str, Callable[[RunResult], str | None]]
 """A column heading, and a function that returns a run's formatted value or None if it has none."""
 
 _MAX_EXPANDED_ROWS = 12
@@ -24,14 +25,14 @@ _ENGINE_AND_CLUSTER_COLUMNS: tuple[_Column, ...] = (
     ("cluster", lambda run: run.cluster or None),
 )
 _COMPRESSION_COLUMNS: tuple[_Column, ...] = (
-    ("codec", lambda run: _format_optional(run.codec, format_table_time)),
-    ("in flight", lambda run: _format_optional(run.communication_time, format_table_time)),
-    ("hidden comm.", lambda run: _format_optional(run.hidden_communication, format_table_time)),
-    ("residual memory", lambda run: _format_optional(run.residual_bytes, format_memory)),
+    ("codec", lambda run: _format_step_phase_time(run.codec, run)),
+    ("in flight", lambda run: _format_step_phase_time(run.communication, run)),
+    ("hidden comm.", lambda run: _format_step_phase_time(run.hidden_communication, run)),
+    ("residual memory", lambda run: _format_optional(run.residual_memory, format_memory)),
 )
 _DETAIL_TABLE_COLUMNS: tuple[_Column, ...] = (
-    ("samples per\u00a0s", lambda run: _format_optional(run.throughput, format_count)),
-    ("messages", lambda run: _format_optional(run.messages, "{:.4g}".format)),
+    ("samples per\u00a0s", lambda run: _format_optional(run.throughput, _format_throughput)),
+    ("messages", lambda run: f"{run.messages:.4g}" if run.has_phases else None),
     ("analytical model", lambda run: _format_optional(run.analytical_step_time, format_table_time)),
     ("difference", lambda run: _format_optional(run.analytical_model_error, "{:+z.1%}".format)),
 )
@@ -64,20 +65,35 @@ class RunsTableView:
         return len(self.main.rows) > _MAX_EXPANDED_ROWS
 
 
-def build_runs_table(runs: Sequence[SavedRun]) -> RunsTableView:
-    """Return the report's tables with one row per run. Among comparable runs, the best is first and starred."""
-    ordered = sort_best_first(runs)
-    best = best_runs(runs)
+def build_runs_table(runs: Sequence[RunResult], verdicts: Sequence[Verdict]) -> RunsTableView:
+    """Return the report's tables with one row per run, in the order of `verdicts`. A winner's runs have a star."""
+    ordered = []
+    best: list[RunResult] = []
+    for verdict in verdicts:
+        others = sorted(verdict.trials, key=lambda trial: (not trial.succeeded, -trial.workers))
+        ordered += _runs_of([*verdict.ranking, *others])
+        if verdict.outcome == "winner":
+            best += verdict.ranking[0].runs
+    # The runs at other learning rates come last, and no run appears twice.
+    ordered = list({id(run): run for run in [*ordered, *runs]}.values())
+
     main, extra = _select_columns(runs)
     failures: dict[str, list[str]] = {}
     for run in runs:
         if run.error:
-            failures.setdefault(run.error, []).append(f"{run.strategy} on {run.cluster}, {format_workers(run.workers)}")
+            failures.setdefault(run.error, []).append(expand_plural_markers(run.description))
     definitions = {name: COLUMN_DEFINITIONS[name] for name, _ in main + extra if name in COLUMN_DEFINITIONS}
     return RunsTableView(_build_table(main, ordered, best), _build_table(extra, ordered, best), failures, definitions)
 
 
-def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Column]]:
+def _runs_of(trials: Sequence[Trial]) -> list[RunResult]:
+    runs: list[RunResult] = []
+    for trial in trials:
+        runs += trial.runs
+    return runs
+
+
+def _select_columns(runs: Sequence[RunResult]) -> tuple[list[_Column], list[_Column]]:
     """Choose the columns of the report's two tables of runs: (key results, collapsed details).
 
     The first column of both, the strategy name, is not included.
@@ -85,14 +101,14 @@ def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Colu
     varying = [(name, getter) for name, getter in _ENGINE_AND_CLUSTER_COLUMNS if len(set(map(getter, runs))) > 1]
     constant = [column for column in _ENGINE_AND_CLUSTER_COLUMNS if column not in varying]
     identifying: list[_Column] = [*varying, ("workers", lambda run: str(run.workers))]
-    metric_name = next((run.metric_name for run in runs if run.metric is not None), "metric")
+    metric_name = main_metric_name(runs)
     main: list[_Column] = [
         ("step time", lambda run: _format_optional(run.step_time, format_table_time)),
         ("compute", lambda run: _format_step_phase_time(run.compute, run)),
-        ("exposed comm.", lambda run: _format_step_phase_time(run.exposed, run)),
+        ("exposed comm.", lambda run: _format_step_phase_time(run.exposed_communication, run)),
         ("wait", lambda run: _format_step_phase_time(run.wait, run)),
         ("efficiency", lambda run: _format_optional(run.efficiency, "{:.1%}".format)),
-        ("sent per worker", lambda run: _format_optional(run.bytes_sent, format_size)),
+        ("sent per worker", lambda run: format_size(run.bytes_sent) if run.has_phases else None),
         ("final loss", lambda run: _format_optional(run.final_loss, "{:#.3g}".format)),
         (metric_name, lambda run: _format_optional(run.metric, "{:#.3g}".format)),
         ("time to target", lambda run: _format_optional(run.time_to_target, format_table_time)),
@@ -101,7 +117,7 @@ def _select_columns(runs: Sequence[SavedRun]) -> tuple[list[_Column], list[_Colu
     return identifying + main, [*identifying, *compression, *_DETAIL_TABLE_COLUMNS, *constant]
 
 
-def _build_table(columns: Sequence[_Column], runs: Sequence[SavedRun], best: Sequence[SavedRun]) -> TableView:
+def _build_table(columns: Sequence[_Column], runs: Sequence[RunResult], best: Sequence[RunResult]) -> TableView:
     """Return an HTML table of `runs`, omitting columns that have no values and saying why in a footnote."""
     filled = [(name, getter) for name, getter in columns if any(map(getter, runs))]
     classes = {name: None if name in dict(_ENGINE_AND_CLUSTER_COLUMNS) else "numeric" for name, _ in filled}
@@ -112,9 +128,14 @@ def _build_table(columns: Sequence[_Column], runs: Sequence[SavedRun], best: Seq
     rows = []
     for run in runs:
         is_best = any(run is other for other in best)
-        cells = [CellView((BEST_RUN_LABEL_PREFIX if is_best else "") + run.strategy)]
+        label = run.label
+        css_class = "failed" if run.error else None
+        if is_best:
+            label = BEST_RUN_LABEL_PREFIX + label
+            css_class = "best"
+        cells = [CellView(label)]
         cells += [CellView(getter(run) or "–", classes[name]) for name, getter in filled]
-        rows.append(RowView(cells, "failed" if run.error else "best" if is_best else None))
+        rows.append(RowView(cells, css_class))
     empty = [name for name, _ in columns if name not in classes and name in _EMPTY_COLUMN_REASONS]
     return TableView(headers, rows, " ".join(f"No {name} column: {_EMPTY_COLUMN_REASONS[name]}." for name in empty))
 
@@ -123,5 +144,9 @@ def _format_optional(value: float | None, formatter: Callable[[float], str]) -> 
     return None if value is None else formatter(value)
 
 
-def _format_step_phase_time(seconds: float, run: SavedRun) -> str | None:
-    return None if run.step_time is None else format_table_time(seconds)
+def _format_step_phase_time(seconds: float, run: RunResult) -> str | None:
+    return format_table_time(seconds) if run.has_phases else None
+
+
+def _format_throughput(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

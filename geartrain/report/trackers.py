@@ -1,26 +1,24 @@
 """Exports finished runs to TensorBoard, Weights & Biases, MLflow, CSV or Parquet.
 
-Runs are read from the folders that `compare --out` writes, so they can be exported for any engine, at any time and from
-any machine.
+Runs are read from the folders that `train` and `compare` write, so they can be exported for any engine, at any time and
+from any machine.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.common.output_files import check_output_files, make_folder, write_files_atomically
-from geartrain.report.loader import SavedRun, corruption_warnings, read_runs, read_step_records
+from geartrain.report.loader import read_runs, read_step_records
 from geartrain.report.result import as_csv
+from geartrain.report.run_result import RunResult
 
 Row = dict[str, Any]
-
-_SLOWEST_WORKER_TIME_METRICS = ("time", "compute", "exposed_communication", "wait")
 
 
 @dataclass(frozen=True)
@@ -32,7 +30,7 @@ class ExportedRun:
         config: The run's configuration.
         results: Summary metrics. Those that were not measured are omitted.
         steps: One row per step: step number, global loss, seconds since the start, the slowest worker's time and its
-            breakdown, and mean bytes sent per worker.
+            breakdown, mean bytes sent per worker, and the metrics of an evaluation as `eval_NAME`.
     """
 
     name: str
@@ -45,7 +43,7 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
     """Export finished runs to an experiment tracker or to table files, and return their names.
 
     Args:
-        folders: Output folders of `compare`.
+        folders: Output folders of `train` or `compare`.
         to: "tensorboard:FOLDER", "wandb:PROJECT", "mlflow:EXPERIMENT", "csv:FOLDER" or "parquet:FOLDER". Trackers are
             configured by their usual environment variables, such as WANDB_MODE and MLFLOW_TRACKING_URI.
         overwrite: Replace earlier tables, or the TensorBoard events of runs with the same names. The other trackers
@@ -55,7 +53,9 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
         geartrain.compare(task="digits", workers=2, out="runs")
         geartrain.export("runs", to="tensorboard:logs")
 
-    Raises ConfigurationError where the tracker's library is not installed, TaskError for folders without runs.
+    Raises:
+        ConfigurationError: If the tracker's library is not installed.
+        TaskError: If a folder has no run, or a damaged one.
     """
     kind, _, target = to.partition(":")
     if kind not in TRACKERS:
@@ -63,18 +63,18 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
     if not target:
         raise ConfigurationError(f"say where to: {kind}:{_DESTINATION_PLACEHOLDERS[kind]}")
     paths = [folders] if isinstance(folders, str | Path) else folders
-    loaded = read_runs([Path(path) for path in paths])
-    if damaged := corruption_warnings(loaded):
-        raise TaskError("\n".join([*damaged, "  nothing was exported; give only the folders of intact runs"]))
-    saved = {run.folder: run for run in loaded if run.folder is not None}
+    damage: list[str] = []
+    loaded = read_runs([Path(path) for path in paths], damage.append)
+    if damage:
+        raise TaskError("\n".join([*damage, "  nothing was exported; give only the folders of intact runs"]))
+    saved = {run.out: run for run in loaded if run.out is not None}
     if not saved:
         raise ConfigurationError("none of these runs has left files that could be sent")
     runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _unique_run_names(saved), strict=True)]
     if overwrite and _DESTINATION_PLACEHOLDERS[kind] != "FOLDER":
         raise ConfigurationError(f"an export to {kind} always adds new runs, and cannot overwrite earlier ones")
     earlier = _files_to_be_overwritten(kind, Path(target), runs)
-    with use_argument_names_in_errors():
-        check_output_files(earlier, overwrite)
+    check_output_files(earlier, overwrite)
     TRACKERS[kind](runs, target)
     if kind == "tensorboard":  # it would draw old and new events as one curve
         for path in earlier:
@@ -98,38 +98,45 @@ def _unique_run_names(folders: Iterable[Path]) -> list[str]:
     return ["/".join(path[-depth:]) for path in paths]
 
 
-def _to_exported_run(run: SavedRun, run_name: str) -> ExportedRun:
-    config = run.raw_json.get("config", {})
-    summary = run.raw_json.get("summary", {})
-    run_config = {
-        "strategy": run.strategy,
+def _to_exported_run(run: RunResult, run_name: str) -> ExportedRun:
+    config = {
+        "strategy": run.label,
         "cluster": run.cluster,
         "engine": run.engine,
         "workers": run.workers,
-        "subject": run.subject,
-        **{name: config[name] for name in ("batch", "seed") if name in config},
+        "subject": run.task,
+        "batch": run.samples_per_step,
+        "seed": run.seed,
     }
-    results = {name: float(value) for name, value in summary.items() if _is_number(value) and name != "ranks"}
-    return ExportedRun(run_name, run_config, results, list(_step_metrics(run)))
+    values = {**run.record(), "timed_steps": run.timed_steps, "max_bytes_sent": run.max_bytes_sent}
+    results = {name: float(value) for name, value in values.items() if _is_number(value) and name not in config}
+    return ExportedRun(run_name, config, results, _step_rows(run))
 
 
-def _step_metrics(run: SavedRun) -> Iterator[Row]:
-    assert run.folder is not None, "it has left files"
-    services = {rank.get("rank") for rank in run.ranks if rank.get("role", "worker") != "worker"}
-    curve = {point.step: point for point in run.curve}
-    steps: dict[int, list[Mapping[str, Any]]] = {}
-    for row in read_step_records(run.folder):
-        if row.get("rank") not in services and isinstance(row.get("step"), int):
-            steps.setdefault(row["step"], []).append(row)
-    for step, rows in sorted(steps.items()):
-        slowest = max(rows, key=lambda row: row.get("time") or 0.0)
-        metrics = {
-            f"step_{name}" if name == "time" else name: slowest.get(name) for name in _SLOWEST_WORKER_TIME_METRICS
-        }
-        metrics["bytes_sent"] = sum(row.get("bytes") or 0 for row in rows) / len(rows)
-        if step in curve:
-            metrics.update(loss=curve[step].loss, training_time=curve[step].time)
-        yield {"step": step, **{name: value for name, value in metrics.items() if _is_number(value)}}
+def _step_rows(run: RunResult) -> list[Row]:
+    """Return one row per step, counted from 0 as in steps.jsonl. Steps before a resume may have only a loss."""
+    services = {rank["rank"] for rank in run.ranks if rank["role"] != "worker"}
+    records_by_step: dict[int, list[Mapping[str, Any]]] = {}
+    for record in read_step_records(run):
+        if record["rank"] not in services:
+            records_by_step.setdefault(record["step"], []).append(record)
+
+    rows = []
+    for step in sorted({*records_by_step, *(number - 1 for number in run.losses)}):
+        row: Row = {"step": step}
+        records = records_by_step.get(step)
+        if records:
+            slowest = max(records, key=lambda record: record.get("time") or 0.0)
+            row["step_time"] = slowest.get("time")
+            for phase in ("compute", "exposed_communication", "wait"):
+                row[phase] = slowest.get(phase)
+            row["bytes_sent"] = sum(record.get("bytes") or 0 for record in records) / len(records)
+        row["loss"] = run.losses.get(step + 1)
+        row["training_time"] = run.loss_times.get(step + 1)
+        for name, value in run.evaluations.get(step + 1, {}).items():
+            row[f"eval_{name}"] = value
+        rows.append({name: value for name, value in row.items() if _is_number(value)})
+    return rows
 
 
 def _is_number(value: object) -> bool:

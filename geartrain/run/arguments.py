@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from dataclasses import Field, fields, is_dataclass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import fields, is_dataclass
 from pathlib import Path
 from typing import Any, get_args
 
 from torch import nn
 
 from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_RANKS, check_int_range
 from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.traceable_model import Model, trace_model
@@ -18,6 +19,9 @@ from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.workloads import WORKLOADS, get_workload
 from geartrain.perf.cluster import Cluster, load_cluster, resolve_gpu_name, typical_cluster
 from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.perf.compute.op_table import TimingTable
+from geartrain.perf.compute.parser import parse_compute
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import parse, parse_list
 from geartrain.training.core.strategy import Strategy
@@ -28,6 +32,12 @@ TaskLike = str | Task
 ClusterLike = str | Path | Cluster
 StrategyLike = str | Strategy
 
+DEFAULT_BATCH_PER_WORKER = Task.batch_per_worker
+"""Default local batch size. The default global batch is this times the run's own worker count."""
+
+MEASURED_COMPUTE_MODEL = "measured"
+DEFAULT_COMPUTE_MODEL = "fitted"
+
 BATCH_SPLITS = get_args(Cluster.model_fields["batch_split"].annotation)
 """The valid ways to split a global batch among workers; see `Cluster`."""
 
@@ -35,8 +45,9 @@ BATCH_SPLITS = get_args(Cluster.model_fields["batch_split"].annotation)
 def argument_type_error(argument: str, value: object, expected: str) -> ConfigurationError:
     """Return the error for an argument of the wrong type."""
     text = repr(value)
-    truncated = text if len(text) <= 60 else f"{text[:57]}..."
-    return ConfigurationError(f"{argument} is {truncated}, of type {type(value).__name__}; give {expected}")
+    if len(text) > 60:
+        text = f"{text[:57]}..."
+    return ConfigurationError(f"{argument} is {text}, of type {type(value).__name__}; give {expected}")
 
 
 def resolve_workload(value: WorkloadLike, cluster: Cluster | None = None) -> Workload:
@@ -47,9 +58,11 @@ def resolve_workload(value: WorkloadLike, cluster: Cluster | None = None) -> Wor
     if isinstance(value, Workload):
         return value
     if isinstance(value, str):
-        return get_workload(value, *(group.device for group in cluster.nodes)) if cluster else get_workload(value)
+        devices = [group.device for group in cluster.nodes] if cluster else []
+        return get_workload(value, *devices)
     if isinstance(value, Model | nn.Module):
-        name = type(value.module if isinstance(value, Model) else value).__name__
+        module = value.module if isinstance(value, Model) else value
+        name = type(module).__name__
         return trace_model(as_model(value, name), WorkloadOptions(), name=name, source="a module given in Python")
     raise argument_type_error("workload", value, "a name like 'resnet50', a geartrain.Model or a geartrain.Workload")
 
@@ -61,7 +74,9 @@ def resolve_task(value: TaskLike) -> Task:
     if not isinstance(value, str):
         raise argument_type_error("task", value, "a name like 'digits', 'FILE.py:NAME', or a geartrain.Task")
     if value in WORKLOADS:
-        raise ConfigurationError(f"{value!r} is a workload: give --workload {value} instead of --task {value}")
+        raise ConfigurationError(
+            "{!r} is a workload: give {} instead of {}", value, Option("workload", value), Option("task", value)
+        )
     return get_task(value)
 
 
@@ -69,12 +84,12 @@ def format_task(task: Task | None) -> str:
     """Return a task's name followed by its non-default options."""
     if task is None:
         return ""
-    options: tuple[Field[Any], ...] = fields(task) if is_dataclass(task) else ()
-    changed = [
-        f"{option.name}={getattr(task, option.name)}"
-        for option in options
-        if getattr(task, option.name) != option.default
-    ]
+    changed: list[str] = []
+    if is_dataclass(task):
+        for option in fields(task):
+            value = getattr(task, option.name)
+            if value != option.default:
+                changed.append(f"{option.name}={value}")
     return f"{task.name}:{','.join(changed)}" if changed else task.name
 
 
@@ -82,7 +97,7 @@ def resolve_cluster(value: ClusterLike, batch_split: str | None = None) -> Clust
     """Return the `Cluster` for a preset name, path or cluster object, overriding its `batch_split` if given."""
     if batch_split is not None:
         if batch_split not in BATCH_SPLITS:
-            raise UnknownNameError("--batch-split", batch_split, BATCH_SPLITS)
+            raise UnknownNameError("batch split", batch_split, BATCH_SPLITS)
         return resolve_cluster(value).model_copy(update={"batch_split": batch_split})
     if isinstance(value, Cluster):
         return value
@@ -126,7 +141,9 @@ def resolve_gpu_presets(value: str | Iterable[str], cluster: object = None) -> l
     """Return the device presets for GPU names such as "h100,a100". Rejects a `cluster` that was given as well."""
     if cluster is not None:
         raise ConfigurationError(
-            "--gpu assumes typical rented servers, and --cluster describes yours; give one of them"
+            "{} assumes typical rented servers, and {} describes yours; give one of them",
+            Option("gpu"),
+            Option("cluster"),
         )
     names = value.split(",") if isinstance(value, str) else _as_nonempty_list("gpu", value, "GPU names")
     return list(dict.fromkeys(resolve_gpu_name(str(name).strip()) for name in names))
@@ -150,9 +167,49 @@ def resolve_worker_count(value: int) -> int:
     """Return `value` as a worker count. Raises `ConfigurationError` if it is not an integer in range."""
     count = require_int("workers", value)
     if count < 1:
-        raise ConfigurationError(f"--workers {count}: a run needs at least 1 worker")
-    check_int_range("--workers", count, maximum=MAX_RANKS)
+        raise ConfigurationError("{}: a run needs at least 1 worker", Option("workers", count))
+    check_int_range(Option("workers"), count, maximum=MAX_RANKS)
     return count
+
+
+def validate_batch_size(batch: int) -> int:
+    """Return `batch`, or raise `ConfigurationError` unless it is a positive integer in range."""
+    count = require_int("batch", batch)
+    if count < 1:
+        raise ConfigurationError("{}: a step needs at least 1 sample", Option("batch", count))
+    check_int_range(Option("batch"), count)
+    return count
+
+
+def default_strategies(task: Task | None, *general_defaults: str) -> tuple[str, ...]:
+    """Return the default strategies for a specialized task, such as a GNN, or else `general_defaults`."""
+    if task and task.kind:
+        return task.kind.strategies
+    return general_defaults
+
+
+def default_compute_model(task: Task | None, cluster: Cluster) -> str:
+    """Return how to estimate operator times by default: "measured" for a task on this machine, else "fitted"."""
+    if task is None or cluster.name != LOCAL_CLUSTER_NAME:
+        return DEFAULT_COMPUTE_MODEL
+    if task.kind and task.kind.exclusive:  # its strategies run other operators than the measured plain loop
+        return DEFAULT_COMPUTE_MODEL
+    return MEASURED_COMPUTE_MODEL
+
+
+def resolve_compute_model(
+    compute: str | ComputeModel, measure: Callable[[], TimingTable] | None = None
+) -> ComputeModel:
+    """Return the `ComputeModel` for a string or compute model object.
+
+    Args:
+        measure: Measures op timings on this machine. If None, "measured" is rejected.
+    """
+    if isinstance(compute, ComputeModel):
+        return compute
+    if isinstance(compute, str):
+        return parse_compute(compute, measure)
+    raise argument_type_error("compute", compute, "a string like 'roofline' or a ComputeModel")
 
 
 def require_int(argument: str, value: int) -> int:

@@ -1,7 +1,8 @@
-"""Factories for the real, simulated and emulated engines that execute the runs of a strategy comparison."""
+"""Factories for the real, simulated and emulated engines that execute runs."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,6 @@ from typing import Any
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import write_files_atomically
-from geartrain.common.resource_limits import check_int_range
 from geartrain.engines.base import Engine
 from geartrain.engines.emulated.accuracy import describe_emulation_accuracy
 from geartrain.perf.cluster import Cluster, ServicePlacement
@@ -18,20 +18,58 @@ from geartrain.perf.compute.op_table import TimingTable
 from geartrain.perf.graph.framework_overhead import with_eager_timing
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
-from geartrain.run.config import (
-    DEFAULT_COMPUTE_MODEL,
-    RunConfig,
-    distinct_local_batch_sizes,
-    resolve_compute_model,
-)
+from geartrain.run.arguments import DEFAULT_COMPUTE_MODEL, resolve_compute_model
+from geartrain.run.options import RunOptions
+from geartrain.run.run import Run, local_batch_sizes
 from geartrain.training.core.context import Context
 
 META_EXECUTION_NOTE = (
-    "shapes alone: one walk through the layers is recorded for each number of samples and replayed on every rank"
+    "timing only: one pass through the layers is recorded for each batch size and replayed on every rank"
 )
 
 
-class RealEngineFactory:
+class EngineFactory(ABC):
+    """Provides the engine for each run of a command, and keeps what the runs share."""
+
+    @abstractmethod
+    def __call__(self, cluster: Cluster) -> Engine:
+        """Return the engine for a run on `cluster`."""
+
+    @abstractmethod
+    def compute_model_name(self, cluster: Cluster) -> str:
+        """Return how compute time is obtained on `cluster`, for the saved result."""
+
+    @abstractmethod
+    def uses_default_compute(self, cluster: Cluster) -> bool:
+        """Return whether operator times on `cluster` are estimated in the default way, as in predictions."""
+
+    def user_notes(self) -> list[str]:
+        """Return notes for the user on how the runs so far were executed."""
+        return []
+
+    def close(self) -> None:
+        """Release what the runs shared."""
+        return
+
+
+def create_engines(
+    runs: Sequence[Run], options: RunOptions, *, workers: int | None = None, timings_file: Path | None = None
+) -> EngineFactory:
+    """Return the factory for `runs`, which name the same engine. The caller must close it.
+
+    Args:
+        workers: The most workers that run at a time. Default: those of the largest run.
+        timings_file: See `SimulatedEngineFactory`.
+    """
+    first = runs[0]
+    if first.engine == "real":
+        return RealEngineFactory(options.timeout, options.max_restarts, workers or max(run.workers for run in runs))
+    if first.engine == "emulated":
+        return EmulatedEngineFactory(first.compute, options.timeout)
+    return SimulatedEngineFactory(runs, timings_file, options.resume)
+
+
+class RealEngineFactory(EngineFactory):
     """Creates the real engine, which runs processes on this machine.
 
     Args:
@@ -46,14 +84,15 @@ class RealEngineFactory:
 
         require_posix("a run on real processes")
         self._max_workers = max_workers
-        check_int_range("--max-restarts", max_restarts, minimum=0)
         self._timeout = parse_timeout(timeout)
         self._max_restarts = max_restarts
 
     def __call__(self, cluster: Cluster) -> Engine:
         from geartrain.engines.real.engine import RealEngine, has_gpu_per_worker
 
-        return RealEngine(None if has_gpu_per_worker(self._max_workers) else "cpu", self._timeout, self._max_restarts)
+        if has_gpu_per_worker(self._max_workers):
+            return RealEngine(None, self._timeout, self._max_restarts)
+        return RealEngine("cpu", self._timeout, self._max_restarts)
 
     def user_notes(self) -> list[str]:
         """Return a note for the user if the runs use the CPU because there are fewer GPUs than workers."""
@@ -71,7 +110,7 @@ class RealEngineFactory:
         return False
 
 
-class SimulatedEngineFactory:
+class SimulatedEngineFactory(EngineFactory):
     """Creates simulated engines, caching compute models because measuring one is slow.
 
     Args:
@@ -80,17 +119,18 @@ class SimulatedEngineFactory:
         resume: Load the timings from that file.
     """
 
-    def __init__(self, runs: Sequence[RunConfig], timings_file: Path | None, resume: bool) -> None:
+    def __init__(self, runs: Sequence[Run], timings_file: Path | None, resume: bool) -> None:
         self._task = runs[0].task
         self._timings_file = timings_file
-        # Local batches differ by one sample if the batch does not divide evenly. The baseline uses the full batch.
-        self._batch_sizes = sorted(
-            {size for run in runs for size in (run.batch, *distinct_local_batch_sizes(run.batch, run.workers))}
-        )
+        batch_sizes = set()
+        for run in runs:
+            batch_sizes |= local_batch_sizes(run)
+            batch_sizes.add(run.batch)  # for the single-worker baseline
+        self._batch_sizes = sorted(batch_sizes)
         self._compute_by_cluster = {run.cluster.name: run.compute or DEFAULT_COMPUTE_MODEL for run in runs}
-        self._saved_timings = (
-            _load_saved_op_timings(timings_file) if timings_file and resume and timings_file.exists() else None
-        )
+        self._saved_timings = None
+        if timings_file and resume and timings_file.exists():
+            self._saved_timings = _load_saved_op_timings(timings_file)
         self._compute_models: dict[str, ComputeModel] = {}
         self._device_notes: dict[str, None] = {}
 
@@ -99,9 +139,8 @@ class SimulatedEngineFactory:
 
         model_name = self.compute_model_name(cluster)
         if model_name not in self._compute_models:
-            self._compute_models[model_name] = resolve_compute_model(
-                self._compute_by_cluster[cluster.name], self._measure_op_timings if self._task else None
-            )
+            measure = self._measure_op_timings if self._task else None
+            self._compute_models[model_name] = resolve_compute_model(self._compute_by_cluster[cluster.name], measure)
         self._device_notes |= dict.fromkeys(self._compute_models[model_name].cluster_notes(cluster))
         return SimulatedEngine(with_eager_timing(self._compute_models[model_name], cluster))
 
@@ -109,19 +148,19 @@ class SimulatedEngineFactory:
         return str(self._compute_by_cluster[cluster.name])
 
     def uses_default_compute(self, cluster: Cluster) -> bool:
-        """Return whether operator times on `cluster` are estimated in the default way, as in predictions."""
         return self.compute_model_name(cluster) == DEFAULT_COMPUTE_MODEL
 
     def user_notes(self) -> list[str]:
         """Return notes for the user on how the runs were simulated and how compute time was estimated."""
-        mode_notes = [] if self._task else [META_EXECUTION_NOTE]
-        model_notes = [line for model in self._compute_models.values() for line in model.report()]
-        return [*mode_notes, *model_notes, *self._device_notes]
+        notes = [] if self._task else [META_EXECUTION_NOTE]
+        for model in self._compute_models.values():
+            notes += model.report()
+        return [*notes, *self._device_notes]
 
     def _measure_op_timings(self) -> TimingTable:
         from geartrain.calibration.op_timing import measure_op_timing_table
 
-        assert self._task is not None, "shapes alone cannot be measured"
+        assert self._task is not None, "a workload cannot be measured"
         if self._saved_timings:
             return self._saved_timings
         table = measure_op_timing_table(self._task, self._batch_sizes)
@@ -140,7 +179,7 @@ def _load_saved_op_timings(path: Path) -> TimingTable:
         ) from error
 
 
-class EmulatedEngineFactory(Engine):
+class EmulatedEngineFactory(EngineFactory, Engine):
     """Shares one network-emulating engine among all runs of a comparison, so that each network is built once.
 
     Args:
@@ -185,7 +224,10 @@ class EmulatedEngineFactory(Engine):
 
     def user_notes(self) -> list[str]:
         """Return notes on emulation accuracy, from the last run on each cluster and worker count."""
-        return [f"{run_label}: {line}" for run_label, lines in self._notes_by_run.items() for line in lines]
+        notes = []
+        for run_label, lines in self._notes_by_run.items():
+            notes += [f"{run_label}: {line}" for line in lines]
+        return notes
 
     def close(self) -> None:
         """Tear down the emulated networks."""

@@ -2,42 +2,36 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from pathlib import Path
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
+from itertools import product
+from typing import TYPE_CHECKING, Literal, get_args
 
+from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.options import Option
+from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME as LOCAL_CLUSTER_NAME
 from geartrain.perf.compute.models import ComputeModel
-from geartrain.perf.compute.op_table import TimingTable
+from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.workload.spec import Workload
 from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike
-from geartrain.run.config import (
-    MEASURED_COMPUTE_MODEL,
-    RunConfig,
-    default_compute_model,
-    default_strategies,
-    distinct_local_batch_sizes,
-    resolve_compute_model,
-    trace_task,
-    validate_batch_size,
-)
-from geartrain.run.predict.prediction import Prediction
-from geartrain.run.predict.prediction_list import predict_one, with_explanation
+from geartrain.run.arguments import MEASURED_COMPUTE_MODEL, ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.run.predict.run_spec import RunSpec
-from geartrain.training.core.strategy import Strategy
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.training.core.strategy import Strategy, check_task_kind
 from geartrain.training.task.definition import Task
 
 if TYPE_CHECKING:
-    from geartrain.report.progress import ProgressOption
-    from geartrain.run.compare.runner import Comparison
+    from geartrain.run.predict.prediction import Prediction
+
+EngineName = Literal["emulated", "real", "simulated"]
 
 
 @dataclass(frozen=True, kw_only=True, init=False, repr=False)
-class Run(RunConfig):
+class Run:
     """A training run, defined by a model, a cluster, a strategy and a number of workers.
 
     Arguments accept names, objects and, where applicable, file paths. They are validated on construction, except that
@@ -67,33 +61,140 @@ class Run(RunConfig):
         Run(workload='resnet50', cluster='ethernet-10g', strategy='ddp', workers=2, batch=64)
     """
 
+    workload: Workload | None
+    task: Task | None = field(hash=False)  # user-defined tasks may be unhashable
+    cluster: Cluster
+    strategy: Strategy
+    workers: int
+    batch: int
+    engine: EngineName
+    compute: str | ComputeModel | None
+    framework: str | None
+
+    @use_argument_names_in_errors()
+    @accepts_ranks
+    def __init__(
+        self,
+        *,
+        workers: int,
+        workload: WorkloadLike | None = None,
+        task: TaskLike | None = None,
+        cluster: ClusterLike = LOCAL_CLUSTER_NAME,
+        strategy: StrategyLike | None = None,
+        batch: int | None = None,
+        engine: str = "simulated",
+        compute: str | ComputeModel | None = None,
+        batch_split: str | None = None,
+        framework: str | None = None,
+    ) -> None:
+        if (task is None) == (workload is None):
+            raise ConfigurationError(
+                "give either {} or {}, e.g. {} or {}",
+                Option("task"),
+                Option("workload"),
+                Option("task", "digits"),
+                Option("workload", "resnet50"),
+            )
+        workers = arguments.resolve_worker_count(workers)
+        cluster = arguments.resolve_cluster(cluster, batch_split)
+        batch_per_worker = arguments.DEFAULT_BATCH_PER_WORKER
+        if task is not None:
+            task = arguments.resolve_task(task)
+            batch_per_worker = task.batch_per_worker
+        if workload is not None:
+            workload = arguments.resolve_workload(workload, cluster)
+        if strategy is None:
+            general_default = "single" if workers == 1 else "ddp"
+            strategy = arguments.default_strategies(task, general_default)[0]
+        if compute is None and engine == "simulated":
+            compute = arguments.default_compute_model(task, cluster)
+        values = {
+            "workload": workload,
+            "task": task,
+            "cluster": cluster,
+            "strategy": arguments.resolve_strategy(strategy),
+            "workers": workers,
+            "batch": batch_per_worker * workers if batch is None else arguments.validate_batch_size(batch),
+            "engine": engine,
+            "compute": compute,
+            "framework": framework,
+        }
+        for name, value in values.items():
+            object.__setattr__(self, name, value)
+
+        check_task_kind(self.strategy, self.task)
+        self._check_engine()
+        # Both are loaded again when they are used. A mistake should not wait until then.
+        if framework is not None:
+            if not isinstance(framework, str):
+                raise arguments.argument_type_error("framework", framework, "a string like 'torchtitan'")
+            load_framework(framework)
+        measures_task = compute == MEASURED_COMPUTE_MODEL and task is not None
+        if compute is not None and not measures_task:
+            arguments.resolve_compute_model(compute)
+
+    def _check_engine(self) -> None:
+        """Raise `ConfigurationError` if the engine is unknown or incompatible with the other arguments."""
+        if self.engine not in get_args(EngineName):
+            raise UnknownNameError("engine", self.engine, get_args(EngineName))
+        if self.engine == "simulated":
+            return
+        engine = Option("engine", self.engine)
+        simulated = Option("engine", "simulated")
+        is_local = self.cluster.name == LOCAL_CLUSTER_NAME
+        if self.workload:
+            raise ConfigurationError(
+                "{} has no weights or data, so it can only be simulated; use {}, or {}",
+                Option("workload", self.subject),
+                simulated,
+                Option("task"),
+            )
+        if self.engine == "emulated":
+            if is_local:
+                raise ConfigurationError(
+                    "{} builds another cluster's links on this machine: give {}, e.g. ethernet-1g",
+                    engine,
+                    Option("cluster"),
+                )
+            return
+        # A layout search needs a description of the real devices and links.
+        if not is_local and not isinstance(self.strategy, LayoutSearch):
+            raise ConfigurationError(
+                "{} runs on this machine, not on {!r}; leave out {}, or use {}",
+                engine,
+                self.cluster.name,
+                Option("cluster"),
+                simulated,
+            )
+        if self.compute is not None:
+            raise ConfigurationError(
+                "{} estimates compute time in simulations; {} measures it, so leave it out", Option("compute"), engine
+            )
+
+    @property
+    def subject(self) -> str:
+        """The name of the workload or task, with its options."""
+        return self.workload.name if self.workload else arguments.format_task(self.task)
+
+    def __repr__(self) -> str:
+        shown = {
+            "workload" if self.workload else "task": self.subject,
+            "cluster": self.cluster.name,
+            "strategy": str(self.strategy),
+            "workers": self.workers,
+            "batch": self.batch,
+        }
+        if self.engine != "simulated":
+            shown["engine"] = self.engine
+        if self.compute is not None and str(self.compute) != arguments.default_compute_model(self.task, self.cluster):
+            shown["compute"] = str(self.compute)
+        if self.framework:
+            shown["framework"] = self.framework
+        return f"Run({', '.join(f'{name}={value!r}' for name, value in shown.items())})"
+
     def to_spec(self) -> RunSpec:
         """Convert this run to a `RunSpec`, the input of performance prediction, tracing its model if needed."""
         return to_run_specs([self])[0]
-
-    def train(
-        self,
-        *,
-        steps: int | None = None,
-        seed: int = 0,
-        out: str | Path | None = None,
-        overwrite: bool = False,
-        progress: ProgressOption = None,
-    ) -> Comparison:
-        """Train with this run's strategy and cluster. A timing-only workload is simulated on meta tensors.
-
-        Args:
-            steps, seed, out, overwrite, progress: See `geartrain.compare`.
-
-        Example:
-            >>> Run(task="digits", cluster="ethernet-1g", workers=2).train(steps=20).results[0].steps
-            20
-        """
-        if self.framework is not None:
-            raise ConfigurationError(f"framework={self.framework!r} applies only to predictions; leave it out to train")
-        from geartrain.run.compare.execution import train_single_run  # slow to import
-
-        return train_single_run(self, steps=steps, seed=seed, out=out, overwrite=overwrite, progress=progress)
 
     def predict(self, *, simulate: bool = False) -> Prediction:
         """Predict a step's time, memory, energy and cost, its bottleneck, and which changes would help.
@@ -110,8 +211,21 @@ class Run(RunConfig):
             >>> round(run.predict().step_time, 4)
             0.1433
         """
+        from geartrain.run.predict.prediction_list import predict_one, with_explanation  # slow to import
+
         with use_argument_names_in_errors():
             return with_explanation(predict_one(self.to_spec(), simulated=simulate))
+
+
+def unchecked_copy(run: Run, **changes: object) -> Run:
+    """Return a variant of `run` for internal use, such as its baseline. `changes` must be resolved objects.
+
+    `dataclasses.replace` would apply the checks on what users may ask for, which a variant need not pass.
+    """
+    variant = copy.copy(run)
+    for name, value in changes.items():
+        object.__setattr__(variant, name, value)
+    return variant
 
 
 def expand_run_grid(
@@ -136,80 +250,101 @@ def expand_run_grid(
     """
     if batch is not None and batch_per_worker is not None:
         raise ConfigurationError(
-            "--batch is the total over all workers, --batch-per-worker that of each: give one of them"
+            "{} is the total over all workers, {} that of each: give one of them",
+            Option("batch"),
+            Option("batch_per_worker"),
         )
-    local_batch = None if batch_per_worker is None else validate_batch_size(batch_per_worker)
-    resolved_task = None if task is None else arguments.resolve_task(task)
+    if batch_per_worker is not None:
+        batch_per_worker = arguments.validate_batch_size(batch_per_worker)
+    if task is not None:
+        task = arguments.resolve_task(task)
     if strategies is None and general_defaults:
-        strategies = default_strategies(resolved_task, *general_defaults)
-    strategy_list: Sequence[Strategy | None] = (
-        [None] if strategies is None else arguments.resolve_strategies(strategies)
-    )
-    # A name is resolved for each cluster, whose devices determine its defaults.
-    resolved_workload = (
-        workload if workload is None or isinstance(workload, str) else arguments.resolve_workload(workload)
-    )
-    return [
-        Run(
-            workload=resolved_workload,
-            task=resolved_task,
-            cluster=resolved_cluster,
-            strategy=strategy,
-            workers=count,
-            batch=batch if local_batch is None else local_batch * count,
-            engine=engine,
-            compute=compute,
-            batch_split=batch_split,
-            framework=framework,
+        strategies = arguments.default_strategies(task, *general_defaults)
+    strategy_list: Sequence[Strategy | None] = [None]
+    if strategies is not None:
+        strategy_list = arguments.resolve_strategies(strategies)
+    # A module is traced once. A name is resolved for each cluster, whose devices determine its defaults.
+    if workload is not None and not isinstance(workload, str):
+        workload = arguments.resolve_workload(workload)
+    clusters = arguments.resolve_clusters(cluster)
+    worker_counts = arguments.resolve_worker_counts(workers)
+
+    runs = []
+    for resolved_cluster, count, strategy in product(clusters, worker_counts, strategy_list):
+        if batch_per_worker is not None:
+            batch = batch_per_worker * count
+        runs.append(
+            Run(
+                workload=workload,
+                task=task,
+                cluster=resolved_cluster,
+                strategy=strategy,
+                workers=count,
+                batch=batch,
+                engine=engine,
+                compute=compute,
+                batch_split=batch_split,
+                framework=framework,
+            )
         )
-        for resolved_cluster in arguments.resolve_clusters(cluster)
-        for count in arguments.resolve_worker_counts(workers)
-        for strategy in strategy_list
-    ]
+    return runs
 
 
 def to_run_specs(runs: Sequence[Run]) -> list[RunSpec]:
     """Convert runs to `RunSpec`s for prediction. Each task is traced and measured only once."""
-    workload_cache: dict[int, Workload] = {}
-    compute_model_cache: dict[int, ComputeModel] = {}
-    return [_to_run_spec(run, runs, workload_cache, compute_model_cache) for run in runs]
+    # By the task's identity, because user-defined tasks may be unhashable.
+    traced: dict[int, Workload] = {}
+    measured: dict[int, ComputeModel] = {}
+    specs = []
+    for run in runs:
+        task = run.task
+        workload = run.workload
+        if task is not None:
+            if id(task) not in traced:
+                traced[id(task)] = _trace_task(task)
+            workload = traced[id(task)]
+        assert workload is not None, "a run has a workload or a task"
 
-
-def _to_run_spec(
-    run: Run, runs: Sequence[Run], workload_cache: dict[int, Workload], compute_model_cache: dict[int, ComputeModel]
-) -> RunSpec:
-    task = run.task
-    workload = run.workload
-    if task is not None:
-        workload = workload_cache.get(id(task)) or workload_cache.setdefault(id(task), trace_task(task))
-    assert workload is not None, "a run has a workload or a task"
-    compute = default_compute_model(task, run.cluster) if run.compute is None else run.compute
-    if compute == MEASURED_COMPUTE_MODEL and task is not None:
-        if id(task) not in compute_model_cache:
-            sizes = {
-                size
-                for other in runs
-                if other.task is task
-                for size in distinct_local_batch_sizes(other.batch, other.workers)
-            }
-            compute_model_cache[id(task)] = resolve_compute_model(
-                MEASURED_COMPUTE_MODEL, lambda: _measure_op_times(task, sizes)
+        compute = run.compute
+        if compute is None:
+            compute = arguments.default_compute_model(task, run.cluster)
+        if compute == MEASURED_COMPUTE_MODEL and task is not None:
+            if id(task) not in measured:
+                measured[id(task)] = _measure_task(task, runs)
+            compute = measured[id(task)]
+        specs.append(
+            RunSpec(
+                workload=workload,
+                cluster=run.cluster,
+                strategy=run.strategy,
+                ranks=run.workers,
+                batch=run.batch,
+                compute_model=arguments.resolve_compute_model(compute),
+                framework=run.framework,
             )
-        compute_model = compute_model_cache[id(task)]
-    else:
-        compute_model = resolve_compute_model(compute)
-    return RunSpec(
-        workload=workload,
-        cluster=run.cluster,
-        strategy=run.strategy,
-        ranks=run.workers,
-        batch=run.batch,
-        compute_model=compute_model,
-        framework=run.framework,
-    )
+        )
+    return specs
 
 
-def _measure_op_times(task: Task, sizes: set[int]) -> TimingTable:
+def local_batch_sizes(run: Run) -> set[int]:
+    """Return the local batch sizes of an even split: one value, or two if the batch does not divide."""
+    smaller, remainder = divmod(run.batch, run.workers)
+    sizes = {smaller, smaller + 1} if remainder else {smaller}
+    return sizes - {0}
+
+
+def _trace_task(task: Task) -> Workload:
+    from geartrain.models.tasks.workload_cache import cached_task_workload  # slow to import
+
+    return cached_task_workload(task, 0)
+
+
+def _measure_task(task: Task, runs: Sequence[Run]) -> ComputeModel:
+    """Time the task's operators on this machine, at the local batch sizes of all `runs` that train it."""
     from geartrain.calibration.op_timing import measure_op_timing_table  # slow to import
 
-    return measure_op_timing_table(task, sorted(sizes))
+    sizes = set()
+    for run in runs:
+        if run.task is task:
+            sizes |= local_batch_sizes(run)
+    return arguments.resolve_compute_model(MEASURED_COMPUTE_MODEL, lambda: measure_op_timing_table(task, sorted(sizes)))

@@ -9,8 +9,7 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.graph.framework_overhead import with_eager_timing
 from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike
-from geartrain.run.config import DEFAULT_COMPUTE_MODEL, resolve_compute_model
+from geartrain.run.arguments import DEFAULT_COMPUTE_MODEL, ClusterLike, resolve_compute_model
 from geartrain.scripts.ranks.run import simulate_script
 from geartrain.scripts.result import ScriptRun, validate_script_launch_args
 

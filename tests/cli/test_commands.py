@@ -4,9 +4,8 @@ from importlib import resources
 import pytest
 
 from geartrain import __version__
-from geartrain.cli import comparison as compare
 from geartrain.common.errors import DeadlockError
-from geartrain.run.compare.single_run import RESULT_KEYS
+from geartrain.run.compare import compare
 from tests.cli.calls import run_cli
 from tests.printed_text import unwrapped
 from tests.run.compare.fakes import FakeEngine, grid
@@ -77,7 +76,7 @@ def test_unknown_commands_and_flags_are_rejected(args, code, capsys):
 def faked(monkeypatch):
     """Make `compare` run a fake grid, and return its engine so that tests can inject failures."""
     engine = FakeEngine()
-    monkeypatch.setattr(compare, "grid_from_options", lambda asked: grid(engine=engine, out=asked.out))
+    monkeypatch.setattr(compare, "build_grid", lambda runs, options, *_: grid(engine=engine, out=options.out))
     return engine
 
 
@@ -88,10 +87,11 @@ def test_compare_prints_a_table_and_a_verdict(faked, capsys):
     assert "its busiest rank sends 1 kB per step instead of 4 kB." in unwrapped(out)
 
 
-def test_compare_json_is_a_list_of_cells(faked, capsys):
+def test_compare_json_has_the_verdicts_and_the_runs(faked, capsys):
     code, out, _ = run_cli(capsys, *BASE, "--json")
-    rows = json.loads(out)
-    assert code == 0 and [list(row) for row in rows] == [list(RESULT_KEYS)] * 2
+    printed = json.loads(out)
+    assert code == 0 and [row["step_time"] for row in printed["runs"]] == [1.0, 2.0]
+    assert [verdict["winner"] for verdict in printed["verdicts"]] == ["fake:time=1,nbytes=1000"]
 
 
 def test_failed_run_sets_exit_code(faked, capsys):
@@ -102,7 +102,7 @@ def test_failed_run_sets_exit_code(faked, capsys):
     faked.trouble = trouble
     code, out, err = run_cli(capsys, *BASE, "--json")
     assert code == 1
-    assert [row["step_time"] for row in json.loads(out)] == [1.0, None]
+    assert [row["step_time"] for row in json.loads(out)["runs"]] == [1.0, None]
     assert "no rank can continue" in err
 
 
@@ -114,4 +114,4 @@ def test_ctrl_c_writes_what_was_measured(faked, capsys, tmp_path):
     faked.trouble = trouble
     code, out, _ = run_cli(capsys, *BASE, "--out", str(tmp_path), "--json")
     assert code == 130
-    assert len(json.loads(out)) == len(json.loads((tmp_path / "compare.json").read_text())) == 1
+    assert len(json.loads(out)["runs"]) == len(json.loads((tmp_path / "compare.json").read_text())) == 1

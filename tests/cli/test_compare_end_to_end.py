@@ -6,6 +6,9 @@ import json
 import pytest
 
 from geartrain.cli.main import main
+from geartrain.report.charts import BEST_RUN_LABEL_PREFIX
+from tests.printed_text import unwrapped
+from tests.report.html_helpers import ParsedHtml
 
 STRATEGIES = "parameter_server,peer_to_peer:kind=broadcast,ddp:exchange=ring"
 
@@ -15,7 +18,7 @@ def run_compare_json(capsys, *args):
         main(["compare", "--json", *args])
     out = capsys.readouterr().out
     assert not left.value.code
-    return json.loads(out)
+    return json.loads(out)["runs"]
 
 
 def test_simulated_task_matches_analytical_model_and_writes_files(capsys, tmp_path):
@@ -43,3 +46,33 @@ def test_real_and_simulated_results_match(capsys):
     simulated = run_compare_json(capsys, *flags, "--engine", "simulated", "--compute", "roofline")[0]
     same = ("final_loss", "metric", "bytes_sent_per_rank", "messages_per_rank", "steps")
     assert {key: real[key] for key in same} == {key: simulated[key] for key in same}
+
+
+def test_terminal_and_pages_give_the_same_verdict(capsys, tmp_path):
+    """DiLoCo sends nothing in these four steps, so it has the shortest step without being the fastest."""
+    command = "compare --workload resnet50 --cluster ethernet-1g --workers 2 --strategies ddp,parameter_server,diloco"
+
+    def run(*args):
+        with pytest.raises(SystemExit, match=r"^0$"):
+            main([str(arg) for arg in args])
+        return capsys.readouterr().out
+
+    def text_of(page):
+        return " ".join("".join(ParsedHtml(page.read_text()).texts).split())
+
+    folder = tmp_path / "runs"
+    terminal = unwrapped(run(*command.split(), "--steps", 4, "--jobs", 1, "--out", folder))
+    first_page = text_of(folder / "report.html")
+    run("report", folder, "--out", tmp_path / "again.html")
+    printed = json.loads(run("compare", "--resume", folder, "--json"))
+
+    (verdict,) = printed["verdicts"]
+    assert (verdict["outcome"], verdict["winner"]) == ("not checked", None)
+    assert (verdict["scope"]["ranked"], verdict["scope"]["unranked"]) == (["ddp", "parameter_server"], ["diloco"])
+    assert min(printed["runs"], key=lambda row: row["step_time"])["strategy"] == "diloco"
+    (warning,) = verdict["warnings"]
+    assert verdict["headline"].startswith("ddp is fastest") and warning.startswith("diloco: the timed steps")
+    assert terminal.startswith(verdict["headline"])
+    for text in (terminal, first_page, text_of(tmp_path / "again.html")):
+        assert all(line in text for line in (verdict["headline"], *verdict["reasons"], warning))
+        assert "diloco is fastest" not in text and BEST_RUN_LABEL_PREFIX not in text

@@ -10,7 +10,9 @@ import time
 import pytest
 
 from geartrain.cli.main import main
-from geartrain.run.compare.single_run import CHECKPOINT_DIR
+from geartrain.report.loader import read_runs
+from geartrain.run.compare.jobs import execute_job, failed_result
+from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.training.checkpoint.manager import latest_checkpoint
 from tests.printed_text import unwrapped
 
@@ -23,7 +25,7 @@ def run_cli_json(capsys, *args, code=0):
     with pytest.raises(SystemExit) as left:
         main(args)
     assert (left.value.code or 0) == code
-    found = json.loads(capsys.readouterr().out)
+    found = json.loads(capsys.readouterr().out)["runs"]
     for row in found:
         row.pop("out")
     return found
@@ -80,7 +82,7 @@ def test_ctrl_c_stops_all_jobs_and_keeps_partial_results(capsys, tmp_path):
     os.kill(process.pid, signal.SIGINT)
     out, err = process.communicate(timeout=60)
     assert process.returncode == 130, err
-    assert [row["steps"] > 0 for row in json.loads(out)] == [True, True] and "Traceback" not in err
+    assert [row["steps"] > 0 for row in json.loads(out)["runs"]] == [True, True] and "Traceback" not in err
     assert "1 of 3 runs did not start" in err and "stopped after" in unwrapped(err)
     wait_until_gone(process.pid)
     assert len(json.loads((tmp_path / "compare.json").read_text())) == 2
@@ -104,7 +106,7 @@ def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
     with pytest.raises(SystemExit) as left:
         main([*again, "--seeds", "3", "--batch", "6"])
     err = " ".join(capsys.readouterr().err.split())
-    assert left.value.code == 2 and "--seeds 3, there 1" in err and "--batch 6, there" in err
+    assert left.value.code == 2 and "--seeds 0,1,2, there --seeds 0" in err and "--batch 6, there --batch 64" in err
 
 
 def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp_path):
@@ -185,16 +187,20 @@ def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     out = ["--out", str(tmp_path), "--json"]
     (before,) = run_cli_json(capsys, *grid, "--strategies", strategy, "--workers", "2", *out)
     (after,) = run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--workers", "3", "--json")
-    assert (before["ranks"], before["steps"], after["ranks"], after["steps"]) == (2, 7, 3, 7)
+    assert (before["workers"], before["steps"], after["workers"], after["steps"]) == (2, 7, 3, 7)
     (resumed_log,) = tmp_path.glob("*--3/steps.jsonl")
     assert {json.loads(line)["step"] for line in resumed_log.read_text().splitlines()} == {5, 6}
     assert after["final_loss"] == pytest.approx(before["final_loss"], rel=1e-2)
     assert run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--json") == [after]
+    assert [run.workers for run in read_runs([tmp_path])] == [3]
 
 
 @pytest.mark.parametrize(("reason", "code"), [("rank 0 was killed", 1), ("CUDA out of memory", 0)])
 def test_failed_baseline_is_reported_and_repeated_on_resume(reason, code, capsys, monkeypatch, tmp_path):
-    monkeypatch.setattr("geartrain.run.compare.grid_results.single_worker_compute_time", lambda *_: reason)
+    def fail_baseline(grid, job):
+        return failed_result(job, reason) if job.is_baseline else execute_job(grid, job)
+
+    monkeypatch.setattr("geartrain.run.compare.runner.execute_job", fail_baseline)
     with pytest.raises(SystemExit) as ended:
         main([*GRID, "--strategies", "ddp", "--steps", "1", "--jobs", "1", "--out", str(tmp_path)])
     assert ended.value.code == code and reason in unwrapped(capsys.readouterr().err)

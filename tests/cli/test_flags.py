@@ -77,7 +77,6 @@ FLAGS = {
         "--workload",
     ],
     "doctor": ["--json"],
-    "export": ["--overwrite", "--to"],
     "list": ["--details", "--json"],
     "plan": [
         "--batch",
@@ -123,7 +122,7 @@ FLAGS = {
         "--workers",
         "--workload",
     ],
-    "report": ["--out", "--overwrite"],
+    "report": ["--out", "--overwrite", "--to"],
     "reproduce": [
         "--details",
         "--files",

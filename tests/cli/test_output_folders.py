@@ -50,7 +50,7 @@ def out(finished, tmp_path, monkeypatch):
         "reproduce --only network --out out",
         f"report out/{RUN} --out out/index.html",
         "calibrate --out out/plan.toml",
-        "export out --to csv:out",
+        "report out --to csv:out",
         *(f"{name} --trace out/index.html out/plan.toml" for name in ("run", "simulate", "run --cluster local")),
         "calibrate --profile out/validation.json",
     ],
@@ -76,10 +76,10 @@ def test_invalid_request_deletes_nothing_despite_overwrite(out):
 
 def test_overwrite_deletes_earlier_runs_and_keeps_other_files(out):
     (out / "my--notes--1").mkdir()
-    training = gt.Run(task="digits", cluster="ethernet-10g", workers=2)
+    setup = {"task": "digits", "cluster": "ethernet-10g", "strategies": "ddp", "workers": 2, "jobs": 1}
     with pytest.raises(TaskError, match="overwrite=True"):
-        training.train(steps=1, out=out)
-    result = training.train(steps=1, out=out, overwrite=True)
+        gt.compare(**setup, steps=1, out=out)
+    result = gt.compare(**setup, steps=1, out=out, overwrite=True)
     assert {path.name for path in out.iterdir() if path.is_dir()} == {"my--notes--1", "ddp--ethernet-10g--2"}
     result.save(out)
     with pytest.raises(TaskError, match="overwrite=True"):
@@ -102,7 +102,7 @@ def test_symbolic_links_are_not_followed(out, tmp_path, name, command):
 
 def test_exported_runs_have_distinct_names(out):
     shutil.copytree(out, "again")
-    assert run("export out again --to csv:tables").split() == [f"out/{RUN}", f"again/{RUN}"]
+    assert run("report out again --to csv:tables").split() == [f"out/{RUN}", f"again/{RUN}"]
 
 
 def test_exports_and_reports_replace_files_on_request():
@@ -119,7 +119,7 @@ def test_exports_and_reports_replace_files_on_request():
 
 
 def test_step_count_includes_the_steps_before_resizing():
-    (result,) = json.loads(run("compare --resume out --workers 1 --jobs 1 --json"))
+    (result,) = json.loads(run("compare --resume out --workers 1 --jobs 1 --json"))["runs"]
     assert result["steps"] == 3
 
 

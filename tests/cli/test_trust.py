@@ -6,8 +6,7 @@ from geartrain.cli.main import main
 from geartrain.common.errors import TaskError
 from geartrain.common.usercode import loader
 from geartrain.models.tasks.causal_lm import CausalLM
-from geartrain.perf.trace.run_files import checksummed_json
-from geartrain.run.compare.output_folder import read_comparison_config
+from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from tests.printed_text import unwrapped
 
 
@@ -42,8 +41,8 @@ def test_resume_requires_trust_to_download_a_model(tmp_path, capfd, monkeypatch)
 
     monkeypatch.setattr(CausalLM, "__post_init__", download)
     assert run("--task", "digits", "--strategies", "single", "--workers", 1, "--steps", 1, "--out", tmp_path) == 0
-    grid = read_comparison_config(tmp_path)
-    grid["asked"]["task"] = task = "causal-lm:model=somebody/model,text=a.txt"
+    grid = read_checksummed_json(tmp_path / "grid.json", "grid")
+    grid["arguments"]["task"] = task = "causal-lm:model=somebody/model,text=a.txt"
     (tmp_path / "grid.json").write_bytes(checksummed_json(grid))
     for flags in ((), ("--trust",), ("--task", task)):
         assert run("--resume", tmp_path, *flags) == 2

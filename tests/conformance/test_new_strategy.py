@@ -96,7 +96,7 @@ def run(capsys):
 
 def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
     command = "compare --task digits --strategies ddp,gathered --cluster ethernet-1g --workers 2 --steps 2 --json"
-    plain, gathered = json.loads(run(command, "--out", tmp_path / "run"))
+    plain, gathered = json.loads(run(command, "--out", tmp_path / "run"))["runs"]
     assert gathered["final_loss"] == plain["final_loss"]
     assert gathered["analytical_step_time"] is None
     run("report", tmp_path / "run")

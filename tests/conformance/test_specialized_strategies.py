@@ -58,7 +58,7 @@ def test_compare_defaults_to_the_strategies_of_the_task(name, tmp_path):
     task = task_for(name)
     comparison = gt.compare(task=task, cluster="ethernet-10g", workers=2, steps=3, out=tmp_path, jobs=1)
     assert not comparison.failed and not comparison.baseline_failed
-    rows = json.loads(json.dumps([result.as_json() for result in comparison.results]))
+    rows = json.loads(json.dumps(comparison.records()))
     assert tuple(row["strategy"] for row in rows) == task.kind.strategies
 
 

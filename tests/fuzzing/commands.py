@@ -250,7 +250,14 @@ def grids(random, folder):
 
 
 RUN = "ddp--local--2"
-_RUN_FILES = (f"{RUN}/run.json", f"{RUN}/run.json", f"{RUN}/steps.jsonl", f"{RUN}/trace.json.gz", "compare.json")
+_RUN_FILES = (
+    f"{RUN}/run.json",
+    f"{RUN}/run.json",
+    f"{RUN}/steps.jsonl",
+    f"{RUN}/trace.json.gz",
+    "grid.json",
+    "baselines.json",
+)
 
 
 @cache
@@ -307,7 +314,7 @@ def report(random, folder):
 
 
 def export(random, folder):
-    return ["export", report(random, folder)[1], "--to", f"csv:{folder / 'tables'}"]
+    return ["report", report(random, folder)[1], "--to", f"csv:{folder / 'tables'}"]
 
 
 def resume(random, folder):

@@ -14,7 +14,7 @@ from tests.fuzzing.commands import MODEL, QWEN2, RUN, call, edit_file, write_com
 from tests.printed_text import unwrapped
 from tests.report.run_folders import write_validation
 
-EXPORT, RESUME = "export runs --to csv:tables", "compare --resume runs --jobs 1"
+EXPORT, RESUME = "report runs --to csv:tables", "compare --resume runs --jobs 1"
 PREDICT = "predict --workload model.py:small --workers 1"
 PLAN = "plan --workload model.py:small --cluster ethernet-1g --workers 2 --statistics runs"
 PROFILE, CONFIG = f"{PREDICT} --compute profile:v100.json", "predict --workload hf:qwen2.json"
@@ -36,18 +36,18 @@ def valid_files(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("command", "file", "key", "value", "expected"),
     [
-        ("report runs", f"runs/{RUN}/run.json", "summary.step_time", "0.5", "a number"),
+        ("report runs", f"runs/{RUN}/run.json", "step_time", "0.5", "a number"),
         ("report runs", f"runs/{RUN}/run.json", "restarts[0].time", None, "a number"),
         ("report runs", f"runs/{RUN}/run.json", "files", {"/dev/zero": ""}, "'steps.jsonl'"),
-        ("report runs", "runs/compare.json", "[0].ranks", True, "an integer"),
+        ("report runs", "runs/grid.json", f"runs.{RUN}.workers", True, "an integer"),
         ("report checked", "checked/validation.json", "sections.network.columns", "abc", "a list"),
         (EXPORT, f"runs/{RUN}/run.json", "config", [], "an object"),
         (EXPORT, f"runs/{RUN}/trace.json.gz", "traceEvents[3].pid", "0", "an integer"),
-        (RESUME, "runs/grid.json", "asked.workers", 2, "a string"),
+        (RESUME, "runs/grid.json", "arguments.workers", 2, "a list"),
         (RESUME, "runs/grid.json", "files", [], "an object"),
         (RESUME, "runs/baselines.json", "local", "fast", "a number"),
         (RESUME, "runs/compute.json", "entries[1].seconds", -1, "a number greater than or equal to 0"),
-        (PLAN, "runs/grid.json", "asked.target_loss", "9", "a number"),
+        (PLAN, "runs/grid.json", "arguments.target_loss", "9", "a number"),
         (PROFILE, "v100.json", "queued", "no", "true or false"),
         (PROFILE, "v100.json", "curves.product", [[2, 1], [1, 2]], "[bytes, seconds]"),
         (IMPORT, "trace.json", "traceEvents[1].args.Input Dims", 3, "a list"),

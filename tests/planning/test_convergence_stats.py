@@ -7,13 +7,12 @@ import pytest
 from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.run_files import checksummed_json
 from geartrain.planning.convergence_stats import ConvergenceStats
-from geartrain.run.compare.output_folder import FORMAT_VERSION
 
 
 def row(strategy, ranks, steps, reached=True, cluster="local", error=None):
     return {
         "strategy": strategy,
-        "ranks": ranks,
+        "workers": ranks,
         "steps": steps,
         "time_to_target": 1.0 if reached else None,
         "cluster": cluster,
@@ -21,11 +20,10 @@ def row(strategy, ranks, steps, reached=True, cluster="local", error=None):
     }
 
 
-def folder(path, rows, **asked):
+def folder(path, rows, **arguments):
     grid = {
-        "format": FORMAT_VERSION,
-        "asked": {"task": "digits", "target_loss": 0.5, **asked},
-        "cells": {"a": {"batch": 64}},
+        "arguments": {"task": "digits", "target_loss": 0.5, **arguments},
+        "runs": {"a": {"strategy": "ddp", "batch": 64}},
         "files": {},
     }
     (path / "grid.json").write_bytes(checksummed_json(grid))
@@ -52,7 +50,7 @@ def test_step_ratios_use_largest_world_size(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("rows", "asked", "message"),
+    ("rows", "arguments", "message"),
     [
         (None, {}, "is not finished"),
         ([row("ddp", 2, 40)], {"target_loss": None}, "had no target"),
@@ -60,9 +58,9 @@ def test_step_ratios_use_largest_world_size(tmp_path):
         ([row("ddp", 2, 40, reached=False)], {}, "no run of ddp reached the target"),
     ],
 )
-def test_unusable_comparison_raises(tmp_path, rows, asked, message):
+def test_unusable_comparison_raises(tmp_path, rows, arguments, message):
     with pytest.raises(ConfigurationError, match=message):
-        ConvergenceStats.read(folder(tmp_path, rows, **asked))
+        ConvergenceStats.read(folder(tmp_path, rows, **arguments))
 
 
 def test_missing_folder_raises(tmp_path):

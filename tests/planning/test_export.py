@@ -76,8 +76,8 @@ def test_pipeline_export_includes_resolved_options(tmp_path):
     plan = Plan(request=request, best=PlanCandidate(analytical=predict(request.run_spec(parse("spp:pp=2"), 2, 8))))
     run = run_exported_script(plan, DIGITS, tmp_path)["run"]
     assert run.strategy.plan is not None and run.strategy.order is not None
-    simulated = dataclasses.replace(run, engine="simulated", cluster="ethernet-10g", compute="roofline")
-    assert simulated.train(steps=2).results[0].steps == 2
+    setup = {"strategy": run.strategy, "workers": run.workers, "batch": run.batch}
+    assert gt.train(run.task, **setup, steps=2, engine="simulated", cluster="ethernet-10g").steps == 2
 
 
 def test_exports_include_non_default_values():

@@ -4,6 +4,7 @@ from html.parser import HTMLParser
 
 from geartrain.report.rendering import render_template, template_environment
 from geartrain.report.runs_table import build_runs_table
+from geartrain.report.verdict import rank_runs
 
 
 def figure_html(figure):
@@ -13,7 +14,7 @@ def figure_html(figure):
 
 
 def runs_table_html(runs):
-    return render_template("runs_table", runs_table=build_runs_table(runs))
+    return render_template("runs_table", runs_table=build_runs_table(runs, rank_runs(runs)))
 
 
 class ParsedHtml(HTMLParser):

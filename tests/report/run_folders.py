@@ -3,9 +3,10 @@
 import json
 
 from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog, RunRecord, Span, StepLogEntry
-from geartrain.perf.trace.run_files import RunFolder
-from geartrain.perf.trace.step_times import busiest_rank_bytes, mean_step_statistics
+from geartrain.perf.trace.run_files import checksummed_json, log_files, software_versions
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.report.run_result import RunResult, RunSetup
+from geartrain.run.measurements import with_measurements
 
 COMPUTE, TRANSFER = 0.004, 0.002
 
@@ -40,52 +41,34 @@ def make_record(num_ranks, steps=4, *, delay=0.001, background=False, scale=1.0,
     return RunRecord(engine="simulated", logs=logs, results=results, wall=0.1, virtual=True, link_bytes=links)
 
 
-def write_run(folder, record, *, strategy="ddp", cluster="ethernet-1g", analytical_step_time=None, **summary):
-    """Write a run folder in the format of `geartrain compare`."""
+def make_setup(strategy, workers, cluster="ethernet-1g", engine="simulated"):
+    names = {"strategy": strategy, "task": "digits", "subject": "digits", "cluster": cluster, "engine": engine}
+    return RunSetup(**names, workers=workers, batch=8 * workers, samples_per_step=8 * workers)
+
+
+def write_run(folder, record, *, strategy="ddp", cluster="ethernet-1g", **values):
+    """Write a run folder as `geartrain compare` does. `values` replace fields of the result."""
     parts = compute_run_time_breakdown(record)
-    mean = mean_step_statistics(parts)
     workers = sum(log.role == "worker" for log in record.logs)
-    config = {"strategy": strategy, "subject": "digits", "cluster": {"name": cluster}, "batch": 8 * workers, "seed": 0}
-    defaults = {
-        "strategy": strategy,
-        "engine": record.engine,
-        "cluster": cluster,
-        "ranks": workers,
-        "steps": len(record.logs[0].steps),
-        "step_time": mean.step_time,
-        "compute": mean.compute,
-        "exposed_communication": mean.exposed_communication,
-        "wait": mean.wait,
-        "bytes_sent_per_rank": mean.bytes_sent,
-        "busiest_rank_sends": busiest_rank_bytes(record, parts),
-        "messages_per_rank": mean.messages,
-        "final_loss": 0.5,
-        "metric": 0.25,
-        "metrics": {"accuracy": 0.25},
-        "analytical_step_time": analytical_step_time,
-        "error": None,
-    }
-    estimate = None if analytical_step_time is None else {"compute": COMPUTE, "sent": [], "notes": []}
-    RunFolder(folder).write(record, parts, config=config, summary={**defaults, **summary}, cost=estimate)
+    setup = make_setup(strategy, workers, cluster, record.engine)
+    result = RunResult.of(setup, metrics={"accuracy": 0.25}, versions=software_versions())
+    folder.mkdir(parents=True, exist_ok=True)
+    with_measurements(result, record, parts).replace(**values).write(folder, log_files(record, parts))
     return folder
 
 
 def write_grid(folder, *, strategies=("ddp", "peer_to_peer"), ranks=(2, 4), failed=()):
     """Write a comparison in which the n-th strategy communicates n times as long. `failed` strategies get no files."""
-    cells = []
+    runs = {}
     for workers in ranks:
-        for i, strategy in enumerate(strategies):
-            record = make_record(workers, scale=i + 1.0)
-            write_run(
-                folder / f"{strategy}--{workers}".replace("/", "-"),
-                record,
-                strategy=strategy,
-                analytical_step_time=0.007,
-            )
-            cells.append({"strategy": strategy, "engine": "simulated", "cluster": "ethernet-1g", "ranks": workers})
-        for strategy in failed:
-            cells.append({"strategy": strategy, "engine": "simulated", "cluster": "ethernet-1g", "ranks": workers})
-    (folder / "compare.json").write_text(json.dumps(cells))
+        for i, strategy in enumerate([*strategies, *failed]):
+            name = f"{strategy}--{workers}".replace("/", "-")
+            runs[name] = dict(make_setup(strategy, workers))
+            if strategy not in failed:
+                record = make_record(workers, scale=i + 1.0)
+                write_run(folder / name, record, strategy=strategy, analytical_step_time=0.007)
+    (folder / "grid.json").write_bytes(checksummed_json({"arguments": {}, "files": {}, "runs": runs}))
+    (folder / "baselines.json").write_bytes(checksummed_json({}))
     return folder
 
 

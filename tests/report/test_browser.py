@@ -15,6 +15,7 @@ from html import unescape
 import pytest
 
 import geartrain as gt
+from geartrain.papers.validation.page import validation_sections
 from geartrain.report.page import write_report
 from tests.report.run_folders import make_record, write_grid, write_run, write_validation
 
@@ -162,7 +163,8 @@ def run_probe(report, script, width, tmp_path):
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("width", [1280, 360])
 def test_validation_page_has_tooltips_and_paired_timelines(tmp_path, width):
-    seen = run_probe(write_report(write_validation(tmp_path / "checked")), VALIDATION_PROBE, width, tmp_path)
+    checked = write_validation(tmp_path / "checked")
+    seen = run_probe(write_report(checked, sections=validation_sections([checked])), VALIDATION_PROBE, width, tmp_path)
     assert seen["width"] <= 0
     assert [full for full, _ in seen["marks"]] == [False, True, True]
     host_bound, first, second = (tooltip for _, tooltip in seen["marks"])

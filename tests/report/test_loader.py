@@ -1,9 +1,10 @@
 import json
+import math
 
 import pytest
 
 from geartrain.common.errors import TaskError
-from geartrain.report.loader import LossPoint, read_run, read_runs, read_trace
+from geartrain.report.loader import read_run, read_runs, read_trace
 from tests.report.html_helpers import runs_table_html
 from tests.report.run_folders import make_record, write_grid, write_run
 
@@ -33,33 +34,17 @@ def test_compression_columns_appear_only_with_a_codec(tmp_path):
         assert f">{expected}<" in runs_table_html(runs)
 
 
-def test_loss_is_weighted_by_samples_and_time_starts_at_the_first_step(tmp_path):
-    folder = write_run(tmp_path, make_record(2, steps=1))
-    rows = [
-        {"rank": 0, "step": 0, "loss": 1.0, "samples": 1, "begin": 5.0, "end": 7.0},
-        {"rank": 1, "step": 0, "loss": 4.0, "samples": 2, "begin": 5.5, "end": 8.0},
-        {"rank": 0, "step": 1, "loss": None, "samples": 1, "begin": 8.0, "end": 9.0},
-    ]
-    lines = [json.dumps(row) for row in rows]
-    (folder / "steps.jsonl").write_text("\n".join([*lines, '{"rank": 0, "st']))
-    assert read_run(folder).curve == [LossPoint(0, 3.0, 3.0)]
-
-
-def test_loss_curve_ignores_servers(tmp_path):
-    folder = write_run(tmp_path, make_record(3, steps=2, server=True))
-    rows = [json.loads(line) for line in (folder / "steps.jsonl").read_text().splitlines()]
-    lines = [json.dumps({**row, "loss": 99.0} if row["rank"] == 2 else row) for row in rows]
-    (folder / "steps.jsonl").write_text("\n".join(lines))
-    assert [point.loss for point in read_run(folder).curve] == [2.0, 1.0]
+def test_metric_that_is_not_a_number_is_read_back(tmp_path):
+    run = read_run(write_run(tmp_path, make_record(2), metrics={"loss": math.nan}))
+    assert math.isnan(run.metric)
 
 
 def test_comparison_keeps_its_order_and_lists_failed_runs(tmp_path):
     write_grid(tmp_path, strategies=("ddp", "peer_to_peer"), ranks=(2, 4), failed=("ring",))
     runs = read_runs([tmp_path])
     names = [(run.strategy, run.workers) for run in runs]
-    assert names[:4] == [("ddp", 2), ("peer_to_peer", 2), ("ddp", 4), ("peer_to_peer", 4)]
-    assert names[4:] == [("ring", 2), ("ring", 4)]
-    assert all("left no files" in run.error for run in runs[4:])
+    assert names == [(name, workers) for workers in (2, 4) for name in ("ddp", "peer_to_peer", "ring")]
+    assert [run.strategy for run in runs if run.error] == ["ring", "ring"]
 
 
 def test_merged_folders_count_each_run_once(tmp_path):
@@ -69,10 +54,10 @@ def test_merged_folders_count_each_run_once(tmp_path):
 
 
 def test_missing_values_load_as_none(tmp_path):
-    (tmp_path / "run.json").write_text(json.dumps({"summary": {"strategy": "x", "step_time": None}}))
+    (tmp_path / "run.json").write_text(json.dumps({"strategy": "x", "step_time": None}))
     (tmp_path / "trace.json.gz").write_bytes(b"no gzip")
     run = read_run(tmp_path)
-    assert (run.strategy, run.step_time, run.throughput, run.analytical_model_error, run.curve) == (
+    assert (run.strategy, run.step_time, run.throughput, run.analytical_model_error, run.loss_curve) == (
         "x",
         None,
         None,

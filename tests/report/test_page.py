@@ -10,9 +10,10 @@ from geartrain.cli.main import main
 from geartrain.common.errors import TaskError
 from geartrain.perf.trace.run_files import CHECKSUM_KEY, checksummed_json
 from geartrain.report.loader import read_runs
-from geartrain.report.page import report_html, write_report
+from geartrain.report.page import describe_bottleneck, report_html, report_title, write_report
 from tests.report.html_helpers import ParsedHtml
 from tests.report.run_folders import make_record, write_grid, write_run
+from tests.report.test_verdict import FAILED, FAST, SLOW
 
 HOSTILE_TEXT = 'x:note=<img src=x onerror="alert(1)">\'&</script>'
 
@@ -61,6 +62,8 @@ def test_every_string_in_a_run_folder_is_escaped(tmp_path):
     run["versions"] = {name + HOSTILE_TEXT: version for name, version in run["versions"].items()}
     run["config"][HOSTILE_TEXT] = {HOSTILE_TEXT: HOSTILE_TEXT}
     del run[CHECKSUM_KEY]
+    run["notes"] = run["strategy_warnings"] = [""]
+    run["memory_shortage"] = ""
     (folder / "run.json").write_bytes(checksummed_json(inject_markup(run)))  # an attacker can write a valid checksum
     steps = [json.dumps(inject_markup(json.loads(line))) for line in (folder / "steps.jsonl").read_text().splitlines()]
     (folder / "steps.jsonl").write_text("\n".join(steps))
@@ -92,6 +95,21 @@ def test_missing_figures_are_explained(html, tmp_path):
     assert "No efficiency column" in page
 
 
+def test_result_section_has_failures_and_the_error_of_the_analytical_models():
+    text = "".join(ParsedHtml(report_html([FAST, SLOW, FAILED, FAILED.replace(workers=2)])).texts)
+    assert "2 of 4 runs" in text and "broken (2 times)" in text and "at most 200.0% (servers" in text
+
+
+def test_bottleneck_is_the_phase_that_takes_most_of_the_step():
+    assert "exposed communication: 80.0%" in describe_bottleneck(FAST)
+    even = FAST.replace(compute=0.004, exposed_communication=0.003, wait=0.003)
+    assert "no single bottleneck" in describe_bottleneck(even)
+
+
+def test_title_names_task_cluster_and_engine():
+    assert report_title([FAST.replace(virtual=True)]) == "digits on ethernet-1g, simulated engine (virtual time)"
+
+
 def test_report_is_deterministic(grid, html):
     assert html == report_html(read_runs([grid]))
 
@@ -103,7 +121,7 @@ def test_report_of_64_ranks_is_under_3_mb(tmp_path):
 
 
 def test_write_report_chooses_the_output_path(grid, tmp_path, monkeypatch):
-    monkeypatch.setattr("geartrain.report.page.report_html", lambda runs, validations: "")
+    monkeypatch.setattr("geartrain.report.page.report_html", lambda *_: "")
     monkeypatch.chdir(tmp_path)
     assert write_report(grid) == grid / "report.html"
     assert write_report([grid, grid / "ddp--2"]).resolve() == tmp_path / "report.html"

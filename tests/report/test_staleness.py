@@ -2,18 +2,17 @@
 
 import json
 
-from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE
-from geartrain.report.loader import read_run
+from geartrain.perf.trace.run_files import STEPS_FILE
 from geartrain.report.page import report_html
 from geartrain.report.run_figures import MAX_HISTOGRAM_BINS, staleness_figure
+from geartrain.report.run_result import RunResult
 from tests.report.html_helpers import figure_html
 
 
 def run_with_steps(path, rows):
     path.mkdir(exist_ok=True)
-    (path / RUN_FILE).write_text(json.dumps({"summary": {"strategy": "async_sgd", "ranks": 2}}))
-    (path / STEPS_FILE).write_text("".join(json.dumps({"begin": 0.0, "end": 1.0, **row}) + "\n" for row in rows))
-    return read_run(path)
+    lines = "".join(json.dumps({"begin": 0.0, "end": 1.0, **row}) + "\n" for row in rows)
+    return RunResult(strategy="async_sgd", workers=2).write(path, {STEPS_FILE: lines.encode()})
 
 
 def test_histogram_counts_scalars_and_lists_of_all_ranks(tmp_path):

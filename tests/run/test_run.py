@@ -59,45 +59,42 @@ def test_module_is_accepted_as_workload():
 
 
 @pytest.mark.parametrize(
-    ("given", "error", "message"),
+    ("given", "options"),
     [
-        ({"workers": 2}, ConfigurationError, "give either task or workload"),
-        ({"workers": 2, "task": "digits", "workload": "vgg16"}, ConfigurationError, "give either task or workload"),
-        ({"workers": 0, "task": "digits"}, ConfigurationError, "workers=0: a run needs at least 1 worker"),
-        (
-            {"workers": "two", "task": "digits"},
-            ConfigurationError,
-            "workers is 'two', of type str; give an integer",
-        ),
-        ({"workers": 2, "task": "digits", "batch": 0}, ConfigurationError, "batch=0: a step needs at least 1 sample"),
-        ({"workers": 2, "task": "digits", "cluster": 5}, ConfigurationError, "cluster is 5, of type int; give a name"),
-        ({"workers": 2, "task": "digits", "strategy": 5}, ConfigurationError, "strategy is 5, of type int"),
-        ({"workers": 2, "task": 5}, ConfigurationError, "task is 5, of type int"),
-        ({"workers": 2, "workload": 5}, ConfigurationError, "workload is 5, of type int"),
-        ({"workers": 2, "workload": "vgg16", "compute": 5}, ConfigurationError, "compute is 5, of type int"),
-        ({"workers": 2, "task": "vgg16"}, ConfigurationError, 'give workload="vgg16" instead of task="vgg16"'),
-        ({"workers": 2, "workload": "resnet5O"}, UnknownNameError, "did you mean 'resnet50'"),
-        ({"workers": 2, "task": "digits", "engine": "rael"}, UnknownNameError, "did you mean 'real'"),
-        ({"workers": 2, "workload": "vgg16", "compute": "magic"}, UnknownNameError, "compute model"),
-        ({"workers": 2, "workload": "vgg16", "compute": "measured"}, ConfigurationError, "'measured' needs a task"),
-        ({"workers": 2, "workload": "vgg16", "engine": "real"}, ConfigurationError, "shapes and no numbers"),
-        ({"workers": 2, "task": "digits", "engine": "emulated"}, ConfigurationError, "give cluster, e.g. ethernet-1g"),
-        (
-            {"workers": 2, "task": "digits", "engine": "real", "cluster": "ethernet-1g"},
-            ConfigurationError,
-            "runs on this machine, not on 'ethernet-1g'",
-        ),
-        (
-            {"workers": 2, "task": "digits", "engine": "real", "compute": "roofline"},
-            ConfigurationError,
-            "compute estimates compute time in simulations",
-        ),
+        ({}, {"task", "workload"}),
+        ({"task": "digits", "workload": "vgg16"}, {"task", "workload"}),
+        ({"task": "digits", "workers": 0}, {"workers"}),
+        ({"task": "digits", "batch": 0}, {"batch"}),
+        ({"task": "vgg16"}, {"task", "workload"}),
+        ({"workload": "vgg16", "engine": "real"}, {"workload", "engine", "task"}),
+        ({"task": "digits", "engine": "emulated"}, {"engine", "cluster"}),
+        ({"task": "digits", "engine": "real", "cluster": "ethernet-1g"}, {"engine", "cluster"}),
+        ({"task": "digits", "engine": "real", "compute": "roofline"}, {"engine", "compute"}),
     ],
 )
-def test_invalid_arguments_raise(given, error, message):
-    with pytest.raises(error) as caught:
-        gt.Run(**given)
-    assert message in str(caught.value)
+def test_conflicting_arguments_are_named(given, options):
+    with pytest.raises(ConfigurationError) as caught:
+        gt.Run(**{"workers": 2, **given})
+    assert {option.name for option in caught.value.options} == options
+
+
+@pytest.mark.parametrize("name", ["workers", "cluster", "strategy", "task", "workload", "compute"])
+def test_argument_of_the_wrong_type_is_named(name):
+    subject = {} if name == "workload" else {"task": "digits"}
+    with pytest.raises(ConfigurationError, match=rf"^{name} is 2\.5, of type float"):
+        gt.Run(**{"workers": 2, **subject, name: 2.5})
+
+
+@pytest.mark.parametrize(("name", "value"), [("workload", "resnet5O"), ("engine", "rael"), ("compute", "magic")])
+def test_unknown_name_raises(name, value):
+    with pytest.raises(UnknownNameError) as caught:
+        gt.Run(**{"workers": 2, "workload": "vgg16", name: value})
+    assert caught.value.given == value
+
+
+def test_workload_cannot_be_measured():
+    with pytest.raises(ConfigurationError, match="'measured'"):
+        gt.Run(workers=2, workload="vgg16", compute="measured")
 
 
 def test_infeasible_prediction_raises():

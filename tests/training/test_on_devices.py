@@ -41,5 +41,5 @@ def test_compare_runs_strategies_with_and_without_servers(device):
     strategies = "ddp,parameter_server,async_sgd,adpsgd,fsdp"
     words = ["compare", "--engine", "real", "--task", "digits", "--workers", "2", "--steps", "5", "--json"]
     text, stderr = torchrun_two_ranks(device, "-m", "geartrain", *words, "--strategies", strategies)
-    assert [run["strategy"] for run in json.loads(text) if run["final_loss"] > 0] == strategies.split(",")
+    assert [run["strategy"] for run in json.loads(text)["runs"] if run["final_loss"] > 0] == strategies.split(",")
     assert ("its own CUDA device" in stderr) == (device == "cuda")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -17,7 +17,14 @@ from geartrain.cli.flags import (
     TrustFlag,
     given_parameters,
 )
+from geartrain.cli.output import print_json, print_notes, stdout_console, try_write
+from geartrain.cli.resume_option import resolve_run_folder
+from geartrain.cli.world_sizes import parse_worker_counts
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.usercode.trust_policy import allow_code_from_data_files
+
+if TYPE_CHECKING:
+    from geartrain.run.compare.comparison import Comparison
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -168,35 +175,90 @@ def compare(
     from geartrain.cli.startup import import_torch_with_gc_paused
 
     import_torch_with_gc_paused()
-    from geartrain.cli.comparison import CompareOptions
-    from geartrain.cli.comparison import compare as run_comparison
+    import geartrain as gt
+    from geartrain.cli.launch import run_on_rank_zero
+    from geartrain.report.loader import GRID_FILE
+    from geartrain.run.compare.learning_curves import check_plot_path
+    from geartrain.run.compare.output_folder import restore_arguments
 
-    options = CompareOptions(
-        task=task,
-        workload=workload,
-        strategies=strategies,
-        cluster=cluster,
-        workers=workers,
-        engine=engine,
-        steps=steps,
-        batch=batch,
-        seeds=seeds,
-        lr_scales=lr_scales,
-        plot=plot,
-        compute=compute,
-        out=out,
-        resume=resume,
-        overwrite=overwrite,
-        checkpoint_every=checkpoint_every,
-        keep_models=keep_models,
-        target_loss=target_loss,
-        target_metric=target_metric,
-        evaluate_every=evaluate_every,
-        charge_evaluation=charge_evaluation,
-        jobs=jobs,
-        timeout=timeout,
-        max_restarts=max_restarts,
-        batch_split=batch_split,
-    )
+    def command() -> int:
+        arguments: dict[str, Any] = {
+            "task": task,
+            "workload": workload,
+            "strategies": strategies,
+            "cluster": cluster,
+            "workers": parse_worker_counts(workers),
+            "batch": batch,
+            "engine": engine,
+            "compute": compute,
+            "batch_split": batch_split,
+            "steps": steps,
+            "seeds": seeds,
+            "lr_scales": lr_scales,
+            "target_loss": target_loss,
+            "target_metric": target_metric,
+            "evaluate_every": evaluate_every,
+            "charge_evaluation": charge_evaluation,
+            "checkpoint_every": checkpoint_every,
+            "keep_models": keep_models,
+        }
+        folder = resolve_run_folder(out, resume)
+        # `--out DIR --resume` starts a comparison if the folder has none.
+        starts = out is not None and not overwrite and not (out / GRID_FILE).exists()
+        resumes = resume is not None and not starts
+        if resume is not None and resumes:
+            given = given_parameters(context)
+            arguments = restore_arguments(resume, {name: arguments[name] for name in arguments if name in given})
+        if plot:
+            check_plot_path(plot)
+            if arguments.get("workload"):
+                raise ConfigurationError("--plot draws the loss, which a workload does not have; give --task")
+        comparison = gt.compare(
+            **arguments,
+            out=folder,
+            resume=resumes,
+            overwrite=overwrite,
+            jobs=jobs,
+            timeout=timeout,
+            max_restarts=max_restarts,
+            progress=True,
+        )
+        return _show(comparison, folder, plot, as_json, details)
+
     with allow_code_from_data_files(trust):
-        raise typer.Exit(run_comparison(options, as_json, details, given_parameters(context)))
+        raise typer.Exit(run_on_rank_zero(command))
+
+
+def _show(comparison: Comparison, folder: Path | None, plot: Path | None, as_json: bool, details: bool) -> int:
+    """Print the comparison, write its page and its figure, and return the exit code."""
+    import geartrain as gt
+    from geartrain.report.result import print_display_items
+
+    if as_json:
+        print_json(comparison.as_json())
+        print_notes(*comparison.problems())
+    else:
+        print_display_items(stdout_console(), comparison.main_items(details))
+    print_notes(*comparison.footnotes(details or as_json))
+
+    written = not comparison.write_errors
+    if folder is not None and any(result.out for result in comparison.results):
+        written &= try_write(lambda: print_notes(f"report: {gt.write_report(folder)}"))
+    if plot and any(all(run.loss_curve for run in trial.runs) for trial in comparison.best_trials):
+        written &= try_write(lambda: _write_figure(comparison, plot))
+    if folder is not None and any(result.model_folder for result in comparison.results):
+        print_notes(f"weights: {folder / '*' / 'model'}")
+
+    if comparison.interrupted:
+        return 130
+    if comparison.failed or comparison.baseline_failed or not written:
+        return 1
+    return 0
+
+
+def _write_figure(comparison: Comparison, path: Path) -> None:
+    from geartrain.run.compare.learning_curves import write_plot
+
+    shows_metric = any(run.target_metric is not None and run.evaluations for run in comparison.results)
+    write_plot(comparison.plot(y="metric" if shows_metric else "loss"), path)
+    print_notes(f"figure: {path}")

@@ -7,22 +7,23 @@ from typing import Annotated
 
 import typer
 
-from geartrain.cli.flags import (
-    OverwriteFlag,
-)
+from geartrain.cli.flags import OverwriteFlag
 from geartrain.cli.output import print_notes, stdout_console
+from geartrain.common.errors import ConfigurationError
 
-HELP_EPILOG = "Examples:\n\ngeartrain report runs/a\n\ngeartrain report runs/real runs/simulated --out both.html"
+HELP_EPILOG = (
+    "Examples:\n\n"
+    "geartrain report runs/a\n\n"
+    "geartrain report runs/real runs/simulated --out both.html\n\n"
+    "geartrain report runs/a --to tensorboard:logs\n\n"
+    "WANDB_MODE=offline geartrain report runs/a runs/b --to wandb:my-project"
+)
 
 
 def report(
     folders: Annotated[
         list[Path],
-        typer.Argument(
-            metavar="DIR...",
-            help="Folders that compare --out or validate --out wrote.",
-            show_default=False,
-        ),
+        typer.Argument(metavar="DIR...", help="The --out folders of train, compare or reproduce.", show_default=False),
     ],
     out: Annotated[
         Path | None,
@@ -30,13 +31,32 @@ def report(
             metavar="FILE", help="The page to write. (default: report.html in DIR, or here when there are several)"
         ),
     ] = None,
+    to: Annotated[
+        str | None,
+        typer.Option(
+            metavar="KIND:TARGET",
+            help="Export the runs instead: to tensorboard:FOLDER, wandb:PROJECT, mlflow:EXPERIMENT, csv:FOLDER or "
+            "parquet:FOLDER.",
+        ),
+    ] = None,
     overwrite: OverwriteFlag = False,
 ) -> None:
-    """Make an HTML page of finished runs: the winner, tables, figures and timelines. Prints its path."""
-    from geartrain.report.page import write_report
+    """Make an HTML page of finished runs, or send them to an experiment tracker.
 
-    damaged: list[str] = []
-    path = write_report(folders, out, damaged.append, overwrite=overwrite)
+    The page has the winner, tables, figures and timelines. Prints its path, or the names of the exported runs.
+    """
+    import geartrain as gt
+    from geartrain.papers.validation.page import validation_sections
+
+    if to is not None:
+        if out is not None:
+            raise ConfigurationError("--out names the page, and --to exports instead of writing one; give one of them")
+        for name in gt.export(folders, to, overwrite=overwrite):
+            stdout_console().print(name, markup=False, soft_wrap=True)
+        return
+    damage: list[str] = []
+    sections = validation_sections(folders)
+    path = gt.write_report(folders, out, overwrite=overwrite, on_damage=damage.append, sections=sections)
     stdout_console().print(str(path), markup=False, soft_wrap=True)
-    print_notes(*damaged)
-    raise typer.Exit(2 if damaged else 0)
+    print_notes(*damage)
+    raise typer.Exit(2 if damage else 0)

@@ -115,14 +115,13 @@ def train(
 
 def _select_train_or_train_many(tasks: list[str], layer_groups: int | None, max_restarts: int) -> Callable[..., Any]:
     """Return `geartrain.train` for one task or `geartrain.train_many` for several, with its own options bound."""
-    from geartrain.run.train.train import train as train_one
-    from geartrain.run.train.train_many import train_many
+    import geartrain as gt
 
     if len(tasks) == 1 and layer_groups is None:
-        return partial(train_one, tasks[0], max_restarts=max_restarts)
+        return partial(gt.train, tasks[0], max_restarts=max_restarts)
     if max_restarts:
         raise ConfigurationError("--max-restarts applies to a single task; use --resume after a failure")
     by_folder = {re.sub(r"[^\w.=+-]+", "-", task).strip(".-"): task for task in tasks}
     if len(by_folder) < len(tasks):
         raise ConfigurationError("two of the tasks would share a folder in --out; give each --task once")
-    return partial(train_many, by_folder, layer_groups=layer_groups)
+    return partial(gt.train_many, by_folder, layer_groups=layer_groups)

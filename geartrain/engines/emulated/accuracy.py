@@ -20,7 +20,8 @@ def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
     delay = emulation["delay"]
     busy = emulation["host_busy"]
     pings = [
-        f"{ping['from']} to {ping['to']} {format_time(ping['asked'])} asked, {format_time(ping['median'])} measured"
+        f"{ping['from']} to {ping['to']} {format_time(ping['requested'])} requested, "
+        f"{format_time(ping['median'])} measured"
         for ping in delay["pings"]
     ]
     delay_text = (

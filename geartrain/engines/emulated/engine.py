@@ -247,7 +247,7 @@ def _emulation_report(
                 {
                     "from": a,
                     "to": b,
-                    "asked": requested,
+                    "requested": requested,
                     "least": ping.minimum,
                     "median": ping.median,
                     "exchanges": ping.num_samples,

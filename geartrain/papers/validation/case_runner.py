@@ -38,7 +38,7 @@ import torch.distributed as dist
 
 from geartrain.calibration.op_timing import measure_op_timing_table
 from geartrain.common.errors import ConfigurationError, OutputError, RunError
-from geartrain.common.output_files import wrap_write_errors, write_files_atomically
+from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
 from geartrain.common.usercode.trust_policy import treat_code_as_untrusted
 from geartrain.engines.base import Engine
 from geartrain.engines.real.engine import RealEngine
@@ -46,16 +46,19 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.registry import check_saved_task_is_trusted, get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.validation.case_config import ValidationCase
-from geartrain.perf.cluster import Cluster, ServicePlacement, load_cluster
+from geartrain.papers.validation.schemas import SavedValidationCaseSchema
+from geartrain.perf.cluster import Cluster, Placement, ServicePlacement, load_cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel, MeasuredCompute
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json, to_jsonable
 from geartrain.perf.trace.step_times import mean_step_statistics
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.perf.workload.spec import Workload
-from geartrain.report.schemas import SavedValidationCaseSchema
-from geartrain.run.compare.grid import ComparisonCell, ComparisonGrid
-from geartrain.run.compare.single_run import ComparisonRunResult, run_comparison_cell
+from geartrain.report.run_result import RunResult
+from geartrain.run.engines import EngineFactory
+from geartrain.run.execute import execute
+from geartrain.run.options import RunOptions
+from geartrain.run.run import Run
 from geartrain.training.core.context import Context
 from geartrain.training.task.definition import Task
 
@@ -233,8 +236,8 @@ class CaseRunner:
         folders = {"simulated": simulated.out, "measured": measured.out}
         return ValidationCaseResult(
             case=case,
-            simulated=mean_step_breakdown(simulated_record) if simulated.mean else None,
-            measured=mean_step_breakdown(record) if measured.mean else None,
+            simulated=mean_step_breakdown(simulated_record) if simulated.timed_steps else None,
+            measured=mean_step_breakdown(record) if measured.timed_steps else None,
             bandwidth_term=busiest_link_seconds(case, simulated_record),
             small_collective=small,
             host_busy=record.emulation.get("host_busy") if record else None,
@@ -245,28 +248,23 @@ class CaseRunner:
 
     def _run_on_engine(
         self, case: ValidationCase, engine_name: str, engine: Engine
-    ) -> tuple[ComparisonRunResult, RunRecord | None]:
-        recording = _RecordingEngine(engine)
-        task = _load_task(case.task)
-        out = None if self._out is None else self._out / RUNS_DIR / _run_folder_name(case) / engine_name
-        grid = ComparisonGrid(
-            task=task,
-            subject=case.task,
-            workload=cached_task_workload(case.task),
-            meta=False,
-            strategies=[case.strategy],
-            clusters=[case.cluster],
-            ranks=[case.workers],
-            engine=lambda cluster: recording,
-            engine_name=engine_name,
-            steps=case.steps,
+    ) -> tuple[RunResult, RunRecord | None]:
+        recording = _RecordingEngine(engine, case.compute_model_name)
+        run = Run(
+            task=_load_task(case.task),
+            strategy=case.strategy,
+            cluster=case.cluster,
+            workers=case.workers,
             batch=case.batch,
-            seed=case.seed,
-            out=out,
-            options={"task": case.task, "grid": case.grid, "compute": case.compute_model_name},
+            engine=engine_name,
         )
-        grid.check()
-        return run_comparison_cell(grid, ComparisonCell(case.strategy, case.cluster, case.workers)), recording.record
+        out = None
+        if self._out is not None:
+            out = self._out / RUNS_DIR / case.name / engine_name
+            make_folder(out)
+        traced = cached_task_workload(case.task)
+        options = RunOptions(steps=case.steps, seed=case.seed, out=out, in_comparison=True, traced=traced)
+        return execute(run, options, recording), recording.record
 
     def _compute_model(self, case: ValidationCase) -> ComputeModel:
         if case.engine == "emulated":
@@ -295,15 +293,26 @@ class CaseRunner:
         return self._out / CASE_RESULTS_DIR / f"{case.name}.json"
 
 
-class _RecordingEngine(Engine):
+class _RecordingEngine(EngineFactory, Engine):
     """Wraps an engine and keeps the record of its last run."""
 
     name = "watched"
     capabilities = frozenset({"real_time", "virtual_time"})
 
-    def __init__(self, inner: Engine) -> None:
+    def __init__(self, inner: Engine, compute: str) -> None:
         self._inner = inner
+        self._compute = compute
         self.record: RunRecord | None = None
+
+    def __call__(self, cluster: Cluster) -> Engine:
+        return self
+
+    def compute_model_name(self, cluster: Cluster) -> str:
+        return self._compute
+
+    def uses_default_compute(self, cluster: Cluster) -> bool:
+        """Return True for every engine, so that a strategy chooses the same options in both runs of a case."""
+        return True
 
     def run(
         self,
@@ -368,7 +377,7 @@ def time_small_all_reduces(ctx: Context) -> list[float]:
 
 def busiest_link_seconds(case: ValidationCase, record: RunRecord) -> float | None:
     """Return the seconds per step that the busiest link of a simulated run needs at full bandwidth."""
-    placement = ComparisonCell(case.strategy, case.cluster, case.workers).placement()
+    placement = Placement(case.cluster, case.workers, _service_placements(case))
     capacities = {link.name: link.capacity for link in placement.links}
     busy = [nbytes / capacities[name] for name, nbytes in record.link_bytes.items()]
     return max(busy) / case.steps if busy else None
@@ -376,8 +385,8 @@ def busiest_link_seconds(case: ValidationCase, record: RunRecord) -> float | Non
 
 def estimate_duration(case: ValidationCase) -> float:
     """Estimate the wall-clock seconds needed to run a validation case, from its predicted step time."""
-    cell = ComparisonCell(case.strategy, case.cluster, case.workers)
-    step = case.strategy.cost(cached_task_workload(case.task), cell.placement(), case.batch).step_time
+    placement = Placement(case.cluster, case.workers, _service_placements(case))
+    step = case.strategy.cost(cached_task_workload(case.task), placement, case.batch).step_time
     return 2 * _STARTUP_SECONDS + case.steps * step
 
 
@@ -396,11 +405,6 @@ def engine_unavailable_reason(engine: str) -> str | None:
 
 def _service_placements(case: ValidationCase) -> tuple[ServicePlacement, ...]:
     return tuple(case.strategy.roles(case.workers).services)
-
-
-def _run_folder_name(case: ValidationCase) -> str:
-    text = f"{case.grid}--{case.task}"
-    return "".join(c if c.isalnum() or c in "._-" else "-" for c in text)
 
 
 def _load_task(name: str) -> Task:

@@ -417,6 +417,10 @@ class Cluster(FrozenSpec):
                 return group, index - span.start
         raise ClusterError(f"cluster {self.name!r} has no node {index}; it has {self.num_nodes}, numbered from 0")
 
+    def without_faults(self) -> Self:
+        """Return a copy without the injected faults of `events`."""
+        return self.model_copy(update={"events": ()})
+
     def node_name(self, index: int) -> str:
         """Return the name of a node, such as "node-3"."""
         group, number = self.node(index)

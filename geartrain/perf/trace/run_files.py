@@ -1,7 +1,6 @@
 """The output files of a run.
 
-    run.json        effective configuration, versions, seed, summary, cluster, analytical cost, per-rank totals,
-                    wait matrix, bytes per link and per-rank counters
+    run.json        the run's `RunResult`
     steps.jsonl     one line per rank and step: loss, time breakdown, bytes and messages
     trace.json.gz   the first steps as a Chrome trace
 
@@ -27,14 +26,10 @@ from typing import Any
 from geartrain import __version__
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_json, validate_data
-from geartrain.common.output_files import make_folder, wrap_write_errors, write_files_atomically
+from geartrain.common.output_files import write_files_atomically
 from geartrain.perf.trace.chrome_trace import chrome_trace
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.summary import summarise
 from geartrain.perf.trace.time_breakdown import RankBreakdown, RunBreakdown
-
-RUN_FORMAT_VERSION = 1
-"""Format version of a run's output files."""
 
 RUN_FILE = "run.json"
 STEPS_FILE = "steps.jsonl"
@@ -47,59 +42,12 @@ MAX_RUN_FILE_BYTES = 2**30
 """Size limit of an output file that is read into memory at once."""
 
 
-class RunFolder:
-    """The output folder of a run. It is created up front; raises `TaskError` if it is not writable."""
-
-    def __init__(self, path: str | Path) -> None:
-        self.path = Path(path)
-        make_folder(self.path)
-
-    def mark_incomplete(self) -> None:
-        """Remove the run.json of a previous run, so that the folder no longer looks complete."""
-        with wrap_write_errors(self.path / RUN_FILE):
-            (self.path / RUN_FILE).unlink(missing_ok=True)
-
-    def write(
-        self,
-        record: RunRecord,
-        breakdown: RunBreakdown,
-        *,
-        config: Mapping[str, Any],
-        summary: Mapping[str, Any],
-        cost: Any = None,
-    ) -> None:
-        """Write run.json, steps.jsonl and trace.json.gz, each atomically.
-
-        Args:
-            config: Effective configuration, including the cluster and seed.
-            summary: Results of the run.
-            cost: The strategy's analytical cost, if any.
-        """
-        lines = "".join(
-            _compact_json(row) + "\n" for rank in breakdown.ranks for row in _step_log_records(rank)
-        ).encode()
-        data_files = {STEPS_FILE: lines, TRACE_FILE: gzip_json(chrome_trace(record, breakdown))}
-        run = {
-            "format": RUN_FORMAT_VERSION,
-            "versions": software_versions(),
-            "config": config,
-            "seed": config.get("seed"),
-            "summary": summary,
-            "analytical": cost,
-            "waits": [[rank, other, seconds] for (rank, other), seconds in sorted_wait_times(breakdown)],
-            "link_bytes": record.link_bytes,
-            "counts": {str(log.rank): log.counts for log in record.logs if log.counts},
-            **({"emulation": record.emulation} if record.emulation else {}),
-            **({"events": record.incidents, "restarts": record.restarts} if _had_faults(record) else {}),
-            **summarise(record, breakdown),
-            "files": {name: hashlib.sha256(content).hexdigest() for name, content in data_files.items()},
-        }
-        contents = {**data_files, RUN_FILE: checksummed_json(run)}
-        write_files_atomically({self.path / name: content for name, content in contents.items()})
-
-
-def _had_faults(record: RunRecord) -> bool:
-    return bool(record.incidents or record.restarts)
+def log_files(record: RunRecord, breakdown: RunBreakdown) -> dict[str, bytes]:
+    """Return the contents of steps.jsonl and trace.json.gz, by file name."""
+    lines = []
+    for rank in breakdown.ranks:
+        lines += [_compact_json(row) + "\n" for row in _step_log_records(rank)]
+    return {STEPS_FILE: "".join(lines).encode(), TRACE_FILE: gzip_json(chrome_trace(record, breakdown))}
 
 
 def write_trace(

@@ -1,1 +1,1 @@
-"""Run several training strategies and compare them in a table, in JSON and in a written summary."""
+"""Run several training strategies and compare them by their results."""

@@ -2,24 +2,67 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
+from typing import Any, TypeVar
 
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, RunError, TaskError
+from geartrain.common.input_files import track_input_files
+from geartrain.common.options import Option, on_command_line
+from geartrain.common.os_features import IS_POSIX
+from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
+from geartrain.engines.launch.multinode.command import run_multinode_command
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.models.tasks.workload_cache import task_workload_if_traceable
+from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.perf.compute.models import ComputeModel
-from geartrain.report.progress import ProgressOption
-from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike
-from geartrain.run.compare.builder import ComparisonGridOptions, build_comparison_grid, parse_seeds
-from geartrain.run.compare.execution import run_comparison_on_all_processes
-from geartrain.run.compare.runner import Comparison
+from geartrain.perf.trace.step_times import WARMUP_STEPS
+from geartrain.report.progress import ProgressOption, make_progress
+from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike, resolve_worker_counts
+from geartrain.run.compare.comparison import Comparison
+from geartrain.run.compare.grid import Grid
+from geartrain.run.compare.output_folder import OP_TIMINGS_FILE
+from geartrain.run.compare.runner import run_grid
+from geartrain.run.engines import create_engines
+from geartrain.run.options import RunOptions, as_folder
+from geartrain.run.preparation import training_task
 from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid
+from geartrain.strategies import parse
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.task.definition import Task
+from geartrain.training.task.dry_run import validate_task
+from geartrain.training.task.evaluation import evaluate_metrics
+
+_Value = TypeVar("_Value")
 
 DEFAULT_STRATEGIES = ("parameter_server", "peer_to_peer", "ddp")
 """The strategies that `compare` runs by default, unless the task is specialized and has its own."""
 
 
+DEFAULT_TASK_STEPS = 50
+DEFAULT_STEPS_WITH_TARGET = 500
+"""Default training steps per compared run, and the default limit when training to a target loss or metric."""
+
+MIN_WORKLOAD_STEPS = 2
+MAX_WORKLOAD_STEPS = 200
+"""Bounds on the default number of timed steps when a model is simulated without training it.
+
+Within them, the number covers whole synchronization periods of all compared strategies if possible.
+"""
+
+MAX_PERIOD_COVERED_BY_DEFAULT = 1000
+"""Longest synchronization period, in steps, that a comparison's default length is extended to cover."""
+
+MAX_NUM_SEEDS = 100
+"""Largest count that `seeds` accepts. A larger number was probably meant as a seed."""
+
+
+@use_argument_names_in_errors()
 @accepts_ranks
 def compare(
     *,
@@ -33,8 +76,8 @@ def compare(
     compute: str | ComputeModel | None = None,
     batch_split: str | None = None,
     steps: int | None = None,
-    seeds: int | Iterable[int] = 1,
-    lr_scales: Iterable[float] | None = None,
+    seeds: int | str | Iterable[int] = 1,
+    lr_scales: str | Iterable[float] | None = None,
     target_loss: float | None = None,
     target_metric: float | None = None,
     evaluate_every: int = 0,
@@ -75,6 +118,7 @@ def compare(
         out: Folder for each run's configuration, step log and timeline.
         resume: Resume the comparison in `out`. Finished runs are loaded; the others continue from their last
             checkpoint. `steps` may be raised, which extends the runs that have not reached their target.
+            `workers` may change if the global batch size stays.
         overwrite: Delete an earlier comparison in `out`. Without this or `resume`, finding one is an error.
         jobs: Number of simulated runs to execute in parallel processes. Default: the number of cores.
         timeout: Abort a real run that makes no progress for this long, e.g. "5 min". Default: 8 s.
@@ -83,46 +127,212 @@ def compare(
             whenever a run starts or ends, with an object that has `done`, `total` and `text`.
 
     Returns:
-        The results of all runs, including partial ones. A failed run does not stop the others.
+        The verdicts and the results of all runs, including partial ones. A failed run does not stop the others.
 
     Example:
         >>> found = compare(workload="alexnet", cluster="ethernet-10g", strategies=["ddp", "dear"], workers=2)
-        >>> [round(result.mean.step_time, 4) for result in found.results]
+        >>> [round(result.step_time, 4) for result in found.results]
         [0.2067, 0.1998]
     """
-    with use_argument_names_in_errors():
-        if resume and out is None:
-            raise ConfigurationError("resume continues the comparison in `out`: give its folder")
-        options = ComparisonGridOptions(
-            steps=steps,
-            seeds=parse_seeds(seeds),
-            lr_scales=lr_scales,
-            target_loss=target_loss,
-            target_metric=target_metric,
+    seed_list = parse_seeds(seeds)
+    scales = _parse_distinct_values("lr_scales", lr_scales, float, "numbers, like 0.3,1,3")
+    worker_counts = sorted(resolve_worker_counts(workers))
+    # These are read twice, which an iterator would not survive.
+    if isinstance(strategies, Iterator):
+        strategies = list(strategies)
+    if isinstance(cluster, Iterator):
+        cluster = list(cluster)
+
+    # The user's files that this block reads are fingerprinted, so that resuming notices changes.
+    with track_input_files() as files:
+        runs = expand_run_grid(
+            task=task,
+            workload=workload,
+            strategies=strategies,
+            general_defaults=DEFAULT_STRATEGIES,
+            cluster=cluster,
+            workers=worker_counts,
+            batch=batch,
+            engine=engine,
+            compute=compute,
+            batch_split=batch_split,
+        )
+        has_target = target_loss is not None or target_metric is not None
+        options = RunOptions(
+            steps=_default_steps(runs, has_target) if steps is None else steps,
+            seed=seed_list[0],
             evaluate_every=evaluate_every,
             charge_evaluation=charge_evaluation,
+            target_loss=target_loss,
+            target_metric=target_metric,
+            out=as_folder(out),
+            keep_model=keep_models,
             checkpoint_every=checkpoint_every,
-            keep_models=keep_models,
-            out=None if out is None else Path(out),
             resume=resume,
             overwrite=overwrite,
-            jobs=jobs,
             timeout=timeout,
             max_restarts=max_restarts,
+            in_comparison=True,
         )
+        grid = build_grid(runs, options, seed_list, scales, jobs)
 
-        def make_runs() -> list[Run]:
-            return expand_run_grid(
-                task=task,
-                workload=workload,
-                strategies=strategies,
-                general_defaults=DEFAULT_STRATEGIES,
-                cluster=cluster,
-                workers=workers,
-                batch=batch,
-                engine=engine,
-                compute=compute,
-                batch_split=batch_split,
+    named = {"task": task, "workload": workload, "strategies": strategies, "cluster": cluster, "compute": compute}
+    arguments = {
+        **{name: _saved_name(value) for name, value in named.items()},
+        "workers": worker_counts,
+        "batch": None if batch is None else runs[0].batch,
+        "engine": engine,
+        "batch_split": batch_split,
+        "steps": None if steps is None else options.steps,
+        "seeds": list(seed_list),
+        "lr_scales": list(scales) or None,
+        "target_loss": target_loss,
+        "target_metric": target_metric,
+        "evaluate_every": options.evaluate_every,
+        "charge_evaluation": charge_evaluation,
+        "checkpoint_every": options.checkpoint_every,
+        "keep_models": keep_models,
+    }
+    restorable = all(_is_named(value) for value in named.values())
+    grid = replace(grid, arguments=arguments, restorable=restorable, files=files)
+
+    def run_all() -> Comparison:
+        with closing(grid.engines):
+            grid.check()
+            with make_progress(progress, len(grid.jobs)) as reporter:
+                return run_grid(grid, reporter)
+
+    return run_multinode_command(run_all) if engine == "real" else run_all()
+
+
+def build_grid(
+    runs: Sequence[Run], options: RunOptions, seeds: Sequence[int], lr_scales: Sequence[float], jobs: int | None
+) -> Grid:
+    """Try out the task, trace it, and choose the engine, the baseline and the number of processes."""
+    first = runs[0]
+    options.check(first)
+    task = training_task(first)
+    for workers, batch in dict.fromkeys((run.workers, run.batch) for run in runs):
+        if workers <= batch:  # the grid rejects the other case
+            task.batches(0, workers, batch, options.seed)  # raises if there are too few samples
+    model_bytes = 0
+    if first.task is not None:
+        advice = f"take fewer {Option('workers')}, or a smaller model"
+        model_bytes = check_models_fit_in_ram(task, max(run.workers for run in runs), advice, options.seed)
+    task_warnings = validate_task(task, max(run.batch for run in runs), options.seed)
+    if options.target_metric is not None and not isinstance(task, TimingOnlyTask):
+        _check_target_metric(task, options.target_metric, options.seed)
+
+    if jobs is None:
+        jobs = 1
+        if first.engine == "simulated" and IS_POSIX:
+            jobs = max_parallel_runs(2 * model_bytes)  # assuming that a run needs twice the memory of its models
+    # Specialized strategies do other work per step than a plain loop, so that is no baseline for their efficiency.
+    is_specialized = task.kind is not None and task.kind.exclusive
+    return Grid(
+        runs=runs,
+        options=replace(options, traced=first.workload or task_workload_if_traceable(task, options.seed)),
+        engines=create_engines(runs, options, timings_file=options.out / OP_TIMINGS_FILE if options.out else None),
+        seeds=seeds,
+        lr_scales=lr_scales,
+        baseline=None if is_specialized else parse("single"),
+        processes=jobs,
+        task_warnings=task_warnings,
+    )
+
+
+def _default_steps(runs: Sequence[Run], has_target: bool) -> int:
+    periods = [run.strategy.steps_per_period for run in runs]
+    longest = max((period for period in periods if period <= MAX_PERIOD_COVERED_BY_DEFAULT), default=1)
+    if runs[0].task is not None:
+        steps = DEFAULT_STEPS_WITH_TARGET if has_target else DEFAULT_TASK_STEPS
+        return max(steps, WARMUP_STEPS + longest)
+    cycle = math.lcm(MIN_WORKLOAD_STEPS, *periods)
+    if cycle > MAX_WORKLOAD_STEPS:
+        cycle = max(longest, MIN_WORKLOAD_STEPS)
+    # One whole cycle must remain after the steps in which a strategy profiles.
+    profiling_cycles = math.ceil(max(run.strategy.profiling_steps for run in runs) / cycle)
+    return WARMUP_STEPS + cycle * (1 + profiling_cycles)
+
+
+def _check_target_metric(task: Task, target: float, seed: int) -> None:
+    """Raise `ConfigurationError` if the task has no metric, or if its untrained model already meets `target`."""
+    try:
+        metrics = evaluate_metrics(task, task.build_model(seed))
+    except RunError as error:  # nothing runs yet
+        raise TaskError(str(error)) from error
+    if not metrics:
+        raise ConfigurationError("task {!r} has no metric; give {} instead", task.name, Option("target_loss"))
+    name, value = next(iter(metrics.items()))
+    if not task.meets_target(name, value, target):
+        return
+    advice = "give a harder target"
+    if name not in task.lower_is_better:
+        advice += f"; if lower is better, add lower_is_better=[{name!r}] to the task"
+    raise ConfigurationError(
+        "the untrained model already meets {}: its {} is {:.3g}\n  {}",
+        Option("target_metric", target),
+        name,
+        value,
+        advice,
+    )
+
+
+# --- arguments ---
+
+
+def parse_seeds(given: int | str | Iterable[int]) -> tuple[int, ...]:
+    """Return the seeds for a count, such as 3 or "3", or for a list, such as [4, 7], "4,7" or "7,"."""
+    if isinstance(given, str) and given.isdecimal():
+        given = int(given)
+    if isinstance(given, int):
+        if not 1 <= given <= MAX_NUM_SEEDS:
+            only = f"{given}," if on_command_line() else [given]
+            raise ConfigurationError(
+                "{}: give a number of seeds from 1 to {}\n  for only the seed {}, give a list: {}",
+                Option("seeds", given),
+                MAX_NUM_SEEDS,
+                given,
+                Option("seeds", only),
             )
+        return tuple(range(given))
+    if isinstance(given, str):
+        given = given.removesuffix(",")
+    seeds = _parse_distinct_values("seeds", given, int, "integers, like 4,7, or a number of seeds") or (0,)
+    for seed in seeds:
+        check_int_range(Option("seeds"), seed, minimum=0, maximum=MAX_SEED)
+    return seeds
 
-        return run_comparison_on_all_processes(build_comparison_grid(make_runs, options), progress)
+
+def _parse_distinct_values(
+    argument: str, given: Iterable[object] | None, parse_item: Callable[[str], _Value], expected: str
+) -> tuple[_Value, ...]:
+    """Return the values of a list or a comma-separated string, which must be distinct."""
+    if given is None:
+        return ()
+    items = given.split(",") if isinstance(given, str) else given
+    try:
+        values = tuple(parse_item(str(item)) for item in items)
+    except (TypeError, ValueError):
+        values = ()
+    if not values or len(set(values)) < len(values):
+        raise ConfigurationError("{} is {!r}; give a list of distinct {}", Option(argument), given, expected)
+    return values
+
+
+def _is_named(value: object) -> bool:
+    """Return whether an argument consists of names and paths, which a file can hold, instead of objects."""
+    if isinstance(value, list | tuple):
+        return all(_is_named(item) for item in value)
+    return value is None or isinstance(value, str | Path)
+
+
+def _saved_name(value: Any) -> str | None:
+    """Return an argument as the command line would give it, with objects replaced by their names."""
+    if value is None:
+        return None
+    if isinstance(value, list | tuple):
+        return ",".join(str(_saved_name(item)) for item in value)
+    if isinstance(value, str | Path | Strategy):
+        return str(value)
+    return str(getattr(value, "name", type(value).__name__))

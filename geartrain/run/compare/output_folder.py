@@ -1,9 +1,9 @@
 """Files that a comparison stores next to its runs so that it can be resumed.
 
-grid.json        the user's options, every run's configuration, and fingerprints of user files; written first
+grid.json        the arguments, every run's setup, and fingerprints of user files; written first
 baselines.json   single-worker compute time for the global batch, per cluster and batch size
 compute.json     measured operator times, if the simulation uses them
-compare.json     the list that `--json` prints, with each run's efficiency and error; written last
+compare.json     one row of results per run; written last
 """
 
 from __future__ import annotations
@@ -16,114 +16,66 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError
+from geartrain.common.options import Option
 from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
-from geartrain.perf.trace.run_files import RUN_FILE, checksummed_json, pretty_json, read_checksummed_json, to_jsonable
+from geartrain.models.tasks.registry import check_saved_task_is_trusted
+from geartrain.perf.trace.run_files import RUN_FILE, checksummed_json, pretty_json, to_jsonable
+from geartrain.report.loader import BASELINES_FILE, GRID_FILE, SavedGrid, read_baselines, read_grid
 from geartrain.report.page import REPORT_FILE
-from geartrain.report.schemas import ComparisonGridSchema, NonNegative
-from geartrain.run.compare.grid import ComparisonGrid, without_step_limit
-from geartrain.run.compare.single_run import CHECKPOINT_DIR
+from geartrain.report.run_result import RunSetup
+from geartrain.run.compare.grid import Grid, folder_name
+from geartrain.run.resume import CHECKPOINT_DIR
 
-FORMAT_VERSION = 2
-COMPARISON_CONFIG_FILE = "grid.json"
-BASELINES_FILE = "baselines.json"
-COMPARISON_RESULTS_FILE = "compare.json"
+RESULTS_FILE = "compare.json"
 OP_TIMINGS_FILE = "compute.json"
 
-
-@contextmanager
-def open_comparison_folder(grid: ComparisonGrid) -> Iterator[ComparisonFolder | None]:
-    """Lock and prepare a comparison's output folder, or yield None if it saves no files.
-
-    See `output_folder` for the errors.
-    """
-    names = [
-        COMPARISON_CONFIG_FILE,
-        BASELINES_FILE,
-        COMPARISON_RESULTS_FILE,
-        OP_TIMINGS_FILE,
-        REPORT_FILE,
-        *(cell.folder_name for cell in grid.cells),
-    ]
-    if grid.out is not None and os.path.isdir(grid.out):
-        names += [path.name for path in grid.out.glob("*--*--[0-9]*") if _is_run_folder(path)]
-    resume = grid.resume or (False if _can_resume(grid) else None)  # an error suggests resuming only if it would work
-    with output_folder(grid.out, names, resume=resume, overwrite=grid.overwrite):
-        if grid.out is not None and grid.overwrite:
-            remove_outputs(grid.out, names)
-        yield None if grid.out is None else ComparisonFolder(grid.out, grid)
-
-
-def _can_resume(grid: ComparisonGrid) -> bool:
-    """Return whether the output folder has a comparison that `grid` could continue."""
-    if grid.out is None or grid.overwrite:
-        return False
-    try:
-        saved = read_comparison_config(grid.out)
-        _check_resumable(grid.out, saved, grid)
-    except GeartrainError:
-        return False
-    # The command line also rejects options that differ only in spelling, or that it would restore from the folder.
-    return not grid.asked or {**saved["asked"], "steps": None} == {**grid.asked, "steps": None}
-
-
-def _check_resumable(folder: Path, saved: Mapping[str, Any], grid: ComparisonGrid) -> None:
-    """Raise `ConfigurationError` unless `grid` is the `saved` comparison, apart from more steps or other ranks."""
-    _check_user_files_unchanged(folder, saved["files"], grid.files)
-    saved_steps = max(config.get("steps", 0) for config in saved["cells"].values())
-    if grid.steps < saved_steps:
-        raise ConfigurationError(
-            f"the comparison in {str(folder)!r} has {saved_steps} steps, so it cannot resume with {grid.steps}\n"
-            f"  give --steps {saved_steps} or more, or start a new one in another folder"
-        )
-    if saved["asked"].get("resized_from") == grid.asked.get("resized_from"):
-        _check_same_config(
-            folder,
-            {name: without_step_limit(config) for name, config in saved["cells"].items()},
-            {cell.folder_name: without_step_limit(to_jsonable(grid.config(cell))) for cell in grid.cells},
-        )
-
-
-def _is_run_folder(path: Path) -> bool:
-    return (path / RUN_FILE).exists() or (path / CHECKPOINT_DIR).exists()
+_MAX_LISTED_DIFFERENCES = 10
 
 
 class ComparisonFolder:
-    """The output folder of a strategy comparison. On resume, it checks that the configuration is compatible.
+    """The output folder of a comparison. On resume, it checks that the comparison is the same.
 
     Attributes:
+        earlier_workers: See `SavedGrid`.
         problems: Write errors, which do not stop the comparison.
     """
 
-    def __init__(self, path: Path, grid: ComparisonGrid) -> None:
+    def __init__(self, path: Path, grid: Grid) -> None:
         self.path = path
-        self.baselines: dict[str, float | None] = {}
+        self.baselines: dict[str, float] = {}
+        self.earlier_workers: list[int] = []
         self.problems: list[str] = []
-        cells = {cell.folder_name: grid.config(cell) for cell in grid.cells}
-        content = {"format": FORMAT_VERSION, "asked": grid.asked, "files": grid.files, "cells": cells}
-        if grid.resume:
-            saved = read_comparison_config(self.path)
-            _check_resumable(self.path, saved, grid)
-            if saved["cells"] != to_jsonable(cells):  # save the new steps or world sizes for later resumes
-                write_files_atomically({self.path / COMPARISON_CONFIG_FILE: checksummed_json(content)})
-            self.baselines = read_checksummed_json(
-                self.path / BASELINES_FILE, "list of baselines", dict[str, NonNegative | None]
-            )
+        if not grid.options.resume:
+            write_files_atomically({path / BASELINES_FILE: checksummed_json({}), path / GRID_FILE: self._saved(grid)})
             return
-        write_files_atomically(
-            {
-                self.path / BASELINES_FILE: checksummed_json({}),
-                self.path / COMPARISON_CONFIG_FILE: checksummed_json(content),
-            }
-        )
+        saved = read_grid(path)
+        _check_resumable(path, saved, grid)
+        self.baselines = read_baselines(path)
+        earlier = {*saved.earlier_workers, *_worker_counts(saved.runs)}
+        self.earlier_workers = sorted(earlier - _worker_counts(grid.setups))
+        if saved.runs != grid.setups:  # more steps or other workers, which later resumes must know
+            write_files_atomically({path / GRID_FILE: self._saved(grid)})
 
-    def save_baseline(self, name: str, seconds: float | None) -> None:
+    def save_baseline(self, name: str, seconds: float) -> None:
         """Save the compute time of a single-worker baseline run, so that resuming need not repeat it."""
         self.baselines[name] = seconds
         self._write(BASELINES_FILE, checksummed_json(self.baselines))
 
-    def write_results(self, objects: list[dict[str, Any]]) -> None:
-        """Write the results of all runs to `compare.json`."""
-        self._write(COMPARISON_RESULTS_FILE, pretty_json(objects))
+    def write_results(self, records: list[dict[str, Any]]) -> None:
+        """Write the results of all runs to compare.json."""
+        self._write(RESULTS_FILE, pretty_json(records))
+
+    def _saved(self, grid: Grid) -> bytes:
+        saved = SavedGrid.model_validate(
+            {
+                "arguments": grid.arguments,
+                "restorable": grid.restorable,
+                "files": grid.files,
+                "earlier_workers": self.earlier_workers,
+                "runs": grid.setups,
+            }
+        )
+        return checksummed_json({**dict(saved), "runs": {name: dict(setup) for name, setup in saved.runs.items()}})
 
     def _write(self, name: str, content: bytes) -> None:
         try:
@@ -132,48 +84,161 @@ class ComparisonFolder:
             self.problems.append(str(error))
 
 
-def read_comparison_config(folder: Path) -> dict[str, Any]:
-    """Read `grid.json` from `folder`. Raises `ConfigurationError` if it is missing or incompatible."""
-    if not (folder / COMPARISON_CONFIG_FILE).is_file():
-        raise ConfigurationError(
-            f"there is no comparison to resume in {str(folder)!r}: it has no {COMPARISON_CONFIG_FILE}\n"
-            "  give a folder that `geartrain compare --out` wrote"
-        )
-    return read_checksummed_json(folder / COMPARISON_CONFIG_FILE, "description of a grid", ComparisonGridSchema)
+@contextmanager
+def open_comparison_folder(grid: Grid) -> Iterator[ComparisonFolder | None]:
+    """Lock and prepare a comparison's output folder, or yield None if it saves no files.
+
+    See `output_folder` for the errors.
+    """
+    out = grid.options.out
+    names = [GRID_FILE, BASELINES_FILE, RESULTS_FILE, OP_TIMINGS_FILE, REPORT_FILE, *grid.setups]
+    if out is not None and os.path.isdir(out):  # the runs of an earlier comparison
+        names += [path.name for path in out.glob("*--*--[0-9]*") if _is_run_folder(path)]
+    resume: bool | None = grid.options.resume
+    if not resume and not _can_resume(grid):
+        resume = None  # so that an error does not suggest it
+    with output_folder(out, names, resume=resume, overwrite=grid.options.overwrite):
+        if out is None:
+            yield None
+            return
+        if grid.options.overwrite:
+            remove_outputs(out, names)
+        yield ComparisonFolder(out, grid)
 
 
-def _check_user_files_unchanged(folder: Path, saved: Mapping[str, str], current: Mapping[str, str]) -> None:
-    """Raise `ConfigurationError` if user code or input files changed since the comparison started."""
-    changed = [name for name in saved if current.get(name) != saved[name]]
-    if changed:
+def _is_run_folder(path: Path) -> bool:
+    return (path / RUN_FILE).exists() or (path / CHECKPOINT_DIR).exists()
+
+
+def restore_arguments(folder: Path, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of `compare` that continue the comparison in `folder`: the saved ones, and then `given`.
+
+    With other numbers of workers, the global batch size stays. `compare` rejects any other change but more steps.
+    """
+    saved = read_grid(folder)
+    if not saved.restorable:
         raise ConfigurationError(
-            f"the grid in {str(folder)!r} was started with other versions of the files {', '.join(changed)}\n"
-            "  restore them to resume, or start a new one in another folder with --out"
+            f"the comparison in {str(folder)!r} was begun with Python objects: "
+            "continue with the same call of geartrain.compare and resume=True"
         )
+    arguments: dict[str, Any] = dict(saved.arguments)
+    for name in ("task", "workload"):
+        if arguments.get(name) and name not in given:
+            check_saved_task_is_trusted(arguments[name])
+    if "workers" in given and set(given["workers"]) != _worker_counts(saved.runs):
+        arguments["batch"] = max(setup.batch for setup in saved.runs.values())
+    return {**arguments, **given}
+
+
+# --- whether a comparison can be resumed ---
+
+
+def _can_resume(grid: Grid) -> bool:
+    out = grid.options.out
+    if out is None or grid.options.overwrite:
+        return False
+    try:
+        _check_resumable(out, read_grid(out), grid)
+    except GeartrainError:
+        return False
+    return True
+
+
+def _worker_counts(setups: Mapping[str, RunSetup]) -> set[int]:
+    return {setup.workers for setup in setups.values()}
+
+
+def comparable_values(setup: RunSetup) -> dict[str, Any]:
+    """Return a run's setup as JSON values, without the number of steps, which may grow on resume."""
+    values: dict[str, Any] = to_jsonable(dict(setup))
+    del values["max_steps"]
+    return values
+
+
+def _check_resumable(folder: Path, saved: SavedGrid, grid: Grid) -> None:
+    """Raise `ConfigurationError` unless `grid` is the `saved` comparison, apart from more steps or other workers."""
+    changed_files = [name for name, checksum in saved.files.items() if grid.files.get(name) != checksum]
+    if changed_files:
+        raise ConfigurationError(
+            "the grid in {!r} was started with other versions of the files {}\n"
+            "  restore them to resume, or start a new one in another folder with {}",
+            str(folder),
+            ", ".join(changed_files),
+            Option("out"),
+        )
+    saved_steps = max(setup.max_steps for setup in saved.runs.values())
+    if grid.options.steps < saved_steps:
+        raise ConfigurationError(
+            "the comparison in {!r} has {} steps, so it cannot resume with {}\n"
+            "  give {} or more, or start a new one in another folder",
+            str(folder),
+            saved_steps,
+            grid.options.steps,
+            Option("steps", saved_steps),
+        )
+    differences = _setup_differences(saved.runs, grid.setups)
+    if differences:
+        lines = [*_argument_differences(saved.arguments, grid.arguments), *differences]
+        raise ConfigurationError(
+            f"the grid in {str(folder)!r} has another configuration:\n"
+            + "".join(f"  {line}\n" for line in lines[:_MAX_LISTED_DIFFERENCES])
+            + "  resume with the original options, or start a new one in another folder"
+        )
+
+
+def _argument_differences(saved: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+    """Name the arguments that changed. Another spelling alone is no obstacle, so this only explains an error."""
+    lines = []
+    for name, value in current.items():
+        if name not in ("steps", "workers") and value != saved.get(name):
+            lines.append(f"here {_describe_argument(name, value)}, there {_describe_argument(name, saved.get(name))}")
+    return lines
+
+
+def _describe_argument(name: str, value: object) -> str:
+    if value is None or value is False:
+        return f"no {Option(name)}"
+    return str(Option(name, value))
+
+
+def _setup_differences(saved: Mapping[str, RunSetup], current: Mapping[str, RunSetup]) -> list[str]:
+    if _worker_counts(saved) == _worker_counts(current):
+        before = [(name, comparable_values(setup)) for name, setup in saved.items()]
+        after = [(name, comparable_values(setup)) for name, setup in current.items()]
+    else:
+        # Every run must be able to continue from the checkpoints of the largest earlier one.
+        largest = max(_worker_counts(saved))
+        before = [_without_workers(setup, largest) for setup in saved.values() if setup.workers == largest]
+        after = [_without_workers(setup, largest) for setup in current.values()]
+
+    values_before = dict(before)
+    names_after = {name for name, _ in after}
+    lines = [f"only there: {name}" for name in values_before if name not in names_after]
+    for name, values in after:
+        if name in values_before:
+            lines += diff_configs(values_before[name], values)
+        else:
+            lines.append(f"only here: {name}")
+    return list(dict.fromkeys(lines))  # several runs share most differences
+
+
+def _without_workers(setup: RunSetup, workers: int) -> tuple[str, dict[str, Any]]:
+    """Return the folder name that a run has with `workers`, and the values that do not depend on that number."""
+    values = comparable_values(setup)
+    del values["workers"]
+    del values["samples_per_step"]
+    values["config"].pop("services", None)
+    return folder_name(setup.model_copy(update={"workers": workers})), values
 
 
 def diff_configs(saved: Any, current: Any, path: str = "") -> list[str]:
     """Return one message per difference between a saved and a current JSON configuration, with its key path."""
-    if isinstance(saved, dict) and isinstance(current, dict):
-        return [
-            line
-            for key in [*saved, *(key for key in current if key not in saved)]
-            for line in diff_configs(saved.get(key), current.get(key), f"{path}.{key}" if path else key)
-        ]
-    return [] if saved == current else [f"{path}: there {json.dumps(saved)}, here {json.dumps(current)}"]
-
-
-def _check_same_config(folder: Path, saved: dict[str, Any], current: dict[str, Any]) -> None:
     if saved == current:
-        return
-    lines = [f"only there: {name}" for name in saved if name not in current]
-    lines += [f"only here: {name}" for name in current if name not in saved]
-    # Report a difference shared by several cells only once.
-    lines += dict.fromkeys(
-        line for name in saved if name in current for line in diff_configs(saved[name], current[name])
-    )
-    raise ConfigurationError(
-        f"the grid in {str(folder)!r} has another configuration:\n"
-        + "".join(f"  {line}\n" for line in lines[:10])
-        + "  resume with the original options, or start a new one in another folder"
-    )
+        return []
+    if not (isinstance(saved, dict) and isinstance(current, dict)):
+        return [f"{path}: there {json.dumps(saved)}, here {json.dumps(current)}"]
+    lines = []
+    for key in saved | current:
+        key_path = f"{path}.{key}" if path else key
+        lines += diff_configs(saved.get(key), current.get(key), key_path)
+    return lines

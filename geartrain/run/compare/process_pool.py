@@ -9,24 +9,23 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import pickle
 import signal
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection, wait
 from typing import TYPE_CHECKING, Any, NoReturn
 
-import cloudpickle
 import torch
 
 from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, ChildProcess, stop_processes
 from geartrain.engines.simulated.host_gpus import can_use_torch_after_fork, spawn_without_gpus
-from geartrain.run.compare.grid import ComparisonGrid
-from geartrain.run.compare.grid_results import GridRun, GridRunOutcome, execute_run
-from geartrain.run.compare.single_run import ComparisonRunResult
+from geartrain.report.run_result import RunResult
+from geartrain.run.compare.grid import Grid
+from geartrain.run.compare.jobs import execute_job, failed_result
+from geartrain.run.execute import save_result
 
 if TYPE_CHECKING:
     from geartrain.perf.trace.progress import ProgressReporter
@@ -35,29 +34,36 @@ if TYPE_CHECKING:
 _STOP_TIMEOUT = 30.0  # seconds for a stopped run to write its partial results; chosen
 
 
-def run_in_processes(
-    grid: ComparisonGrid, runs: Sequence[GridRun], progress: ProgressReporter
-) -> Iterator[tuple[GridRun, GridRunOutcome]]:
-    """Execute a comparison's runs in parallel child processes, yielding (run, outcome) as each finishes.
+def run_in_processes(grid: Grid, indices: Sequence[int], progress: ProgressReporter) -> Iterator[tuple[int, RunResult]]:
+    """Execute the jobs of `grid` with the given indices in child processes, and yield (index, result) as each finishes.
 
     On Ctrl-C, yield the partial results and re-raise.
     """
-    for cluster in grid.clusters:
-        grid.engine(cluster)  # take any compute measurements once, before workers compete for cores
-    pending = deque(runs)
+    for run in grid.runs:
+        grid.engines(run.cluster)  # take any compute measurements once, before workers compete for cores
+    pending = deque(indices)
     workers: list[_PoolWorker] = []
+
+    def submit_next_job(worker: _PoolWorker) -> None:
+        if pending:
+            worker.submit(pending.popleft())
+            running = [str(grid.jobs[other.index]) for other in workers if other.index is not None]
+            progress.start("; ".join(running))
+
     try:
-        for _ in range(min(grid.jobs, len(runs))):
+        for _ in range(min(grid.processes, len(indices))):
             workers.append(_PoolWorker(grid))
         for worker in workers:
-            _submit_next_run(worker, pending, workers, progress)
-        while busy := [worker for worker in workers if worker.run]:
-            for worker in _wait_for_finished_workers(busy):
-                run, outcome = worker.receive_outcome()
+            submit_next_job(worker)
+        while _busy(workers):
+            for worker in _wait_for_results(_busy(workers)):
+                index, result = worker.receive_result()
+                position = workers.index(worker)
                 if worker.crashed:
-                    workers[workers.index(worker)] = worker = _PoolWorker(grid)
-                _submit_next_run(worker, pending, workers, progress)
-                yield run, outcome
+                    result = save_result(result, grid.jobs[index].options, {})
+                    workers[position] = _PoolWorker(grid)
+                submit_next_job(workers[position])
+                yield index, result
     except KeyboardInterrupt:
         yield from _stop_busy_workers(workers)
         raise
@@ -66,74 +72,68 @@ def run_in_processes(
             worker.close()
 
 
-def _submit_next_run(
-    worker: _PoolWorker, pending: deque[GridRun], workers: Sequence[_PoolWorker], progress: ProgressReporter
-) -> None:
-    if pending:
-        worker.submit(pending.popleft())
-        progress.start("; ".join(str(other.run) for other in workers if other.run))
+def _busy(workers: Sequence[_PoolWorker]) -> list[_PoolWorker]:
+    return [worker for worker in workers if worker.index is not None]
 
 
-def _wait_for_finished_workers(workers: Sequence[_PoolWorker], timeout: float | None = None) -> list[_PoolWorker]:
+def _wait_for_results(workers: Sequence[_PoolWorker], timeout: float | None = None) -> list[_PoolWorker]:
     ready = wait([worker.connection for worker in workers], timeout)
     return [worker for worker in workers if worker.connection in ready]
 
 
-def _stop_busy_workers(workers: Sequence[_PoolWorker]) -> Iterator[tuple[GridRun, GridRunOutcome]]:
+def _stop_busy_workers(workers: Sequence[_PoolWorker]) -> Iterator[tuple[int, RunResult]]:
     """Stop all busy workers and yield their partial results."""
-    busy = [worker for worker in workers if worker.run]
-    for worker in busy:
+    for worker in _busy(workers):
         worker.process.send_signal(signal.SIGTERM)
-    while busy and (ready := _wait_for_finished_workers(busy, _STOP_TIMEOUT)):
+    while _busy(workers):
+        ready = _wait_for_results(_busy(workers), _STOP_TIMEOUT)
+        if not ready:
+            return
         for worker in ready:
-            run, outcome = worker.receive_outcome()
-            if isinstance(outcome, ComparisonRunResult):
-                yield run, outcome
-        busy = [worker for worker in busy if worker.run]
+            index, result = worker.receive_result()
+            if worker.crashed:  # the signal arrived before or after the ranks ran, which is no failure
+                result = result.replace(interrupted=True)
+            yield index, result
 
 
 class _PoolWorker:
-    """A child process that executes runs one at a time.
+    """A child process that executes jobs one at a time.
 
     Attributes:
-        run: The run in progress, or None if idle.
-        crashed: Whether the process exited during a run.
+        index: The index of the job in progress, or None if idle.
+        crashed: Whether the process exited during a job.
     """
 
-    def __init__(self, grid: ComparisonGrid) -> None:
+    def __init__(self, grid: Grid) -> None:
         self.connection, child_end = multiprocessing.Pipe()
-        forked = can_use_torch_after_fork()
-        self._dumps = (
-            pickle.dumps if forked else cloudpickle.dumps
-        )  # A new interpreter lacks the classes of `__main__`.
-        main = partial(_worker_main, grid, self._dumps)
-        self.process = ChildProcess("fork", main, child_end) if forked else spawn_without_gpus(main, child_end)
-        self.run: GridRun | None = None
+        main = partial(_worker_main, grid)
+        if can_use_torch_after_fork():
+            self.process = ChildProcess("fork", main, child_end)
+        else:
+            self.process = spawn_without_gpus(main, child_end)
+        self.index: int | None = None
         self.crashed = False
         self._grid = grid
 
-    def submit(self, run: GridRun) -> None:
-        self.run = run
-        self.connection.send_bytes(self._dumps(run))
+    def submit(self, index: int) -> None:
+        self.index = index
+        self.connection.send(index)
 
-    def receive_outcome(self) -> tuple[GridRun, GridRunOutcome]:
-        """Wait for the current run and return it with its outcome."""
-        run = self.run
-        self.run = None
-        assert run is not None, "only a process with a run is waited for"
+    def receive_result(self) -> tuple[int, RunResult]:
+        """Wait for the current job, and return its index and its result."""
+        index = self.index
+        self.index = None
+        assert index is not None, "only a process with a job is waited for"
         try:
-            reply = self.connection.recv()
+            return index, self.connection.recv()
         except (EOFError, OSError):
             self.crashed = True
-            reply = f"its process exited unexpectedly, with status {self.process.wait(1.0)}"
-        if isinstance(reply, str):
-            return run, reply if run.is_baseline else _failed_result(self._grid, run, reply)
-        outcome: GridRunOutcome = reply[0]
-        return run, outcome
+            error = f"its process exited unexpectedly, with status {self.process.wait(1.0)}"
+            return index, RunResult.of(self._grid.jobs[index].setup, error=error)
 
     def close(self) -> None:
         """Shut down the process, killing it if it is still busy."""
-        if self.run is None:
+        if self.index is None:
             with suppress(OSError):
                 self.connection.send(None)
             self.process.wait(KILL_GRACE_SECONDS)
@@ -141,23 +141,18 @@ class _PoolWorker:
         self.connection.close()
 
 
-def _failed_result(grid: ComparisonGrid, run: GridRun, error: str) -> ComparisonRunResult:
-    return ComparisonRunResult(cell=run.cell, engine=grid.engine_name, metrics={}, error=error)
-
-
-def _worker_main(grid: ComparisonGrid, dumps: Callable[[Any], bytes], connection: Connection) -> None:
-    """Execute the runs received on `connection` until None arrives."""
+def _worker_main(grid: Grid, connection: Connection) -> None:
+    """Execute the jobs whose indices arrive on `connection`, until None arrives."""
     signal.signal(signal.SIGTERM, _raise_keyboard_interrupt)
     _reset_after_fork()
-    try:
-        while (run := connection.recv()) is not None:
+    with suppress(KeyboardInterrupt, EOFError):
+        for index in iter(connection.recv, None):
+            job = grid.jobs[index]
             try:
-                reply: Any = (execute_run(grid, run),)
+                result = execute_job(grid, job)
             except Exception as error:
-                reply = f"{type(error).__name__}: {error}"
-            connection.send_bytes(dumps(reply))
-    except (KeyboardInterrupt, EOFError):
-        return
+                result = failed_result(job, f"{type(error).__name__}: {error}")
+            connection.send(result)
 
 
 def _reset_after_fork() -> None:

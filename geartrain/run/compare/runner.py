@@ -1,188 +1,108 @@
-"""Execute all runs of a strategy comparison, reporting progress and continuing past failed runs."""
+"""Executes all jobs of a comparison, reporting progress and continuing past failed runs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from geartrain.common.units import format_time
 from geartrain.perf.trace.progress import ProgressReporter
-from geartrain.perf.trace.run_files import pretty_json
-from geartrain.report.loader import read_runs
-from geartrain.report.page import report_html
-from geartrain.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
-from geartrain.run.compare.grid import ComparisonGrid
-from geartrain.run.compare.grid_results import (
-    GridResults,
-    GridRun,
-    GridRunOutcome,
-    execute_run,
-    list_runs,
-    num_runs,
-    single_worker_baseline_key,
-)
-from geartrain.run.compare.learning_curves import learning_curves
+from geartrain.report.run_result import RunResult
+from geartrain.run.compare.comparison import Comparison
+from geartrain.run.compare.grid import Grid, Job
+from geartrain.run.compare.jobs import execute_job, saved_result
 from geartrain.run.compare.output_folder import ComparisonFolder, open_comparison_folder
-from geartrain.run.compare.single_run import ComparisonRunResult
-from geartrain.run.compare.table import (
-    collect_warnings,
-    comparison_display_items,
-    describe_winner_at_best_lr,
-)
-from geartrain.training.early_stopping import StoppingTargets
-
-if TYPE_CHECKING:
-    import altair as alt
 
 
-class Comparison(GridResults, Result):
-    """The results of a strategy comparison, to print or save. See `GridResults` for the attributes."""
-
-    @property
-    def verdict(self) -> str:
-        """Names the best strategy and the reason, or explains why no winner is declared."""
-        return describe_winner_at_best_lr(self)
-
-    def plot(self, x: Literal["time", "step"] = "time", y: Literal["loss", "metric"] = "loss") -> alt.LayerChart:
-        """Return the learning curves as an Altair chart, which `.save(path)` writes as PDF, PNG or SVG.
-
-        Each line is a strategy's mean over seeds at its best learning rate, in a band of one standard deviation.
-        It ends with the shortest of its runs.
-
-        Args:
-            x: The horizontal axis: training time or steps.
-            y: The training loss, or the task's main metric, which needs `evaluate_every`.
-
-        Raises:
-            ConfigurationError: If no run recorded the values.
-        """
-        return learning_curves(self.best_lr_seed_groups, x, y, self.grid.subject, self.grid.engine_name)
-
-    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
-        """Yield the winner, the results table, failed runs and warnings."""
-        yield from comparison_display_items(self, details)
-        yield from (Paragraph(note, "yellow") for note in self.footnotes(details))
-
-    def footnotes(self, details: bool) -> list[str]:
-        """Return warnings and notes. Notes on a simulation with the default compute model count as details."""
-        grid = self.grid
-        is_routine = grid.engine_name == "simulated" and all(map(grid.uses_default_compute, grid.clusters))
-        return [*collect_warnings(self), *(self.notes if details or not is_routine else ())]
-
-    def records(self) -> list[dict[str, Any]]:
-        """Return one dict of results per run, for a CSV file or data frame.
-
-        It has all keys of `geartrain compare --json` and more, except that `ranks` is named `workers`.
-        """
-        return [self._result_as_dict(result) for result in self.results]
-
-    def _result_as_dict(self, result: ComparisonRunResult) -> dict[str, Any]:
-        values = result.as_json()
-        return {
-            "strategy": values.pop("strategy"),
-            "cluster": values.pop("cluster"),
-            "workers": values.pop("ranks"),
-            "batch": self.grid.global_batch_size(result.cell.ranks),
-            **values,
-            **self.seed_statistics(result),
-            "lost": len(result.lost_workers),
-            "efficiency": self.efficiency(result),
-            "error": result.error,
-        }
-
-    def files(self) -> Mapping[str, bytes]:
-        records = self.records()
-        return {"comparison.json": pretty_json(records), "comparison.csv": as_csv(records)}
-
-    def to_html(self) -> str:
-        """Return the HTML report of the runs at their best learning rates, or only the table if they wrote no files."""
-        folders = [
-            Path(result.out) for seed_group in self.best_lr_seed_groups for result in seed_group.runs if result.out
-        ]
-        if folders:
-            return report_html(read_runs(folders))
-        return render_result_page(f"Comparison: {self.grid.subject}", self.display_items(details=True))
-
-
-def run_grid(grid: ComparisonGrid, progress: ProgressReporter) -> Comparison:
-    """Validate a strategy comparison and execute all its runs. On Ctrl-C, return the partial results."""
-    grid.check()
+def run_grid(grid: Grid, progress: ProgressReporter) -> Comparison:
+    """Execute all jobs of a comparison that `Grid.check` has accepted. On Ctrl-C, return the results so far."""
     with open_comparison_folder(grid) as folder:
-        return _run_all(grid, folder, progress)
+        if folder is None:
+            return _run_jobs(grid, None, progress)
+        comparison = _run_jobs(replace(grid, earlier_workers=folder.earlier_workers), folder, progress)
+        folder.write_results(comparison.records())
+        comparison.write_errors = folder.problems
+        return comparison
 
 
-def _run_all(grid: ComparisonGrid, folder: ComparisonFolder | None, progress: ProgressReporter) -> Comparison:
+def _run_jobs(grid: Grid, folder: ComparisonFolder | None, progress: ProgressReporter) -> Comparison:
     comparison = Comparison(grid)
     if folder:
         comparison.baselines.update(folder.baselines)
-    runs = [
-        run
-        for run in list_runs(grid)
-        if not (run.is_baseline and single_worker_baseline_key(grid, run.cell) in comparison.baselines)
-    ]
-    for _ in range(num_runs(grid) - len(runs)):
-        progress.done("")
-    results: dict[int, ComparisonRunResult] = {}
+    results: dict[int, RunResult] = {}
+
+    # Finished runs are read first, so that an interrupted comparison has the same results as its folder.
+    pending = []
+    for index, job in enumerate(grid.jobs):
+        saved = saved_result(job) if job.options.resume else None
+        if saved is not None:
+            results[index] = saved
+            progress.done(describe_outcome(job, saved))
+        elif job.is_baseline and job.setup.baseline_name in comparison.baselines:
+            progress.done("")
+        else:
+            pending.append(index)
+
     try:
-        for run, outcome in _iter_run_outcomes(grid, runs, progress):
-            if isinstance(outcome, ComparisonRunResult):
-                results[run.number] = outcome
-                comparison.interrupted |= outcome.interrupted
-            elif isinstance(outcome, str):
-                comparison.baseline_errors[single_worker_baseline_key(grid, run.cell)] = outcome
-            else:
-                name = single_worker_baseline_key(grid, run.cell)
-                comparison.baselines[name] = outcome
-                if folder:
-                    folder.save_baseline(name, outcome)
-            progress.done(describe_run_outcome(run, outcome, grid.targets))
+        for index, result in _execute_jobs(grid, pending, progress):
+            job = grid.jobs[index]
+            comparison.interrupted |= result.interrupted
+            if not job.is_baseline:
+                results[index] = result
+            elif not result.interrupted:
+                _add_baseline(comparison, folder, result)
+            progress.done(describe_outcome(job, result))
     except KeyboardInterrupt:
         comparison.interrupted = True
-    comparison.results = [result for _, result in sorted(results.items())]
-    if folder:
-        folder.write_results(
-            [
-                {**result.as_json(), "efficiency": comparison.efficiency(result), "error": result.error}
-                for result in comparison.results
-            ]
-        )
-        comparison.write_errors = folder.problems
+    comparison.results = [results[index].with_efficiency(comparison.baselines) for index in sorted(results)]
+    comparison.notes = grid.engines.user_notes()
     return comparison
 
 
-def _iter_run_outcomes(
-    grid: ComparisonGrid, runs: Sequence[GridRun], progress: ProgressReporter
-) -> Iterator[tuple[GridRun, GridRunOutcome]]:
-    """Yield (run, outcome) as runs finish, stopping after an interrupted one."""
-    if grid.jobs > 1:
-        from geartrain.run.compare.process_pool import run_in_processes
-
-        yield from run_in_processes(grid, runs, progress)
+def _add_baseline(comparison: Comparison, folder: ComparisonFolder | None, result: RunResult) -> None:
+    name = result.baseline_name
+    if result.error is not None or result.step_time is None:
+        comparison.baseline_errors[name] = result.error or "no step was finished"
         return
-    for run in runs:
-        progress.start(str(run))
-        outcome = execute_run(grid, run)
-        yield run, outcome
-        if isinstance(outcome, ComparisonRunResult) and outcome.interrupted:
+    comparison.baselines[name] = result.compute
+    if folder:
+        folder.save_baseline(name, result.compute)
+
+
+def _execute_jobs(grid: Grid, indices: Sequence[int], progress: ProgressReporter) -> Iterator[tuple[int, RunResult]]:
+    """Yield the index and the result of each job as it finishes, and stop after an interrupted one."""
+    if grid.processes > 1:
+        from geartrain.run.compare.process_pool import run_in_processes  # POSIX only
+
+        yield from run_in_processes(grid, indices, progress)
+        return
+    for index in indices:
+        job = grid.jobs[index]
+        progress.start(str(job))
+        result = execute_job(grid, job)
+        yield index, result
+        if result.interrupted:
             return
 
 
-def describe_run_outcome(run: GridRun, outcome: GridRunOutcome, targets: StoppingTargets | None = None) -> str:
-    """Summarize a run and its outcome in one line."""
-    if isinstance(outcome, str):
-        return f"{run}: failed: {outcome.splitlines()[0]}"
-    if not isinstance(outcome, ComparisonRunResult):
-        return f"{run}: {format_time(outcome)} of compute per step"
-    if outcome.interrupted:
-        return f"{run}: stopped after {outcome.steps} steps"
-    if outcome.error:
-        return f"{run}: failed: {outcome.error.splitlines()[0]}"
-    parts = [] if outcome.mean is None else [f"{format_time(outcome.mean.step_time)} per step"]
-    parts += [f"worker {worker} lost" for worker in outcome.lost_workers]
-    parts += [] if outcome.final_loss is None else [f"loss {outcome.final_loss:.3g} after {outcome.steps} steps"]
-    if outcome.time_to_target is not None:
-        parts.append(f"target reached in {format_time(outcome.time_to_target)}")
-    elif targets and (targets.loss, targets.metric) != (None, None):
+def describe_outcome(job: Job, result: RunResult) -> str:
+    """Summarize a job and its result in one line."""
+    if result.interrupted:
+        return f"{job}: stopped after {result.steps} steps"
+    if result.error:
+        return f"{job}: failed: {result.error.splitlines()[0]}"
+    if job.is_baseline:
+        return f"{job}: {format_time(result.compute)} of compute per step"
+    parts = []
+    if result.step_time is not None:
+        parts.append(f"{format_time(result.step_time)} per step")
+    for worker in result.lost_workers:
+        parts.append(f"worker {worker} lost")
+    if result.final_loss is not None:
+        parts.append(f"loss {result.final_loss:.3g} after {result.steps} steps")
+    if result.time_to_target is not None:
+        parts.append(f"target reached in {format_time(result.time_to_target)}")
+    elif result.has_target:
         parts.append("target not reached")
-    return f"{run}: {', '.join(parts) or 'done'}{' (read)' if outcome.from_cache else ''}"
+    line = f"{job}: {', '.join(parts) or 'done'}"
+    return f"{line} (read)" if result.from_cache else line

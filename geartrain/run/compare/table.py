@@ -1,22 +1,18 @@
-"""Render comparison results as a verdict, a table and notes."""
+"""The tables that `compare` prints, and the definitions of their columns."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 
 from rich.table import Table
 
 from geartrain.common.units import format_memory, format_size
 from geartrain.perf.trace.table_format import build_table, choose_time_unit, format_table_time
 from geartrain.report.number_format import format_metric, format_number
-from geartrain.report.result import DisplayItem, Paragraph
-from geartrain.run.compare.grid import ComparisonCell, ComparisonGrid
-from geartrain.run.compare.grid_results import GridResults
-from geartrain.run.compare.single_run import ComparisonRunResult
-from geartrain.run.compare.winner_summary import describe_winner
-from geartrain.run.predict.memory import rank_memory
-from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS, StoppingTargets
+from geartrain.report.run_result import RunResult, main_metric_name
+from geartrain.report.trials import Quantity, Trial
+from geartrain.run.compare.grid import Grid
+from geartrain.training.early_stopping import LOSS_SMOOTHING_STEPS
 
 LEGEND = (
     "Times: the slowest worker of each step, averaged over all steps but the first. Comm.: communication that compute "
@@ -27,327 +23,232 @@ COMPRESSION_LEGEND = (
     "Codec: time to encode and decode messages, part of compute. In flight: time with messages in flight. Hidden: the "
     "part of it that overlaps with compute. Residual: memory per worker for error feedback, by the analytical model."
 )
-TIME_TO_TARGET_LEGEND = (
-    "Time to target: from the start of training until {targets}. A run stops at its target. "
-    "Evaluation time is {charged}."
-)
 RESTART_LEGEND = (
     "Lost work: training time since the last checkpoint that had to be repeated. Restarts: how often training resumed "
     "from a checkpoint or with other workers."
 )
 INJECTED_FAULT_LEGEND = "Without events: the same run on the same cluster without its planned events."
 
+# The attribute of `RunResult` for each heading.
 _STEP_PHASES = {"compute": "compute", "comm.": "exposed_communication", "wait": "wait"}
-_COMPRESSION_TIMES = {"codec": "codec", "in flight": "wire", "hidden": "hidden_communication"}
+_COMPRESSION_TIMES = {"codec": "codec", "in flight": "communication", "hidden": "hidden_communication"}
 
 _Columns = dict[str, list[str]]
+"""The cells by heading. `build_table` leaves out a column in which all are "-"."""
 
 
-def comparison_table(comparison: GridResults, details: bool) -> Table:
-    """Build the results table with one row per run. Failed runs are marked "failed"."""
-    results = comparison.results
-    labels = _run_label_columns([result.cell for result in results])
+def runs_table(grid: Grid, results: Sequence[RunResult], details: bool) -> Table:
+    """Build the table with one row per run."""
+    labels = _label_columns(results)
     if any(result.lost_workers for result in results):
-        labels["workers"] = [f"{r.cell.ranks}, {len(r.lost_workers)} lost".removesuffix(", 0 lost") for r in results]
-    values = _step_time_columns(results, details)
-    has_target = bool(_describe_targets(comparison.grid.targets))
-    if details or not has_target:
-        values["loss"] = _format_cells((result.final_loss for result in results), format_metric)
-    values[_metric_name(results)] = _format_cells((result.metric for result in results), format_metric)
+        labels["workers"] = [_describe_workers(result) for result in results]
+
+    has_target = grid.options.has_target
+    values: _Columns = {}
     if has_target:
-        times = _format_cells((result.time_to_target for result in results), format_table_time, "not reached")
-        values = {"time to\ntarget": times, "steps": [str(result.steps) for result in results], **values}
-    values["status"] = ["stopped" if result.error and result.mean else "-" for result in results]
+        values["time to\ntarget"] = _column(results, "time_to_target", format_table_time, "not reached")
+        values["steps"] = _column(results, "steps", str)
+    values |= _step_time_columns(results, details)
+    if details or not has_target:
+        values["loss"] = _column(results, "final_loss", format_metric)
+    values[_metric_heading(results)] = _column(results, "metric", format_metric)
+    values["status"] = ["stopped" if result.error and result.step_time is not None else "-" for result in results]
     values |= _fault_columns(results, has_target)
     if details:
-        values |= _throughput_columns(comparison)
-    return build_table(labels, values, _table_title(comparison), [(r.cell.cluster.name, r.cell.ranks) for r in results])
+        values |= _throughput_columns(results)
+    sections = [(result.cluster, result.workers) for result in results]
+    return build_table(labels, values, _title(grid), sections)
 
 
-def _run_label_columns(cells: Sequence[ComparisonCell]) -> _Columns:
-    """Return the strategy of each run, and those of its other settings that differ between runs."""
-    settings = {
-        "cluster": [cell.cluster.name for cell in cells],
-        "workers": [str(cell.ranks) for cell in cells],
-        "seed": [str(cell.seed) for cell in cells],
-    }
-    return {
-        "strategy": [str(cell.strategy) for cell in cells],
-        **{header: column for header, column in settings.items() if len(set(column)) > 1},
-        "lr\nscale": _format_cells((cell.lr_scale for cell in cells), "{:g}".format),
-    }
-
-
-def _step_time_columns(results: Sequence[ComparisonRunResult], details: bool) -> _Columns:
-    """Return the step time and its phases: as percentages of the step or, with `details`, as times."""
-    means = [result.mean for result in results]
-    factor, unit = choose_time_unit(mean.step_time for mean in means if mean)
-
-    def format_times(name: str, missing: str = "-") -> list[str]:
-        return _format_cells((getattr(m, name) / factor if m else None for m in means), format_number, missing)
-
-    columns = {f"step\n{unit}": format_times("step_time", "failed")}
-    if not details:
-        for header, name in _STEP_PHASES.items():
-            shares = (getattr(mean, name) / mean.step_time if mean and mean.step_time else None for mean in means)
-            columns[header] = _format_cells(shares, "{:.0%}".format)
-        return columns
-    phases = _STEP_PHASES | (_COMPRESSION_TIMES if _any_run_uses_compression(results) else {})
-    columns |= {f"{header}\n{unit}": format_times(name) for header, name in phases.items()}
-    predicted = (result.analytical_step_time for result in results)
-    return columns | {f"predicted\nstep {unit}": _format_cells(predicted, lambda time: format_number(time / factor))}
-
-
-def _throughput_columns(comparison: GridResults) -> _Columns:
-    results = comparison.results
-    samples = comparison.grid.samples_per_step
-    throughputs = (samples(r.cell) / r.mean.step_time if r.mean and r.mean.step_time else None for r in results)
-    residuals = [result.residual_memory for result in results] if _any_run_uses_compression(results) else []
-    return {
-        "samples/s": _format_cells(throughputs, format_number),
-        "efficiency": _format_cells(map(comparison.efficiency, results), "{:.0%}".format),
-        "sent": _format_cells((r.mean.bytes_sent if r.mean else None for r in results), format_size),
-        "messages": _format_cells((r.mean.messages if r.mean else None for r in results), format_number),
-        "residual": _format_cells(residuals, format_memory),
-    }
-
-
-def _fault_columns(results: Sequence[ComparisonRunResult], has_target: bool) -> _Columns:
-    """Return the columns that show what faults cost each run, such as repeated work and restarts."""
-
-    def format_faults(name: str, format_value: Callable[[float], str] = format_table_time) -> list[str]:
-        return _format_cells((getattr(r.faults, name) if r.faults else None for r in results), format_value)
-
-    baseline = "time_to_target_without_events" if has_target else "training_time_without_events"
-    return {
-        "training\ntime": [] if has_target else format_faults("training_time"),
-        "without\nevents": format_faults(baseline),
-        "lost\nwork": format_faults("lost_work"),
-        "restarts": format_faults("restarts", str),
-    }
-
-
-def _seed_statistics_table(comparison: GridResults) -> Table:
-    """Build a table of means and standard deviations over seeds, at each strategy's best learning rate."""
-    seed_groups = comparison.best_lr_seed_groups
-
-    def format_statistics(quantity: str, format_value: Callable[[float], str], missing: str = "-") -> list[str]:
-        values = [seed_group.statistics(quantity) for seed_group in seed_groups]
-        return [value.format(format_value) if value else missing for value in values]
-
-    times = format_statistics("time_to_target", format_table_time, "")
-    times = [time or _describe_missed_target(group.runs) for time, group in zip(times, seed_groups, strict=True)]
-
-    has_target = bool(_describe_targets(comparison.grid.targets))
-    columns = {
-        "time to target": times if has_target else [],
-        "step": format_statistics("step_time", format_table_time, "failed"),
-        "loss": [] if has_target else format_statistics("final_loss", format_metric),
-        _metric_name(comparison.results): format_statistics("metric", format_metric),
-    }
-    return build_table(
-        _run_label_columns([seed_group.cell for seed_group in seed_groups]), columns, _table_title(comparison)
-    )
-
-
-def _describe_missed_target(runs: Sequence[ComparisonRunResult]) -> str:
-    num_reached = sum(run.time_to_target is not None for run in runs)
-    return f"only {num_reached} of {len(runs)} seeds" if num_reached else "not reached"
-
-
-def _format_cells(
-    values: Iterable[float | None], format_value: Callable[[float], str], missing: str = "-"
+def _column(
+    results: Sequence[RunResult], attribute: str, format_value: Callable[[float], str], missing: str = "-"
 ) -> list[str]:
+    values = [getattr(result, attribute) for result in results]
     return [missing if value is None else format_value(value) for value in values]
 
 
-def _metric_name(results: Sequence[ComparisonRunResult]) -> str:
-    name = next((name for result in results for name in result.metrics), "metric")
+def _masked(cells: Sequence[str], shown: Sequence[bool]) -> list[str]:
+    return [cell if is_shown else "-" for cell, is_shown in zip(cells, shown, strict=True)]
+
+
+def _describe_workers(result: RunResult) -> str:
+    if result.lost_workers:
+        return f"{result.workers}, {len(result.lost_workers)} lost"
+    return str(result.workers)
+
+
+def _label_columns(results: Sequence[RunResult], *, with_seed: bool = True) -> _Columns:
+    """Return the strategy of each run, and those of its other settings that differ between runs."""
+    columns = {"strategy": [result.strategy for result in results]}
+    settings = ("cluster", "workers", "seed") if with_seed else ("cluster", "workers")
+    for name in settings:
+        cells = _column(results, name, str)
+        if len(set(cells)) > 1:
+            columns[name] = cells
+    columns["lr\nscale"] = _column(results, "lr_scale", "{:g}".format)
+    return columns
+
+
+def _step_time_columns(results: Sequence[RunResult], details: bool) -> _Columns:
+    """Return the step time and its phases: as percentages of the step or, with `details`, as times."""
+    factor, unit = choose_time_unit(result.step_time for result in results if result.step_time is not None)
+
+    def in_unit(seconds: float) -> str:
+        return format_number(seconds / factor)
+
+    columns = {f"step\n{unit}": _column(results, "step_time", in_unit, "failed")}
+    if not details:
+        for heading, attribute in _STEP_PHASES.items():
+            columns[heading] = [_share_of_step(result, attribute) for result in results]
+        return columns
+    phases = dict(_STEP_PHASES)
+    if _any_run_compresses(results):
+        phases |= _COMPRESSION_TIMES
+    timed = [result.step_time is not None for result in results]
+    for heading, attribute in phases.items():
+        columns[f"{heading}\n{unit}"] = _masked(_column(results, attribute, in_unit), timed)
+    columns[f"predicted\nstep {unit}"] = _column(results, "analytical_step_time", in_unit)
+    return columns
+
+
+def _share_of_step(result: RunResult, attribute: str) -> str:
+    if not result.step_time:
+        return "-"
+    return f"{getattr(result, attribute) / result.step_time:.0%}"
+
+
+def _throughput_columns(results: Sequence[RunResult]) -> _Columns:
+    timed = [result.step_time is not None for result in results]
+    columns = {
+        "samples/s": _column(results, "throughput", format_number),
+        "efficiency": _column(results, "efficiency", "{:.0%}".format),
+        "sent": _masked(_column(results, "bytes_sent", format_size), timed),
+        "messages": _masked(_column(results, "messages", format_number), timed),
+    }
+    if _any_run_compresses(results):
+        columns["residual"] = _column(results, "residual_memory", format_memory)
+    return columns
+
+
+def _fault_columns(results: Sequence[RunResult], has_target: bool) -> _Columns:
+    """Return the columns that show what faults cost each run, such as repeated work and restarts."""
+    columns = {}
+    if has_target:
+        columns["without\nevents"] = _column(results, "time_to_target_without_events", format_table_time)
+    else:
+        columns["training\ntime"] = _column(results, "training_time", format_table_time)
+        columns["without\nevents"] = _column(results, "training_time_without_events", format_table_time)
+    columns["lost\nwork"] = _column(results, "lost_work", format_table_time)
+    columns["restarts"] = [str(len(result.restarts)) for result in results]
+    faulty = [result.has_faults for result in results]
+    return {heading: _masked(cells, faulty) for heading, cells in columns.items()}
+
+
+def trials_table(grid: Grid, trials: Sequence[Trial]) -> Table:
+    """Build the table of means and standard deviations over seeds, with one row per trial."""
+
+    def column(quantity: Quantity, format_value: Callable[[float], str], missing: str = "-") -> list[str]:
+        values = [trial.statistics(quantity) for trial in trials]
+        return [value.format(format_value) if value else missing for value in values]
+
+    runs = [trial.runs[0] for trial in trials]
+    columns = {}
+    if grid.options.has_target:
+        columns["time to target"] = [_describe_time_to_target(trial) for trial in trials]
+    columns["step"] = column("step_time", format_table_time, "failed")
+    if not grid.options.has_target:
+        columns["loss"] = column("final_loss", format_metric)
+    columns[_metric_heading(runs)] = column("metric", format_metric)
+    return build_table(_label_columns(runs, with_seed=False), columns, _title(grid))
+
+
+def _describe_time_to_target(trial: Trial) -> str:
+    time = trial.statistics("time_to_target")
+    if time:
+        return time.format(format_table_time)
+    num_reached = sum(run.time_to_target is not None for run in trial.runs)
+    return f"only {num_reached} of {len(trial.runs)} seeds" if num_reached else "not reached"
+
+
+def _metric_heading(results: Sequence[RunResult]) -> str:
+    name = main_metric_name(results)
     return "eval loss" if name == "loss" else name
 
 
-def _seed_statistics_legend(grid: ComparisonGrid) -> list[str]:
-    seeds = f"Mean +/- standard deviation of {len(grid.seeds)} seed(s), shown only if every seed has a value."
-    scales = ", ".join(f"{scale:g}" for scale in grid.lr_scales)
-    search = f"Each strategy is shown at the best of the learning-rate scales {scales}."
-    return [*([seeds] if grid.seeds else []), *([search] if grid.lr_scales else [])]
+def _any_run_compresses(results: Sequence[RunResult]) -> bool:
+    return any(result.codec > 0 for result in results)
 
 
-def describe_winner_at_best_lr(comparison: GridResults) -> str:
-    """Return a sentence that names the best strategy, judging each strategy at its best learning rate."""
-    runs = [run for seed_group in comparison.best_lr_seed_groups for run in seed_group.runs]
-    return describe_winner(runs, has_target=bool(_describe_targets(comparison.grid.targets)))
+def _title(grid: Grid) -> str:
+    setups = list(grid.setups.values())
+    clusters = ", ".join(dict.fromkeys(setup.cluster for setup in setups))
+    title = f"{setups[0].task} on {clusters}, {setups[0].engine}"
+    if len({setup.workers for setup in setups}) == 1:
+        title += f", {setups[0].workers} worker(s)"
+    limit = "at most " if grid.options.has_target else ""
+    return f"{title}: {limit}{grid.options.steps} steps of {_describe_batch(grid)}"
 
 
-def comparison_display_items(comparison: GridResults, details: bool = False) -> Iterator[DisplayItem]:
-    """Yield the winner of a comparison, its table and its failed runs. `details` adds columns and their definitions."""
-    grid = comparison.grid
-    answer, _, reasons = describe_winner_at_best_lr(comparison).partition("\n")
-    yield from (Paragraph(line, "yellow") for line in out_of_memory_messages(comparison))
-    yield Paragraph(answer, "bold")
-    yield Paragraph(reasons and reasons + "\n")
-    if grid.varies_seed_or_lr:
-        yield from (_seed_statistics_table(comparison), Paragraph(""))
-    if details or not grid.varies_seed_or_lr:
-        yield from (comparison_table(comparison, details), Paragraph(""))
-    yield from (Paragraph(line, "red") for line in failure_messages(comparison))
-    yield from (Paragraph(line, "yellow") for line in (*lost_worker_messages(comparison), *grid.task_warnings))
-    yield from (Paragraph(note, "dim") for note in _seed_statistics_legend(grid))
-    if details:
-        yield from (Paragraph(note, "dim") for note in _column_legends(comparison))
+def _describe_batch(grid: Grid) -> str:
+    """Describe the global batch size, or the per-worker size if the global one varies."""
+    setups = grid.setups.values()
+    sizes = sorted({setup.samples_per_step for setup in setups})
+    if len(sizes) == 1 or any(setup.samples_per_step != setup.batch for setup in setups):
+        return " or ".join(str(size) for size in sizes) + " samples"
+    local_sizes = {setup.batch // setup.workers for setup in setups}
+    if len(local_sizes) == 1:
+        return f"{min(local_sizes)} samples for each worker"
+    return f"{sizes[0]} samples and more"
 
 
-def _column_legends(comparison: GridResults) -> Iterator[str]:
-    yield LEGEND
-    if comparison.grid.workload is None:
-        yield "No prediction: the task cannot be traced. `geartrain predict` shows why."
-    if _any_run_uses_compression(comparison.results):
-        yield COMPRESSION_LEGEND
-    yield from stopping_target_notes(comparison.grid)
-    if any(result.faults and result.cell.cluster.events for result in comparison.results):
-        yield INJECTED_FAULT_LEGEND
-    if any(result.faults for result in comparison.results):
-        yield RESTART_LEGEND
+# --- legends ---
 
 
-def stopping_target_notes(grid: ComparisonGrid) -> list[str]:
-    """Return footnotes on the loss or metric at which runs stop, and on whether evaluation time is counted."""
-    targets = grid.targets
-    if targets is None:
-        return []
-    virtual = grid.engine_name == "simulated"
-    charged = "counted" if targets.charge_evaluation else f"not counted{'' if virtual else ': all workers pause'}"
-    descriptions = _describe_targets(targets)
-    if not descriptions:
-        return [f"The model is evaluated every {targets.eval_interval} steps; that time is {charged}."]
-    return [TIME_TO_TARGET_LEGEND.format(targets=" and ".join(descriptions), charged=charged)]
-
-
-def _describe_targets(targets: StoppingTargets | None) -> list[str]:
-    """Describe each loss or metric value at which training runs stop early."""
-    if targets is None:
-        return []
-    loss = [] if targets.loss is None else [f"the mean loss of {LOSS_SMOOTHING_STEPS} steps is {targets.loss:g}"]
-    metric = (
-        [] if targets.metric is None else [f"the metric, every {targets.eval_interval} steps, is {targets.metric:g}"]
-    )
-    return loss + metric
-
-
-def failure_messages(comparison: GridResults) -> list[str]:
-    """Return messages for runs that failed, were interrupted or never ran."""
-    cells: dict[str, list[str]] = {}  # one user error often fails many cells; report it once
-    for result in comparison.results:
-        if result.interrupted:
-            steps = f"{result.steps} of {comparison.grid.steps} steps"
-            cells.setdefault(f"stopped after {steps} ({result.error})", []).append(str(result.cell))
-        elif result.error:
-            cells.setdefault(result.error, []).append(str(result.cell))
-    if any(result.mean for result in comparison.results):  # otherwise there is no efficiency to miss
-        for name, error in comparison.baseline_errors.items():
-            cells.setdefault(error, []).append(f"one worker alone on {name} (the baseline for efficiency)")
-    lines = [f"{'; '.join(names)}: {error}" for error, names in cells.items()]
-    missing = len(comparison.grid.cells) - len(comparison.results)
-    if missing:
-        lines.append(f"{missing} of {len(comparison.grid.cells)} runs did not start")
+def trials_legend(grid: Grid) -> list[str]:
+    """Return the explanation of `trials_table`, or nothing if the comparison has none."""
+    lines = []
+    if len(grid.seeds) > 1:
+        lines.append(f"Mean +/- standard deviation of {len(grid.seeds)} seeds, shown only if every seed has a value.")
+    if grid.lr_scales:
+        scales = ", ".join(f"{scale:g}" for scale in grid.lr_scales)
+        lines.append(f"Each strategy is shown at the best of the learning-rate scales {scales}.")
     return lines
 
 
-def out_of_memory_messages(comparison: GridResults) -> list[str]:
-    """Return a warning with advice if runs would not fit in the devices' memory, which simulations do not enforce."""
-    shortages = []
-    for seed_group in comparison.best_lr_seed_groups if comparison.grid.engine_name == "simulated" else ():
-        cost = seed_group.runs[0].analytical_cost
-        ranks = rank_memory(cost, seed_group.cell.placement()) if cost else ()
-        if shortage := next((rank.shortage for rank in ranks if rank.shortage), None):
-            needed = shortage.required
-            capacity = shortage.capacity
-            location = shortage.location
-            shortages.append(
-                f"  {seed_group.cell}: a rank needs {format_memory(needed)}, {location} has {format_memory(capacity)}"
-            )
-    num_runs = len(comparison.best_lr_seed_groups)
-    headline = f"{len(shortages)} of {num_runs} run(s) would not fit in memory; the times ignore this."
-    advice = "Try a smaller --batch or the strategy fsdp. `geartrain plan` finds what fits.\n"
-    return [headline, *shortages, advice] if shortages else []
+def column_legends(grid: Grid, results: Sequence[RunResult]) -> list[str]:
+    """Return the definitions of the columns that `runs_table` has with details."""
+    lines = [LEGEND]
+    if grid.options.traced is None:
+        lines.append("No prediction: the task cannot be traced. `geartrain predict` shows why.")
+    if _any_run_compresses(results):
+        lines.append(COMPRESSION_LEGEND)
+    lines += _evaluation_legend(grid)
+    if any(result.injects_faults for result in results):
+        lines.append(INJECTED_FAULT_LEGEND)
+    if any(result.has_faults for result in results):
+        lines.append(RESTART_LEGEND)
+    return lines
 
 
-def lost_worker_messages(comparison: GridResults) -> list[str]:
-    """Return a message for each worker that dropped out of a run while the others kept training."""
+def _evaluation_legend(grid: Grid) -> list[str]:
+    """Say at which loss or metric runs stop, and whether evaluation time is counted."""
+    targets = grid.options.targets
+    if targets is None:
+        return []
+    if targets.charge_evaluation:
+        charged = "counted"
+    elif grid.runs[0].engine == "simulated":
+        charged = "not counted"
+    else:
+        charged = "not counted: all workers pause"
+    conditions = []
+    if targets.loss is not None:
+        conditions.append(f"the mean loss of {LOSS_SMOOTHING_STEPS} steps is {targets.loss:g}")
+    if targets.metric is not None:
+        conditions.append(f"the metric, every {targets.eval_interval} steps, is {targets.metric:g}")
+    if not conditions:
+        return [f"The model is evaluated every {targets.eval_interval} steps; that time is {charged}."]
     return [
-        f"{result.cell}: worker {worker} {reason}; the others continued without it"
-        for result in comparison.results
-        for worker, reason in result.lost_workers.items()
+        f"Time to target: from the start of training until {' and '.join(conditions)}. A run stops at its target. "
+        f"Evaluation time is {charged}."
     ]
-
-
-def collect_warnings(comparison: GridResults) -> list[str]:
-    """Return per-run warnings, such as skipped checkpoints, followed by write errors."""
-    cells_by_note = dict[tuple[str, str], list[ComparisonCell]]()  # seeds and learning rates repeat the same notes
-    for result in comparison.results:
-        for note in result.notes:
-            cells_by_note.setdefault((str(replace(result.cell, seed=None, lr_scale=None)), note), []).append(
-                result.cell
-            )
-    notes = [f"{cells[0] if len(cells) == 1 else setup}: {note}" for (setup, note), cells in cells_by_note.items()]
-    return [*notes, *dict.fromkeys(_strategy_notes(comparison)), *comparison.write_errors]
-
-
-def _strategy_notes(comparison: GridResults) -> Iterator[str]:
-    """Yield the caveats that a reader needs to compare the strategies fairly."""
-    grid = comparison.grid
-    scales = comparison.grid.lr_scales
-    for seed_group in (seed_group for seed_group in comparison.best_lr_seed_groups if seed_group.succeeded):
-        strategy = seed_group.cell.strategy
-        scale = seed_group.cell.lr_scale
-        yield from (f"{strategy}: {note}" for note in strategy.warnings_for_task(grid.task))
-        if not all(run.ran_full_sync_period for run in seed_group.runs):
-            yield (
-                f"{strategy}: the timed steps do not cover its period of {strategy.steps_per_period} steps, so its "
-                f"step "
-                f"time and traffic are not representative; train for "
-                f"{grid.warmup_steps(strategy) + strategy.steps_per_period} steps or more"
-            )
-        if any(_only_final_model_meets_target(run, grid) for run in seed_group.runs):
-            yield (
-                f"{strategy}: a run met the target {_metric_name(seed_group.runs)} only after the averaging that ends "
-                "training, which is not timed; raise --steps"
-            )
-        if len(scales) > 1 and scale in (min(scales), max(scales)):
-            yield f"{strategy}: the best learning-rate scale, {scale:g}, is the lowest or highest; widen --lr-scales"
-
-
-def _only_final_model_meets_target(run: ComparisonRunResult, grid: ComparisonGrid) -> bool:
-    targets = grid.targets
-    if targets is None or targets.metric is None or targets.loss is not None or run.metric is None:
-        return False
-    return run.time_to_target is None and grid.task.meets_target(next(iter(run.metrics)), run.metric, targets.metric)
-
-
-def _table_title(comparison: GridResults) -> str:
-    grid = comparison.grid
-    clusters = ", ".join(dict.fromkeys(cluster.name for cluster in grid.clusters))
-    workers = f", {grid.ranks[0]} worker(s)" if len(grid.ranks) == 1 else ""
-    qualifier = "at most " if _describe_targets(grid.targets) else ""
-    steps = f"{qualifier}{grid.steps} steps of {_describe_batch(grid)}"
-    return f"{grid.subject} on {clusters}, {grid.engine_name}{workers}: {steps}"
-
-
-def _describe_batch(grid: ComparisonGrid) -> str:
-    """Describe the global batch size, or the per-worker size if the global one varies."""
-    batches = {ranks: grid.global_batch_size(ranks) for ranks in grid.ranks}
-    if any(grid.samples_per_step(cell) != batches[cell.ranks] for cell in grid.cells):
-        return " or ".join(map(str, sorted(set(map(grid.samples_per_step, grid.cells))))) + " samples"
-    if len(set(batches.values())) == 1:
-        return f"{next(iter(batches.values()))} samples"
-    local_sizes = {batch // ranks for ranks, batch in batches.items()}
-    return (
-        f"{min(local_sizes)} samples for each worker"
-        if len(local_sizes) == 1
-        else f"{min(batches.values())} samples and more"
-    )
-
-
-def _any_run_uses_compression(results: Sequence[ComparisonRunResult]) -> bool:
-    """Return whether any run spent time compressing or decompressing its messages."""
-    return any(result.mean is not None and result.mean.codec > 0 for result in results)

@@ -11,9 +11,7 @@ from geartrain.common.resource_limits import MAX_SEED, check_can_start_ranks, ch
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.report.progress import ProgressOption, make_progress
 from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike
-from geartrain.run.compare.fault_impact import cluster_without_faults
-from geartrain.run.config import default_strategies, validate_batch_size
+from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, default_strategies, validate_batch_size
 from geartrain.run.conformance.checks import ConformanceSuite
 from geartrain.run.conformance.report import CheckOutcome, CheckReport, passed_without_reference
 from geartrain.training.core.strategy import check_batch_size
@@ -81,7 +79,7 @@ def check(
             raise ConfigurationError(f"several of the strategies are called {name}; check them one at a time")
     for strategy in candidates:
         check_batch_size(strategy, workers, batch)
-    cluster = cluster_without_faults(arguments.resolve_cluster(cluster, "equal"))
+    cluster = arguments.resolve_cluster(cluster, "equal").without_faults()
     warnings = validate_task(task, batch, seed)
     check_models_fit_in_ram(
         task, workers + _NUM_REFERENCE_MODEL_COPIES, "check a smaller model of the same architecture", seed

@@ -15,7 +15,6 @@ from geartrain.perf.trace.script_findings import Finding
 from geartrain.report.progress import ProgressOption, make_progress
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike
-from geartrain.run.compare.fault_impact import cluster_without_faults
 from geartrain.scripts.check.checker import ScriptChecker
 from geartrain.scripts.check.ignored_findings import parse_ignored_rules, partition_suppressed_findings
 from geartrain.scripts.check.recorded_run import ScriptRecording, UncheckedRules, record_script
@@ -76,7 +75,7 @@ def check_script(
     main = MainModule(str(script), tuple(map(str, args)), module)
 
     def record_run(cluster: ClusterLike, num_ranks: int, options: RecordingOptions) -> ScriptRecording:
-        resolved_cluster = cluster_without_faults(arguments.resolve_cluster(cluster))
+        resolved_cluster = arguments.resolve_cluster(cluster).without_faults()
         description = f"{script} on {num_ranks} rank{'s' * (num_ranks > 1)}"
         with make_progress(progress, 1) as reporter:
             reporter.start(description)

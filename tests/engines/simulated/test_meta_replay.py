@@ -7,6 +7,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+import geartrain as gt
 from geartrain.common.errors import StrategyError, TaskError
 from geartrain.common.torch_compat import post_accumulate_grad_hooks
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -19,7 +20,6 @@ from geartrain.perf.cluster import load_cluster, parse_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import Roofline
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
-from geartrain.run.compare.grid import ComparisonGrid
 from geartrain.strategies import parse
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
@@ -222,21 +222,8 @@ def test_data_dependent_strategy_raises_on_meta_tensors(monkeypatch):
     monkeypatch.setattr(DDP, "requirements", Requirements(data_dependent=True))
     with pytest.raises(StrategyError, match="ddp depend on gradient values"):
         train("ddp", STAR, 2, recorded=True)
-    grid = ComparisonGrid(
-        task=TimingOnlyTask(WORKLOAD),
-        subject="uneven",
-        workload=WORKLOAD,
-        meta=True,
-        strategies=[parse("parameter_server"), parse("ddp")],
-        clusters=[STAR],
-        ranks=[2],
-        engine=lambda cluster: SimulatedEngine(),
-        engine_name="simulated",
-        steps=1,
-        batch=2,
-    )
-    with pytest.raises(StrategyError, match="--task"):
-        grid.check()
+    with pytest.raises(StrategyError, match="ddp"):
+        gt.compare(workload=WORKLOAD, strategies="parameter_server,ddp", cluster=STAR, workers=2, steps=1, batch=2)
 
 
 @pytest.mark.parametrize("shape", [(0,), (3,), (4, 5)])

@@ -77,8 +77,8 @@ def test_packages_graph_stays_sparse():
 
 def test_throughput_counts_the_nodes_of_a_step():
     options = {"cluster": "ethernet-10g", "workers": 1, "batch": 4, "steps": 1, "jobs": 1}
-    grid = gt.compare(task=gt.GraphTask(random_graph()), strategies="single,distgnn,neighbor_sampling", **options).grid
-    assert [grid.config(cell)["batch"] for cell in grid.cells] == [27, 27, 4]
+    comparison = gt.compare(task=gt.GraphTask(random_graph()), strategies="single,distgnn,neighbor_sampling", **options)
+    assert [result.samples_per_step for result in comparison.results] == [27, 27, 4]
 
 
 def test_weighted_edge_list():

@@ -27,8 +27,8 @@ from geartrain.papers.validation.simulator_accuracy import (
     describe_outcome,
     run_cases,
 )
+from geartrain.perf.cluster import Placement
 from geartrain.report.result import print_display_items
-from geartrain.run.compare.grid import ComparisonCell
 from tests.papers.validation.outcomes import case, outcome
 from tests.perf.trace.logs import BlockedInterval, rank, record
 
@@ -131,9 +131,7 @@ def test_row_length_mismatch_raises():
 def test_the_bandwidth_term_is_that_of_the_busiest_link():
     run = record()
     run.link_bytes = {"node-0.up": 3e6, "node-1.down": 6e6}
-    rate = {link.name: link.capacity for link in ComparisonCell(case().strategy, case().cluster, 2).placement().links}[
-        "node-1.down"
-    ]
+    rate = {link.name: link.capacity for link in Placement(case().cluster, 2).links}["node-1.down"]
     assert busiest_link_seconds(case(), run) == pytest.approx(6e6 / rate / 3)
     run.link_bytes = {}
     assert busiest_link_seconds(case(), run) is None

@@ -1,35 +1,20 @@
 import gzip
 import json
-import os
 
-import pytest
-
-from geartrain.common.errors import TaskError
 from geartrain.perf.trace.chrome_trace import chrome_trace
 from geartrain.perf.trace.rank_log import BlockedInterval, Span
-from geartrain.perf.trace.run_files import RunFolder, to_jsonable, write_trace
+from geartrain.perf.trace.run_files import log_files, to_jsonable, write_trace
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from tests.perf.trace.logs import op, rank, record, straggler_run
 
 
-def write_and_load(folder, run, **values):
-    values = {"config": {"seed": 3}, "summary": {"step_time": 10.0}, **values}
-    RunFolder(folder).write(run, compute_run_time_breakdown(run), **values)
-    return json.loads((folder / "run.json").read_text())
+def step_rows(run):
+    lines = log_files(run, compute_run_time_breakdown(run))["steps.jsonl"].splitlines()
+    return [json.loads(line) for line in lines]
 
 
-def test_run_folder_contains_exactly_three_files(tmp_path):
-    run = write_and_load(tmp_path / "a" / "b", straggler_run())
-    assert sorted(os.listdir(tmp_path / "a" / "b")) == ["run.json", "steps.jsonl", "trace.json.gz"]
-    assert (run["seed"], run["config"], run["summary"]) == (3, {"seed": 3}, {"step_time": 10.0})
-    assert run["waits"] == [[0, 1, 3.0]]
-    assert {"geartrain", "python", "torch"} <= set(run["versions"])
-    assert [row["compute"] for row in run["ranks"]] == [4.0, 7.0]
-
-
-def test_steps_file_has_one_line_per_rank_and_step(tmp_path):
-    write_and_load(tmp_path, straggler_run())
-    rows = [json.loads(line) for line in (tmp_path / "steps.jsonl").read_text().splitlines()]
+def test_steps_file_has_one_line_per_rank_and_step():
+    rows = step_rows(straggler_run())
     assert rows[0] == {
         "rank": 0,
         "step": 0,
@@ -48,26 +33,11 @@ def test_steps_file_has_one_line_per_rank_and_step(tmp_path):
     assert len(rows) == 2
 
 
-def test_counters_are_written_only_for_ranks_that_have_them(tmp_path):
-    run = straggler_run()
-    run.logs[1].counts.update(exchanges=3.0, consensus_distance=0.25)
-    assert write_and_load(tmp_path, run)["counts"] == {"1": {"exchanges": 3.0, "consensus_distance": 0.25}}
-
-
-def test_non_finite_values_are_written_as_null(tmp_path):
+def test_non_finite_values_are_written_as_null():
     run = straggler_run()
     run.logs[0].steps[0].values["loss"] = float("nan")
-    assert write_and_load(tmp_path, run, summary={"final_loss": float("inf")})["summary"] == {"final_loss": None}
-    assert json.loads((tmp_path / "steps.jsonl").read_text().splitlines()[0])["loss"] is None
+    assert step_rows(run)[0]["loss"] is None
     assert to_jsonable({1: (1.5, {"a"}, object)}) == {"1": [1.5, ["a"], "<class 'object'>"]}
-
-
-def test_output_path_blocked_by_file_raises(tmp_path):
-    (tmp_path / "file").write_text("")
-    with pytest.raises(TaskError, match=r"cannot write .*file.*\n  set --out to a writable folder"):
-        RunFolder(tmp_path / "file")
-    with pytest.raises(TaskError, match="cannot write"):
-        RunFolder(tmp_path / "file" / "below")
 
 
 def test_trace_file_is_deterministic(tmp_path):

@@ -1,18 +1,21 @@
 """A fake engine and strategy for testing comparisons without training."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import ClassVar
 
 import torch
 from torch import nn
 
 from geartrain.engines.base import Engine
-from geartrain.perf.cluster import ServicePlacement, load_cluster
+from geartrain.perf.cluster import ServicePlacement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.step_cost import Cost, Traffic
 from geartrain.perf.trace.rank_log import BlockedInterval, StepLogEntry
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
-from geartrain.run.compare.grid import ComparisonGrid
+from geartrain.run.compare.grid import Grid
+from geartrain.run.engines import EngineFactory
+from geartrain.run.options import RunOptions
+from geartrain.run.run import expand_run_grid
 from geartrain.training.core.strategy import Paper, Roles, Strategy
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import WorkerResult
@@ -42,6 +45,19 @@ class FakeTimedStrategy(Strategy):
 
     def cost(self, workload, placement, batch, compute_model=DEFAULT_COMPUTE):
         return Cost(compute=self.time, sent=(Traffic(nbytes=self.nbytes, messages=2),) * placement.num_ranks)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FakeLossyStrategy(FakeTimedStrategy):
+    """Changes learning, and synchronizes every `period` steps."""
+
+    effect = "lossy"
+
+    period: int = 1
+
+    @property
+    def steps_per_period(self):
+        return self.period
 
 
 @dataclass(frozen=True)
@@ -101,23 +117,44 @@ WEIGHT = ParameterSpec("w", (10,), 0)
 WORKLOAD = Workload(name="tiny", source="made up", layers=(Layer(name="l", parameters=(WEIGHT,)),))
 
 
-def grid(*, engine=None, strategies=None, clusters=("ethernet-1g",), ranks=(2,), **values):
-    engine = engine or FakeEngine()
-    settings = {
-        "task": DummyTask(),
-        "subject": "nothing",
-        "workload": WORKLOAD,
-        "meta": False,
-        "strategies": strategies or (FakeTimedStrategy(), FakeTimedStrategy(time=2.0, comm=1.25, nbytes=4000)),
-        "clusters": tuple(load_cluster(name) if isinstance(name, str) else name for name in clusters),
-        "ranks": ranks,
-        "engine": lambda cluster: engine,
-        "engine_name": "simulated",
-        "steps": 4,
-        "batch": 64,
-        "single": FakeTimedStrategy(comm=0.0),
-    }
-    return ComparisonGrid(**{**settings, **values})
+class FakeEngines(EngineFactory):
+    def __init__(self, engine, default_compute=True):
+        self.engine = engine
+        self.default_compute = default_compute
+
+    def __call__(self, cluster):
+        return self.engine
+
+    def compute_model_name(self, cluster):
+        return "fitted" if self.default_compute else "roofline"
+
+    def uses_default_compute(self, cluster):
+        return self.default_compute
+
+
+STRATEGIES = (FakeTimedStrategy(), FakeTimedStrategy(time=2.0, comm=1.25, nbytes=4000))
+
+
+def grid(
+    *,
+    engine=None,
+    strategies=STRATEGIES,
+    clusters=("ethernet-1g",),
+    workers=(2,),
+    batch=64,
+    default_compute=True,
+    **values,
+):
+    """Return a checked grid on a fake engine. `values` are fields of `Grid` or of `RunOptions`."""
+    runs = expand_run_grid(task=DummyTask(), strategies=strategies, cluster=clusters, workers=workers, batch=batch)
+    grid_values = {field.name: values.pop(field.name) for field in fields(Grid) if field.name in values}
+    options = RunOptions(**{"steps": 4, "in_comparison": True, "traced": WORKLOAD, **values})
+    engines = FakeEngines(engine or FakeEngine(), default_compute)
+    result = Grid(
+        runs=runs, options=options, engines=engines, **{"baseline": FakeTimedStrategy(comm=0.0), **grid_values}
+    )
+    result.check()
+    return result
 
 
 class RecordingProgress:

@@ -41,9 +41,9 @@ def test_predict_and_compare_give_the_same_step_time(question, close, compute):
     predicted = gt.predict(**question)[0]
     compared = gt.compare(**question, steps=5 if "task" in question else None)
     (result,) = compared.results
-    assert result.mean.step_time == pytest.approx(predicted.step_time, rel=close)
+    assert result.step_time == pytest.approx(predicted.step_time, rel=close)
     assert compared.records()[0]["batch"] == predicted.spec.batch
-    assert result.mean.bytes_sent == predicted.bytes_per_rank
+    assert result.bytes_sent == predicted.bytes_per_rank
 
 
 @pytest.mark.parametrize("batch", [8, 128], ids=["small steps", "large steps"])
@@ -59,8 +59,8 @@ def test_predict_simulate_and_compare_share_their_default_costs(strategy, batch)
     (compared,) = gt.compare(**question).results
     predicted, simulated = (gt.predict(**question, simulate=simulate)[0] for simulate in (False, True))
     assert compared.analytical_step_time == pytest.approx(predicted.step_time)
-    assert compared.mean.bytes_sent == simulated.bytes_per_rank
-    assert compared.mean.step_time == pytest.approx(simulated.step_time, rel=0.01)
+    assert compared.bytes_sent == simulated.bytes_per_rank
+    assert compared.step_time == pytest.approx(simulated.step_time, rel=0.01)
     assert simulated.step_time == pytest.approx(predicted.step_time, rel=0.02)
 
 
@@ -88,7 +88,7 @@ def test_default_batch_scales_with_workers(found):
 
 
 def test_repr_includes_verdict(found):
-    assert repr(found).startswith("All strategies take about ") and "4 workers)" in found.verdict
+    assert repr(found).startswith("All strategies take about ") and found.verdicts[0].scope.workers == 4
     assert found._repr_html_().count("<tr>") == 1 + 4
 
 
@@ -99,39 +99,63 @@ def test_save_and_report_work_without_output_folder(found, tmp_path):
 
 
 def test_resume_reuses_finished_runs(tmp_path):
-    asked = {"task": "digits", "cluster": "ethernet-1g", "strategies": "ddp", "workers": 2, "steps": 3}
-    first = gt.compare(**asked, out=tmp_path)
-    second = gt.compare(**asked, out=tmp_path, resume=True)
-    assert second.results[0].from_cache and second.results[0].mean == first.results[0].mean
+    setup = {"task": "digits", "cluster": "ethernet-1g", "strategies": "ddp", "workers": 2, "steps": 3}
+    first = gt.compare(**setup, out=tmp_path)
+    second = gt.compare(**setup, out=tmp_path, resume=True)
+    assert second.results[0].from_cache and second.results[0].replace(from_cache=False) == first.results[0]
     assert "<h2>Run details</h2>" in second.report(tmp_path / "page.html", overwrite=True).read_text()
     with pytest.raises(ConfigurationError, match="has another configuration"):
-        gt.compare(**{**asked, "workers": 3}, out=tmp_path, resume=True)
+        gt.compare(**{**setup, "workers": 3}, out=tmp_path, resume=True)
 
 
 @pytest.mark.parametrize(
-    ("given", "message"),
+    ("given", "options"),
     [
-        ({"workers": [2, 0]}, "workers=0: a run needs at least 1 worker"),
-        ({"workers": []}, "workers is empty"),
-        ({"strategies": ["dear", gt.DeAR()]}, "twice; leave one of them"),
-        ({"batch": 3, "workers": 4}, "give a batch of 4 or more, or fewer workers"),
-        ({"checkpoint_every": 5}, "checkpoint_every needs a folder to write to"),
-        ({"timeout": "5 s"}, "timeout is for real time"),
-        ({"resume": True}, "resume continues the comparison in `out`"),
+        ({"workers": [2, 0]}, ["workers"]),
+        ({"steps": 0}, ["steps"]),
+        ({"checkpoint_every": 5}, ["checkpoint_every", "out"]),
+        ({"checkpoint_every": -1}, ["checkpoint_every"]),
+        ({"keep_models": True}, ["keep_models", "out"]),
+        ({"timeout": "5 s"}, ["timeout"]),
+        ({"resume": True}, ["resume", "out"]),
+        ({"target_loss": float("nan")}, ["target_loss"]),
+        ({"jobs": 0}, ["jobs"]),
+        ({"jobs": 2, "engine": "real", "cluster": "local"}, ["jobs"]),
+        (
+            {"task": None, "workload": "alexnet", "checkpoint_every": 5},
+            ["checkpoint_every", "target_loss", "target_metric", "evaluate_every"],
+        ),
     ],
 )
-def test_invalid_arguments_raise(given, message):
+def test_invalid_options_are_named(given, options):
     with pytest.raises(ConfigurationError) as caught:
         gt.compare(**{"task": "digits", "cluster": "ethernet-1g", "strategies": "ddp", **given})
-    assert message in str(caught.value)
+    assert [option.name for option in caught.value.options] == options
+
+
+@pytest.mark.parametrize(
+    ("given", "word"),
+    [({"workers": []}, "empty"), ({"strategies": ["dear", gt.DeAR()]}, "twice"), ({"batch": 3, "workers": 4}, "of 3")],
+)
+def test_invalid_grids_raise(given, word):
+    with pytest.raises(ConfigurationError, match=word):
+        gt.compare(**{"task": "digits", "cluster": "ethernet-1g", "strategies": "ddp", **given})
+
+
+def test_train_and_compare_give_the_same_result():
+    setup = {"task": "digits", "cluster": "ethernet-1g", "workers": 2, "steps": 7, "evaluate_every": 3}
+    trained = gt.train(**setup, strategy="diloco:period=4", engine="simulated")
+    (compared,) = gt.compare(**setup, strategies="diloco:period=4", jobs=1).results
+    for name in ("losses", "loss_times", "evaluations", "metrics", "step_time", "bytes_sent", "ranks"):
+        assert getattr(trained, name) == getattr(compared, name), name
 
 
 def test_progress_callback_receives_updates():
-    told = []
+    updates = []
     question = {"workload": "alexnet", "cluster": "ethernet-10g", "workers": 2}
-    gt.compare(**question, strategies=["ddp", "dear"], steps=2, jobs=1, progress=told.append)
-    assert [(update.done, update.total) for update in told] == [(0, 3), (1, 3), (1, 3), (2, 3), (2, 3), (3, 3)]
-    assert told[-1].text.startswith("dear on ethernet-10g with 2 worker(s)")
-    told.clear()
-    gt.sweep(**question, strategies="ddp", vary="ranks=2,4", progress=told.append)
-    assert told[-1].done == told[-1].total == 2
+    gt.compare(**question, strategies=["ddp", "dear"], steps=2, jobs=1, progress=updates.append)
+    assert [(update.done, update.total) for update in updates] == [(0, 3), (1, 3), (1, 3), (2, 3), (2, 3), (3, 3)]
+    assert updates[-1].text.startswith("dear on ethernet-10g with 2 worker(s)")
+    updates.clear()
+    gt.sweep(**question, strategies="ddp", vary="workers=2,4", progress=updates.append)
+    assert updates[-1].done == updates[-1].total == 2

@@ -5,9 +5,9 @@ import json
 import pytest
 
 from geartrain.common.errors import ConfigurationError, DeadlockError
+from geartrain.run.compare.jobs import saved_result
 from geartrain.run.compare.output_folder import diff_configs
 from geartrain.run.compare.runner import run_grid
-from geartrain.run.compare.single_run import load_saved_result, run_comparison_cell
 from tests.run.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
 
 
@@ -22,9 +22,7 @@ def test_finished_runs_are_read_and_give_the_same_results(tmp_path):
     second, engine = resume_grid(tmp_path, clusters=("ethernet-1g", "ethernet-10g"))
     assert engine.calls == []
     assert (tmp_path / "compare.json").read_bytes() == before
-    assert [result.mean for result in second.results] == [result.mean for result in first.results]
-    assert [result.max_bytes_sent for result in second.results] == [result.max_bytes_sent for result in first.results]
-    assert [result.analytical_cost for result in second.results] == [result.analytical_cost for result in first.results]
+    assert [result.replace(from_cache=False) for result in second.results] == first.results
     assert second.baselines == first.baselines and all(result.from_cache for result in second.results)
 
 
@@ -42,33 +40,22 @@ def test_runs_that_failed_or_were_stopped_run_again(tmp_path):
     assert [result.error for result in second.results] == [None, None]
 
 
-def test_starting_a_run_clears_its_completion_record(tmp_path):
-    def trouble(main, workers, run):
-        if main.evaluate:
-            raise KeyboardInterrupt
-
-    run_grid(grid(out=tmp_path), RecordingProgress())
-    one = grid(engine=FakeEngine(trouble), out=tmp_path)
-    with pytest.raises(KeyboardInterrupt):
-        run_comparison_cell(one, one.cells[0])
-    assert load_saved_result(one, one.cells[0]) is None and load_saved_result(one, one.cells[1]) is not None
-
-
 def test_a_run_of_another_configuration_is_not_read(tmp_path):
     run_grid(grid(out=tmp_path), RecordingProgress())
-    other = grid(out=tmp_path, batch=32)
-    assert load_saved_result(other, other.cells[0]) is None
-    assert load_saved_result(grid(), other.cells[0]) is None
+    assert saved_result(grid(out=tmp_path).jobs[1]) is not None
+    for changes in ({"batch": 32}, {"steps": 5}, {"out": None}):
+        assert saved_result(grid(**{"out": tmp_path, **changes}).jobs[1]) is None
 
 
 @pytest.mark.parametrize(
     ("values", "words"),
     [
         ({"steps": 3}, "has 4 steps, so it cannot resume with 3"),
-        ({"seed": 1}, "seed: there 0, here 1"),
-        ({"ranks": (4,)}, "only here: fake-time-1-nbytes-1000--ethernet-1g--4"),
+        ({"seeds": (1,)}, "seed: there 0, here 1"),
+        ({"workers": (4,), "batch": 128}, "batch: there 64, here 128"),
+        ({"clusters": ("ethernet-10g",)}, "only here: fake-time-1-nbytes-1000--ethernet-10g--2"),
         ({"strategies": (FakeTimedStrategy(comm=0.5),)}, r"strategy_fields.comm: there 0.25, here 0.5"),
-        ({"options": {"compute": "roofline"}}, 'compute: there null, here "roofline"'),
+        ({"default_compute": False}, 'compute: there "fitted", here "roofline"'),
     ],
 )
 def test_resume_with_different_grid_raises_with_diff(values, words, tmp_path):
@@ -80,7 +67,7 @@ def test_resume_with_different_grid_raises_with_diff(values, words, tmp_path):
 def test_resume_with_changed_cluster_raises(tmp_path):
     one = grid(out=tmp_path)
     run_grid(one, RecordingProgress())
-    cluster = one.clusters[0]
+    cluster = one.runs[0].cluster
     wire = cluster.topology.link.model_copy(update={"bandwidth": 2 * cluster.topology.link.bandwidth})
     changed = cluster.model_copy(update={"topology": cluster.topology.model_copy(update={"link": wire})})
     with pytest.raises(ConfigurationError, match=r'topology\.link\.bandwidth: there "1 Gbit/s", here "2 Gbit/s"'):
@@ -103,9 +90,7 @@ def changed(path, old, new):
 
 def test_modified_record_is_rerun(tmp_path):
     run_grid(grid(out=tmp_path), RecordingProgress())
-    changed(
-        tmp_path / "fake-time-1-nbytes-1000--ethernet-1g--2" / "run.json", '"final_loss": -0.5', '"final_loss": -0.1'
-    )
+    changed(tmp_path / "fake-time-1-nbytes-1000--ethernet-1g--2" / "run.json", '"4": -0.5', '"4": -0.1')
     second, engine = resume_grid(tmp_path)
     assert [call[0] for call in engine.calls] == ["fake:time=1,nbytes=1000"]
     assert "is damaged" in second.results[0].notes[0] and second.results[0].final_loss == -0.5
@@ -133,20 +118,5 @@ def test_differences_name_the_path():
 
 def test_config_includes_targets_and_checkpoints(tmp_path):
     run_grid(grid(out=tmp_path, checkpoint_every=2), RecordingProgress())
-    kept = json.loads((tmp_path / "grid.json").read_text())
-    assert all(cell["checkpoint_every"] == 2 and cell["targets"] is None for cell in kept["cells"].values())
-
-
-@pytest.mark.parametrize(
-    ("values", "words"),
-    [
-        ({"checkpoint_every": 5}, "--checkpoint-every needs a folder"),
-        ({"checkpoint_every": -1}, "give 1 step or more"),
-        ({"meta": True, "checkpoint_every": 5}, "simulated for timing only"),
-        ({"jobs": 0}, "give at least 1"),
-        ({"jobs": 2, "engine_name": "real"}, "--jobs is for simulated runs"),
-    ],
-)
-def test_invalid_checkpoint_or_jobs_options_raise(values, words):
-    with pytest.raises(ConfigurationError, match=words):
-        run_grid(grid(**values), RecordingProgress())
+    saved = json.loads((tmp_path / "grid.json").read_text())["runs"].values()
+    assert [(run["config"]["checkpoint_every"], run["target_loss"]) for run in saved] == [(2, None)] * 2

@@ -7,38 +7,37 @@ import pytest
 from geartrain.common.errors import ConfigurationError, DeadlockError, NonFiniteLossError, PlacementError, TaskError
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.run.compare.fault_impact import FAULT_IMPACT_FIELDS
-from geartrain.run.compare.grid_results import num_runs
-from geartrain.run.compare.runner import describe_run_outcome, run_grid
-from geartrain.run.compare.single_run import RESULT_KEYS
-from geartrain.training.early_stopping import StoppingTargets
+from geartrain.report.loader import read_run
+from geartrain.run.compare.runner import describe_outcome, run_grid
 from tests.run.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
 
 _ETHERNET = load_cluster("ethernet-1g")
 TWO_NODES = _ETHERNET.model_copy(update={"nodes": (_ETHERNET.nodes[0].model_copy(update={"count": 2}),)})
 
 
-def test_cells_are_ordered_by_cluster_then_world_size():
+def test_results_keep_the_order_of_the_runs():
     engine = FakeEngine()
     progress = RecordingProgress()
-    one = grid(engine=engine, clusters=("ethernet-1g", "ethernet-10g"), ranks=(4, 2))
+    one = grid(engine=engine, clusters=("ethernet-1g", "ethernet-10g"), workers=(2, 4))
     comparison = run_grid(one, progress)
-    order = [(r.cell.cluster.name, r.cell.ranks, r.cell.strategy.time) for r in comparison.results]
+    order = [(r.cluster, r.workers, r.step_time) for r in comparison.results]
     cells = [(2, 1.0), (2, 2.0), (4, 1.0), (4, 2.0)]
     assert order == [(cluster, *cell) for cluster in ("ethernet-1g", "ethernet-10g") for cell in cells]
-    assert len(engine.calls) == num_runs(one) == progress.messages.count("done") == 10
+    assert len(engine.calls) == len(one.jobs) == progress.messages.count("done") == 10
 
 
 def test_cell_json_has_expected_values():
     result = run_grid(grid(), RecordingProgress()).results[0]
-    assert list(result.as_json()) == list(RESULT_KEYS)
-    assert result.as_json() == {
+    assert result.record() == {
         "strategy": "fake:time=1,nbytes=1000",
         "engine": "simulated",
         "cluster": "ethernet-1g",
-        "ranks": 2,
+        "workers": 2,
         "steps": 4,
-        "lost": {},
+        "batch": 64,
+        "seed": 0,
+        "lr_scale": None,
+        "lost": 0,
         "step_time": 1.0,
         "compute": 0.75,
         "exposed_communication": 0.25,
@@ -54,28 +53,36 @@ def test_cell_json_has_expected_values():
         "time_to_target": None,
         "analytical_step_time": 1.0,
         "out": None,
-        **dict.fromkeys(FAULT_IMPACT_FIELDS),
+        "efficiency": 0.5,
+        "error": None,
+        **dict.fromkeys(("training_time", "training_time_without_events", "time_to_target_without_events")),
+        **dict.fromkeys(("lost_work", "restarts")),
     }
 
 
 def test_efficiency_is_relative_to_single_worker_compute():
-    comparison = run_grid(grid(ranks=(4,)), RecordingProgress())
-    assert [comparison.efficiency(result) for result in comparison.results] == [0.25, 0.125]
-    without = run_grid(grid(single=None), RecordingProgress())
-    assert without.efficiency(without.results[0]) is None
+    comparison = run_grid(grid(workers=(4,)), RecordingProgress())
+    assert [result.efficiency for result in comparison.results] == [0.25, 0.125]
+    without = run_grid(grid(baseline=None), RecordingProgress())
+    assert without.results[0].efficiency is None
 
 
-def test_summary_reports_whether_target_was_reached():
-    result = run_grid(grid(), RecordingProgress()).results[0]
-    assert describe_run_outcome("cell", result).endswith("after 4 steps")
-    assert describe_run_outcome("cell", result, StoppingTargets(evaluate_every=2)).endswith("after 4 steps")
-    assert describe_run_outcome("cell", result, StoppingTargets(metric=0.9)).endswith(
-        "after 4 steps, target not reached"
-    )
-    reached = replace(result, time_to_target=2.0)
-    assert describe_run_outcome("cell", reached, StoppingTargets(metric=0.9)).endswith(
-        "after 4 steps, target reached in 2 s"
-    )
+def test_progress_says_whether_the_target_was_reached():
+    comparison = run_grid(grid(evaluate_every=2), RecordingProgress())
+    job = comparison.grid.jobs[1]
+    result = comparison.results[0]
+    assert "target" not in describe_outcome(job, result)
+    assert describe_outcome(job, result.replace(target_metric=0.9)).endswith("not reached")
+    assert describe_outcome(job, result.replace(target_metric=0.9, time_to_target=2.0)).endswith("reached in 2 s")
+
+
+def test_weights_that_became_nan_fail_the_run():
+    def trouble(main, workers, run):
+        if main.strategy.time == 2.0:
+            run.results[0] = replace(run.results[0], nonfinite_step=3)
+
+    comparison = run_grid(grid(engine=FakeEngine(trouble)), RecordingProgress())
+    assert comparison.failed == comparison.results[1:] and comparison.verdicts[0].winner is None
 
 
 def test_failed_cell_does_not_stop_others():
@@ -83,9 +90,9 @@ def test_failed_cell_does_not_stop_others():
         if main.strategy.time == 1.0 and workers == 2:
             raise DeadlockError("no rank can continue", rank=1, step=2)
 
-    comparison = run_grid(grid(engine=FakeEngine(trouble), ranks=(2, 4)), RecordingProgress())
+    comparison = run_grid(grid(engine=FakeEngine(trouble), workers=(2, 4)), RecordingProgress())
     assert [result.error for result in comparison.results] == ["no rank can continue", None, None, None]
-    first = comparison.results[0].as_json()
+    first = comparison.results[0].record()
     assert (first["steps"], first["step_time"], first["analytical_step_time"]) == (0, None, 1.0)
     assert len(comparison.failed) == 1 and not comparison.interrupted
 
@@ -100,8 +107,8 @@ def test_nan_loss_keeps_partial_results(tmp_path):
         raise error
 
     result = run_grid(grid(engine=FakeEngine(trouble), out=tmp_path), RecordingProgress()).results[0]
-    assert (result.steps, result.mean.step_time, result.error) == (2, 1.0, "the loss of worker 1 became nan in step 2")
-    assert json.loads((tmp_path / result.cell.folder_name / "run.json").read_text())["summary"]["error"] == result.error
+    assert (result.steps, result.step_time, result.error) == (2, 1.0, "the loss of worker 1 became nan in step 2")
+    assert read_run(result.out).error == result.error
 
 
 def test_interrupted_run_is_written_and_ends_the_grid(tmp_path):
@@ -111,7 +118,7 @@ def test_interrupted_run_is_written_and_ends_the_grid(tmp_path):
 
     comparison = run_grid(grid(engine=FakeEngine(trouble), out=tmp_path), RecordingProgress())
     assert comparison.interrupted and len(comparison.results) == 1 and not comparison.failed
-    assert (tmp_path / comparison.results[0].cell.folder_name / "run.json").exists()
+    assert read_run(comparison.results[0].out).interrupted
 
 
 def test_interrupted_between_cells_keeps_the_results(tmp_path):
@@ -132,17 +139,15 @@ def test_every_cell_has_a_folder(tmp_path):
     run = json.loads((tmp_path / "new" / "fake-time-1-nbytes-1000--ethernet-1g--2" / "run.json").read_text())
     assert run["config"]["strategy_fields"] == {"time": 1.0, "comm": 0.25, "nbytes": 1000, "server": False}
     assert run["config"]["cluster"]["topology"]["link"]["bandwidth"] == "1 Gbit/s"
-    assert (run["config"]["batch"], run["seed"], run["analytical"]["compute"]) == (64, 0, 1.0)
+    assert (run["batch"], run["seed"], run["analytical"]["compute"]) == (64, 0, 1.0)
 
 
 @pytest.mark.parametrize(
     ("values", "error", "words"),
     [
-        ({"batch": 3, "ranks": (2, 4)}, TaskError, "batch of 3 cannot be split among 4 workers"),
-        ({"steps": 0}, TaskError, "must be at least 1, got 0"),
-        ({"ranks": ()}, ConfigurationError, "nothing to compare"),
-        ({"ranks": (2, 2)}, ConfigurationError, "twice"),
-        ({"clusters": (TWO_NODES,), "ranks": (4,)}, PlacementError, "4 workers need 4 devices"),
+        ({"batch": 3, "workers": (2, 4)}, TaskError, "batch of 3 cannot be split among 4 workers"),
+        ({"clusters": (_ETHERNET, _ETHERNET)}, ConfigurationError, "twice"),
+        ({"clusters": (TWO_NODES,), "workers": (4,)}, PlacementError, "4 workers need 4 devices"),
         (
             {"clusters": (TWO_NODES,), "strategies": (FakeTimedStrategy(server=True),)},
             PlacementError,
@@ -167,14 +172,14 @@ def test_unwritable_output_raises_before_running(tmp_path):
 
 def test_services_are_run_but_not_counted_in_means():
     comparison = run_grid(grid(strategies=(FakeTimedStrategy(server=True),)), RecordingProgress())
-    assert comparison.results[0].mean.bytes_sent == 1000
-    assert comparison.grid.config(comparison.results[0].cell)["services"] == ["server"]
+    assert comparison.results[0].bytes_sent == 1000
+    assert comparison.results[0].config["services"] == ["server"]
 
 
 def test_analytical_time_uses_run_compute_without_roofline():
-    assert run_grid(grid(), RecordingProgress()).results[0].as_json()["analytical_step_time"] == 1.0
-    own = grid(uses_default_compute=lambda cluster: False, strategies=(FakeTimedStrategy(comm=0.25),))
-    assert run_grid(own, RecordingProgress()).results[0].as_json()["analytical_step_time"] == 0.75
+    assert run_grid(grid(), RecordingProgress()).results[0].record()["analytical_step_time"] == 1.0
+    own = grid(default_compute=False, strategies=(FakeTimedStrategy(comm=0.25),))
+    assert run_grid(own, RecordingProgress()).results[0].record()["analytical_step_time"] == 0.75
 
 
 def test_analytical_model_error_fails_only_its_cell():

@@ -2,7 +2,6 @@ import io
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
 from rich.console import Console
 
 from geartrain.common.errors import DeadlockError
@@ -10,23 +9,16 @@ from geartrain.perf.cluster import InjectedFault, load_cluster
 from geartrain.perf.trace.rank_log import Restart, Span
 from geartrain.report.result import print_display_items
 from geartrain.run.compare.runner import run_grid
-from geartrain.run.compare.table import (
-    collect_warnings,
-    comparison_display_items,
-    comparison_table,
-    failure_messages,
-)
-from geartrain.run.compare.winner_summary import describe_winner
-from geartrain.training.early_stopping import StoppingTargets
+from geartrain.run.compare.table import runs_table
 from tests.printed_text import unwrapped
-from tests.run.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
+from tests.run.compare.fakes import FakeEngine, RecordingProgress, grid
 
 EXPECTED = Path(__file__).with_name("expected_table.txt")
 
 
 def printed(comparison, width=80):
     console = Console(file=io.StringIO(), width=width, color_system=None)
-    print_display_items(console, comparison_display_items(comparison, details=True))
+    print_display_items(console, comparison.main_items(details=True))
     return console.file.getvalue()
 
 
@@ -52,13 +44,13 @@ def test_failures_are_listed_below_table():
     text = unwrapped(printed(comparison))
     assert "failed" in text
     assert "fake:time=2,nbytes=4000 on ethernet-1g with 2 workers: no rank can continue at t = 0.4 s" in text
-    assert len(failure_messages(comparison)) == 1
+    assert len(comparison.failure_messages()) == 1
 
 
 def test_cells_that_never_ran_are_counted():
     comparison = run_grid(grid(), RecordingProgress())
     comparison.results.pop()
-    assert failure_messages(comparison) == ["1 of 2 runs did not start"]
+    assert comparison.failure_messages() == ["1 of 2 runs did not start"]
 
 
 def test_seeds_that_reach_the_target_are_counted():
@@ -67,7 +59,7 @@ def test_seeds_that_reach_the_target_are_counted():
             run.results[0], time_to_target=3.0 if main.seed and main.strategy.time == 2.0 else None
         )
 
-    options = {"engine": FakeEngine(reach), "targets": StoppingTargets(loss=1.5), "seeds": (0, 1, 2)}
+    options = {"engine": FakeEngine(reach), "target_loss": 1.5, "seeds": (0, 1, 2)}
     assert "only 2 of 3 seeds" in printed(run_grid(grid(**options), RecordingProgress()))
 
 
@@ -75,8 +67,8 @@ def test_final_model_that_meets_the_target_late_is_explained():
     def finish(main, workers, run):
         run.results[0] = replace(run.results[0], metrics={"accuracy": 0.95 if main.strategy.time == 2.0 else 0.5})
 
-    comparison = run_grid(grid(engine=FakeEngine(finish), targets=StoppingTargets(metric=0.9)), RecordingProgress())
-    assert sum("only after the averaging" in warning for warning in collect_warnings(comparison)) == 1
+    comparison = run_grid(grid(engine=FakeEngine(finish), target_metric=0.9), RecordingProgress())
+    assert sum("only after the averaging" in warning for warning in comparison.verdicts[0].warnings) == 1
 
 
 def test_a_target_has_its_column_note_and_winner():
@@ -84,18 +76,14 @@ def test_a_target_has_its_column_note_and_winner():
         seconds = None if main.strategy.time == 2.0 else 3.0
         run.results[0] = replace(run.results[0], time_to_target=seconds)
 
-    comparison = run_grid(
-        grid(engine=FakeEngine(reach), targets=StoppingTargets(loss=1.5, metric=0.9)), RecordingProgress()
-    )
+    comparison = run_grid(grid(engine=FakeEngine(reach), target_loss=1.5, target_metric=0.9), RecordingProgress())
     text = " ".join(printed(comparison).split())
     assert "time to" in text and "target" in text and "at most 4 steps" in text
     rows = [line for line in printed(comparison).splitlines() if line.startswith("fake:time") and "  " in line]
     assert " 3 s " in rows[0] and " not reached " in rows[1]
     assert "until the mean loss of 10 steps is 1.5 and the metric, every 10 steps, is 0.9" in text
     assert "Evaluation time is not counted." in text
-    assert describe_winner(comparison.results).endswith(
-        "First to reach the target: fake:time=1,nbytes=1000 on ethernet-1g with 2 worker(s), in 3 s."
-    )
+    assert comparison.verdicts[0].winner == "fake:time=1,nbytes=1000"
 
 
 def test_codec_columns_appear_with_compression():
@@ -111,56 +99,11 @@ def test_codec_columns_appear_with_compression():
     assert "codec" not in plain and "residual" not in plain
     text = printed(compressing)
     assert "residual" in text and "Codec: " in text
-    columns = {column.header: list(column.cells) for column in comparison_table(compressing, details=True).columns}
+    columns = {
+        column.header: list(column.cells) for column in runs_table(compressing.grid, compressing.results, True).columns
+    }
     values = [columns[header] for header in ("codec\ns", "in flight\ns", "hidden\ns", "residual")]
     assert values == [["0", "0.5"], ["0.25", "1.25"], ["0", "0"], ["0 B", "0 B"]]
-
-
-def verdict_for(*strategies, **values):
-    return describe_winner(run_grid(grid(strategies=strategies, **values), RecordingProgress()).results)
-
-
-def test_verdict_names_bytes_of_the_busiest_rank():
-    assert verdict_for(FakeTimedStrategy(), FakeTimedStrategy(time=2.0, comm=1.25, nbytes=4000)) == (
-        "fake:time=1,nbytes=1000 wins with 1 s per step.\nIt is 2 times as fast as "
-        "fake:time=2,nbytes=4000: its busiest rank sends 1 kB per step instead of 4 kB."
-    )
-
-
-def test_verdict_covers_second_and_slowest_at_largest_world_size():
-    text = verdict_for(
-        FakeTimedStrategy(),
-        FakeTimedStrategy(time=2.0, comm=0.25),
-        FakeTimedStrategy(time=4.0, comm=3.25),
-        ranks=(2, 4),
-        clusters=("ethernet-1g", "ethernet-10g"),
-    )
-    half = (
-        "fake:time=1,nbytes=1000 wins with 1 s per step ({}, 4 workers).\n"
-        "It is 2 times as fast as fake:time=2,nbytes=1000: it computes 750 ms per step instead of 1.75 s.\n"
-        "It is 4 times as fast as fake:time=4,nbytes=1000: it waits 250 ms per step "
-        "for communication instead of 3.25 s."
-    )
-    assert text == "\n".join(map(half.format, ("ethernet-1g", "ethernet-10g")))
-
-
-@pytest.mark.parametrize(
-    ("strategies", "words"),
-    [
-        ((FakeTimedStrategy(),), "fake:time=1,nbytes=1000 takes 1 s per step"),
-        ((FakeTimedStrategy(), FakeTimedStrategy(nbytes=5)), "All strategies take about 1 s per step"),
-        (
-            (FakeTimedStrategy(), FakeTimedStrategy(nbytes=5), FakeTimedStrategy(time=3.0, comm=2.25)),
-            "instead of 2.25 s.\nAbout as fast: fake:time=1,nbytes=5.",
-        ),
-    ],
-)
-def test_verdict_handles_single_strategy_and_ties(strategies, words):
-    assert words in verdict_for(*strategies)
-
-
-def test_verdict_without_results():
-    assert describe_winner([]) == "No run finished, so there is nothing to compare."
 
 
 def test_lost_workers_are_reported():
@@ -168,11 +111,11 @@ def test_lost_workers_are_reported():
         if main.strategy.time == 2.0:
             run.lost = {1: "was killed by SIGKILL in step 2"}
 
-    comparison = run_grid(grid(engine=FakeEngine(lose)), told := RecordingProgress())
+    comparison = run_grid(grid(engine=FakeEngine(lose)), RecordingProgress())
     text = unwrapped(printed(comparison))
-    assert "2, 1 lost" in text and not comparison.failed and len(told.messages) > 2
+    assert "2, 1 lost" in text and not comparison.failed
     assert "2 workers: worker 1 was killed by SIGKILL in step 2; the others continued without it" in text
-    assert [result.as_json()["lost"] for result in comparison.results] == [{}, {"1": "was killed by SIGKILL in step 2"}]
+    assert [result.lost_workers for result in comparison.results] == [{}, {1: "was killed by SIGKILL in step 2"}]
 
 
 def test_real_restarts_show_lost_work():
@@ -184,10 +127,9 @@ def test_real_restarts_show_lost_work():
     comparison = run_grid(grid(engine=FakeEngine(restart)), RecordingProgress())
     shown = printed(comparison)
     assert "Lost work" in shown and "without" not in shown
-    (remark,) = collect_warnings(comparison)
+    (remark,) = comparison.footnotes(details=False)
     assert remark.endswith("was killed by SIGKILL; 2 workers continued 1 s later, 500 ms of work was lost")
-    (told,) = [cell for cell in (result.as_json() for result in comparison.results) if cell["restarts"]]
-    assert (told["restarts"], told["lost_work"]) == (1, 0.5)
+    assert [(row["restarts"], row["lost_work"]) for row in comparison.records()] == [(None, None), (1, 0.5)]
 
 
 def test_injected_faults_are_compared_with_fault_free_run():
@@ -199,10 +141,5 @@ def test_injected_faults_are_compared_with_fault_free_run():
     shown = printed(comparison)
     assert "without" in shown and "Lost work" in shown
     for result in comparison.results:
-        assert result.faults.training_time == result.faults.training_time_without_events > 0
-        assert result.as_json()["restarts"] == 0
-
-
-def test_missed_target_is_the_first_line():
-    results = run_grid(grid(), RecordingProgress()).results
-    assert describe_winner(results, has_target=True).startswith("No strategy reaches the target in every run;")
+        assert result.training_time == result.training_time_without_events > 0
+        assert result.record()["restarts"] == 0

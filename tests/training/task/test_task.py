@@ -48,7 +48,7 @@ def assert_matches_plain_loop(model, data, loss, strategies, workers=2, **option
     comparison = compare(task, strategies=strategies, workers=workers)
     for result in comparison.results:
         assert (result.final_loss, result.metric) == pytest.approx(plain_losses(model, data, loss), rel=1e-4), (
-            result.cell
+            result.description
         )
     return comparison
 

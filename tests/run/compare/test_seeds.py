@@ -1,7 +1,7 @@
 """Seeds, the learning-rate search, figures, whole periods and the choice of a winner."""
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -10,10 +10,10 @@ import torch
 import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.common.errors import ConfigurationError
-from geartrain.run.compare.builder import parse_seeds
+from geartrain.run.compare.compare import parse_seeds
 from geartrain.run.compare.learning_curves import write_plot
 from geartrain.run.compare.runner import run_grid
-from tests.run.compare.fakes import FakeEngine, FakeTimedStrategy, RecordingProgress, grid
+from tests.run.compare.fakes import FakeEngine, FakeLossyStrategy, FakeTimedStrategy, RecordingProgress, grid
 from tests.training.task.parts import INPUTS, LABELS, make_task
 
 
@@ -48,8 +48,8 @@ def test_search_reports_the_statistics_of_separate_runs_at_the_best_rate(search)
 
 
 def test_band_is_one_standard_deviation_and_survives_resume(search):
-    losses = [run.final_loss for run in search.best_lr_seed_groups[0].runs]
-    resumed = compare(**SEARCH, out=search.grid.out, resume=True)
+    losses = [run.final_loss for run in search.best_trials[0].runs]
+    resumed = compare(**SEARCH, out=search.grid.options.out, resume=True)
     assert resumed.results[0].from_cache
     for comparison in (search, resumed):
         datasets = comparison.plot(x="step").to_dict()["datasets"].values()
@@ -70,7 +70,7 @@ def test_command_line_repeats_runs_and_plots(tmp_path, capsys):
     command = "compare --task digits --strategies ddp --workers 2 --cluster ethernet-1g --steps 3 --jobs 1 --json"
     with pytest.raises(SystemExit, match=r"^0$"):
         main([*command.split(), "--seeds", "3,4", "--lr-scales", "2", "--plot", str(tmp_path / "a.svg")])
-    rows = json.loads(capsys.readouterr().out)
+    rows = json.loads(capsys.readouterr().out)["runs"]
     assert [row["seed"] for row in rows] == [3, 4] and rows[0]["final_loss_std"] > 0
     assert "2 seeds" in (tmp_path / "a.svg").read_text()
 
@@ -90,26 +90,21 @@ def test_seeds_are_a_count_or_a_list():
 @pytest.mark.parametrize(("period", "steps"), [(60, None), (4, 8)])
 def test_periodic_strategy_is_timed_over_whole_periods(period, steps):
     result = compare(strategies=f"diloco:period={period}", steps=steps).results[0]
-    assert result.mean.bytes_sent == pytest.approx(result.analytical_cost.sent[0].nbytes)
+    assert result.bytes_sent == pytest.approx(result.analytical["sent"][0]["nbytes"])
 
 
 def test_run_shorter_than_its_period_is_not_ranked():
     comparison = compare(strategies=["ddp", "diloco:period=100"])
-    assert "diloco" not in comparison.verdict and "101 steps or more" in repr(comparison)
-
-
-@dataclass(frozen=True, kw_only=True)
-class FakeLossyStrategy(FakeTimedStrategy):
-    effect = "lossy"
+    assert comparison.verdicts[0].scope.ranked == ("ddp",) and "101 steps or more" in repr(comparison)
 
 
 @pytest.mark.parametrize(
     ("lossy", "exact", "expected"),
     [
-        ((None, None), (None, None), "No winner is declared"),
-        ((9, 10), (4, 5), "time=2,nbytes=1000 wins: it reaches the target in 4.50 +/- 0.71 s"),
-        ((1, None), (4, 5), "time=2,nbytes=1000 wins"),
-        ((2, 5), (4, 5), "too close to call"),
+        ((None, None), (None, None), ("not checked", None)),
+        ((9, 10), (4, 5), ("winner", "fake:time=2,nbytes=1000")),
+        ((1, None), (4, 5), ("winner", "fake:time=2,nbytes=1000")),
+        ((2, 5), (4, 5), ("no winner", None)),
     ],
 )
 def test_time_to_target_decides_among_strategies_that_change_learning(lossy, exact, expected):
@@ -119,8 +114,9 @@ def test_time_to_target_decides_among_strategies_that_change_learning(lossy, exa
         )
 
     strategies = (FakeLossyStrategy(), FakeTimedStrategy(time=2.0))
-    verdict = run_grid(grid(engine=FakeEngine(reach), strategies=strategies, seeds=(0, 1)), RecordingProgress()).verdict
-    assert expected in verdict and ("wins" in verdict) == ("wins" in expected)
+    comparison = run_grid(grid(engine=FakeEngine(reach), strategies=strategies, seeds=(0, 1)), RecordingProgress())
+    (verdict,) = comparison.verdicts
+    assert (verdict.outcome, verdict.winner) == expected
 
 
 def test_target_that_the_untrained_model_meets_is_rejected():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from typing import Any
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.output_files import remove_outputs, write_files_atomically
+from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
@@ -22,25 +22,20 @@ from geartrain.engines.launch.multinode.command import current_coordinator, run_
 from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
-from geartrain.perf.trace.run_files import pretty_json
+from geartrain.report.number_format import format_metrics
 from geartrain.report.progress import ProgressOption
-from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int, resolve_task
-from geartrain.run.compare.single_run import CHECKPOINT_DIR
-from geartrain.run.config import RunConfig
-from geartrain.run.train.output_folder import RESULT_FILE, find_resume_point, lock_train_output_folder
-from geartrain.run.train.progress import show_training_progress
-from geartrain.run.train.result import FinalWeightsHandle, TrainResult, format_metrics
-from geartrain.run.train.train import (
-    DEFAULT_CHECKPOINT_EVERY,
-    TrainOptions,
-    build_trainer,
-    default_num_workers,
-    open_training_engine,
-)
-from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder, export_final_model
+from geartrain.report.run_result import RunResult
+from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int
+from geartrain.run.engines import EngineFactory, create_engines
+from geartrain.run.execute import discard_earlier_run, initial_result, keep_model, save_result, with_worker_result
+from geartrain.run.options import RunOptions, as_folder
+from geartrain.run.preparation import describe_run, prepare
+from geartrain.run.progress import show_training_progress
+from geartrain.run.run import Run
+from geartrain.run.train import checkpoint_interval, default_num_workers, open_training
+from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
 from geartrain.training.core.context import Context
 from geartrain.training.multi_model_trainer import MultiModelTrainer
-from geartrain.training.task.dry_run import validate_task
 from geartrain.training.trainer import Trainer
 
 _SCHEDULE_KEYS = ("worker", "phase", "group", "start_time", "end_time")
@@ -58,7 +53,7 @@ class TrainManyResult:
             "update". Updates run on the CPU, and overlap with the other phases of other models.
     """
 
-    results: dict[str, TrainResult]
+    results: dict[str, RunResult]
     errors: dict[str, str]
     schedule: list[dict[str, Any]]
 
@@ -76,10 +71,11 @@ class TrainManyResult:
         total = len(self.results) + len(self.errors)
         lines = [f"Trained {len(self.results)} of {total} model(s) in {format_time(self.total_time)}."]
         for name, result in self.results.items():
-            lines.append(f"  {name}: {format_metrics(result.metrics) or f'training loss {result.final_loss:.3g}'}")
-        return wrap_text(
-            "\n".join(lines + [f"  {name}: stopped, because {error}" for name, error in self.errors.items()])
-        )
+            quality = format_metrics(result.metrics) or f"training loss {result.final_loss:.3g}"
+            lines.append(f"  {name}: {quality}")
+        for name, error in self.errors.items():
+            lines.append(f"  {name}: stopped, because {error}")
+        return wrap_text("\n".join(lines))
 
 
 @use_argument_names_in_errors()
@@ -126,41 +122,37 @@ def train_many(
         RunError: If a rank fails or hangs. The checkpoints in `out` are kept.
     """
     _check_task_names(tasks)
-    if not isinstance(out, str | Path | None):
-        raise argument_type_error("out", out, "the path of a folder")
-    for flag, value, minimum in (("--workers", workers, 1), ("--layer-groups", layer_groups, 2)):
-        if value is not None:
-            check_int_range(flag, require_int(flag, value), minimum=minimum)
+    if workers is not None:
+        check_int_range(Option("workers"), require_int("workers", workers))
+    if layer_groups is not None:
+        check_int_range(Option("layer_groups"), require_int("layer_groups", layer_groups), minimum=2)
     if layer_groups and strategy is not None:
-        raise ConfigurationError("--layer-groups decides how the models train; leave out --strategy")
-    if checkpoint_every is None:
-        checkpoint_every = 0 if out is None else DEFAULT_CHECKPOINT_EVERY
-    options = TrainOptions(
-        steps=require_int("steps", steps),
-        seed=require_int("seed", seed),
-        out=None if out is None else Path(out),
+        raise ConfigurationError(
+            "{} decides how the models train; leave out {}", Option("layer_groups"), Option("strategy")
+        )
+    folder = as_folder(out)
+    options = RunOptions(
+        steps=steps,
+        seed=seed,
         evaluate=evaluate,
-        evaluate_every=require_int("evaluate_every", evaluate_every),
-        checkpoint_every=require_int("checkpoint_every", checkpoint_every),
+        evaluate_every=evaluate_every,
+        out=folder,
+        keep_model=True,
+        checkpoint_every=checkpoint_interval(checkpoint_every, folder),
         resume=resume,
         overwrite=overwrite,
         timeout=timeout,
         progress=progress,
     )
 
-    def execute() -> TrainManyResult:
+    def train_on_first_process() -> TrainManyResult:
         runs = {}
         for name, task in tasks.items():
-            resolved = resolve_task(task)
-            options.check(resolved, engine)
-            start = find_resume_point(options.out / name)[0] if resume and options.out and batch is None else None
-            task_batch = start.run.get("batch") if start else batch
-            runs[name] = RunConfig(
-                task=resolved, strategy=strategy, workers=1, batch=task_batch, engine=engine, cluster=cluster
-            )
-        return _train_on_shared_devices(runs, options, workers or default_num_workers(engine), layer_groups)
+            runs[name] = Run(task=task, strategy=strategy, workers=1, batch=batch, engine=engine, cluster=cluster)
+        num_workers = workers or default_num_workers(engine)
+        return _train_on_shared_devices(runs, options, num_workers, layer_groups, has_default_batch=batch is None)
 
-    return run_multinode_command(execute)
+    return run_multinode_command(train_on_first_process)
 
 
 def _check_task_names(tasks: Mapping[str, TaskLike]) -> None:
@@ -172,50 +164,71 @@ def _check_task_names(tasks: Mapping[str, TaskLike]) -> None:
 
 
 @dataclass(frozen=True)
-class _TrainingJob:
-    """One model's validated trainer, its locked output folder, and the step from which it continues."""
+class _Model:
+    """One model that is ready to train.
 
-    run: RunConfig
+    Attributes:
+        folder: Its locked output folder, or a temporary one.
+        result: Its result before the first step.
+    """
+
+    options: RunOptions
     trainer: Trainer
     folder: Path
-    first_step: int
-    notes: tuple[str, ...]
+    result: RunResult
 
 
 def _train_on_shared_devices(
-    runs: Mapping[str, RunConfig], options: TrainOptions, workers: int, layer_groups: int | None
+    runs: Mapping[str, Run], options: RunOptions, workers: int, layer_groups: int | None, *, has_default_batch: bool
 ) -> TrainManyResult:
-    with ExitStack() as stack, report_user_errors():
-        models = {}
+    """Take the steps of `execute` for each model, except that one engine run trains them all."""
+    with ExitStack() as stack:
+        opened = {}
         for name, run in runs.items():
-            out = options.out and options.out / name
-            folder = stack.enter_context(
-                lock_train_output_folder(out, resume=options.resume, overwrite=options.overwrite)
-            )
-            staging = stack.enter_context(tempfile.TemporaryDirectory(prefix=".weights-", dir=folder))
-            models[name] = _prepare_training_job(run, options, folder, Path(staging).absolute())
-        records = _run_training_jobs(list(models.values()), options, workers, layer_groups)
-        names = list(models)
-        schedule = [{"name": names[row["model"]], **{key: row[key] for key in _SCHEDULE_KEYS}} for row in records]
-        errors = {names[row["model"]]: row["error"] for row in records if "error" in row}
-        results = {
-            name: _save_trained_model(models[name], [row for row in records if row["model"] == index], options)
-            for index, name in enumerate(names)
-            if name not in errors
-        }
+            if run.strategy.roles(1).services:
+                raise ConfigurationError(
+                    f"{run.strategy} needs several ranks for one model; give single or fsdp:cpu_offload=true"
+                )
+            own_options = replace(options, out=options.out / name) if options.out else options
+            opened[name] = stack.enter_context(open_training(run, own_options, has_default_batch=has_default_batch))
+        first_run, first_options = next(iter(opened.values()))
+        all_runs = [run for run, _ in opened.values()]
+        engines = stack.enter_context(closing(create_engines(all_runs, first_options, workers=workers)))
+        stack.enter_context(report_user_errors())
+
+        models = []
+        for name, (run, own_options) in opened.items():
+            models.append(_prepare_model(name, run, own_options, engines, stack))
+        records = _train_models(models, engines, first_run.cluster, workers, layer_groups)
+
+        names = list(runs)
+        schedule = []
+        errors = {}
+        finished = {}
+        for record in records:
+            name = names[record["model"]]
+            schedule.append({"name": name, **{key: record[key] for key in _SCHEDULE_KEYS}})
+            if "error" in record:
+                errors[name] = record["error"]
+            elif "outcome" in record:
+                finished[name] = record
+        results = {}
+        for name, model in zip(names, models, strict=True):
+            if name not in errors:
+                results[name] = _finish_model(model, finished[name])
     return TrainManyResult(results=results, errors=errors, schedule=schedule)
 
 
-def _prepare_training_job(run: RunConfig, options: TrainOptions, folder: Path, weights_folder: Path) -> _TrainingJob:
-    assert run.task is not None, "train_many requires tasks"
-    if run.strategy.roles(1).services:
-        raise ConfigurationError(
-            f"{run.strategy} needs several ranks for one model; give single or fsdp:cpu_offload=true"
-        )
-    start, notes = find_resume_point(folder) if options.resume else (None, ())
-    notes += tuple(validate_task(run.task, run.batch, options.seed))
-    trainer = build_trainer(folder, run, options, start)
-    return _TrainingJob(run, replace(trainer, weights_folder=weights_folder), folder, start.step if start else 0, notes)
+def _prepare_model(name: str, run: Run, options: RunOptions, engines: EngineFactory, stack: ExitStack) -> _Model:
+    """Build a model's trainer. Its temporary folders last until `stack` closes."""
+    prepared = prepare(run, options, engines)
+    folder = options.out or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="geartrain-")))
+    # The weights are staged, since it is only known after the run which of the models have finished.
+    staging = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".weights-", dir=folder)))
+    trainer = replace(prepared.trainer, weights_folder=staging.absolute())
+    # The tasks may all have the same name. Their own subjects keep a report from ranking them like strategies.
+    setup = describe_run(run, options, engines).model_copy(update={"subject": name})
+    return _Model(options, trainer, folder, initial_result(setup, run, options, prepared.notes))
 
 
 def _single_machine_cluster(cluster: Cluster, workers: int) -> Cluster:
@@ -226,41 +239,41 @@ def _single_machine_cluster(cluster: Cluster, workers: int) -> Cluster:
     leader = current_coordinator()
     if len(set(Placement(cluster, workers).nodes)) > 1 or (leader and leader.topology.num_machines > 1):
         raise ConfigurationError(
-            f"--layer-groups shares the memory of one machine, but the {workers} devices are on several.\n"
-            "  give fewer --workers, or leave out --layer-groups"
+            "{} shares the memory of one machine, but the {} devices are on several.\n  give fewer {}, or leave it out",
+            Option("layer_groups"),
+            workers,
+            Option("workers"),
         )
     return cluster
 
 
-def _run_training_jobs(
-    models: Sequence[_TrainingJob], options: TrainOptions, workers: int, layer_groups: int | None
+def _train_models(
+    models: Sequence[_Model], engines: EngineFactory, cluster: Cluster, workers: int, layer_groups: int | None
 ) -> list[dict[str, Any]]:
     """Train all models, and return a record of each period that a model ran on a device, in start order."""
-    cluster = models[0].run.cluster
-    first_steps = [model.first_step for model in models]
+    options = models[0].options
+    first_steps = [model.result.steps for model in models]
+    engine = engines(cluster)
     if layer_groups:
-        from geartrain.distributed.parallel.multi_model_offload.offloaded_model import (
-            check_layer_groups,  # slow to import
-        )
+        # Slow to import, as is the trainer below.
+        from geartrain.distributed.parallel.multi_model_offload.offloaded_model import check_layer_groups
 
         cluster = _single_machine_cluster(cluster, workers)
         for model in models:
             check_layer_groups(model.trainer.task, layer_groups)
+    if options.overwrite:
+        for model in models:
+            discard_earlier_run(model.options)
+
+    total_steps = options.steps * len(models)
     with (
-        show_training_progress(
-            options.progress, sum(first_steps), options.steps * len(models), (), count_calls=True
-        ) as on_step,
-        open_training_engine([model.run for model in models], workers, options) as engine,
+        show_training_progress(options.progress, sum(first_steps), total_steps, (), count_calls=True) as on_step,
         tempfile.TemporaryDirectory(prefix="geartrain-") as scratch,
     ):
-        for model in models if options.overwrite else ():
-            remove_outputs(model.folder, [CHECKPOINT_DIR, RESULT_FILE])
         trainers = [replace(model.trainer, on_step=on_step) for model in models]
         main: Callable[[Context], Any] = MultiModelTrainer(trainers)
         if layer_groups:
-            from geartrain.distributed.parallel.multi_model_offload.trainer import (
-                MultiModelOffloadTrainer,  # slow to import
-            )
+            from geartrain.distributed.parallel.multi_model_offload.trainer import MultiModelOffloadTrainer
 
             steps = [options.steps - first for first in first_steps]
             main = MultiModelOffloadTrainer(
@@ -269,33 +282,26 @@ def _run_training_jobs(
         record = engine.run(main, cluster, workers=workers, seed=options.seed)
     if record.interrupted:
         raise KeyboardInterrupt(record.interrupted)
-    return sorted((row for rows in record.results for row in rows), key=lambda row: row["start_time"])
+    records = []
+    for rank_records in record.results:
+        records += rank_records
+    return sorted(records, key=lambda row: row["start_time"])
 
 
-def _save_trained_model(model: _TrainingJob, records: Sequence[dict[str, Any]], options: TrainOptions) -> TrainResult:
-    """Move a trained model's weights to their final path, and build its result from its training records."""
-    assert model.trainer.weights_folder is not None, "set by _prepare_training_job"
+def _finish_model(model: _Model, record: Mapping[str, Any]) -> RunResult:
+    """Move a trained model's weights to their final path, and build its result from its last record."""
+    assert model.trainer.weights_folder is not None, "set by _prepare_model"
     with atomic_output_folder(model.folder / WEIGHTS_DIR) as folder:
         model.trainer.weights_folder.replace(folder)
-    outcome, step_time = next((row["outcome"], row["step_time"]) for row in records if "outcome" in row)
-    result = TrainResult(
-        task=model.trainer.task,
-        strategy=str(model.run.strategy),
-        engine=model.run.engine,
-        workers=1,
-        batch=model.run.batch,
-        steps=options.steps,
-        seed=options.seed,
-        out=options.out and model.folder,
-        metrics=outcome.metrics,
-        losses=dict(enumerate(outcome.losses, options.steps + 1 - len(outcome.losses))),
-        evaluations={step + 1: metrics for step, metrics in outcome.evaluations},
-        step_time=step_time,
-        resumed_from=model.first_step or None,
-        notes=(*model.notes, *outcome.notes),
-        _weights=FinalWeightsHandle(model.folder / WEIGHTS_DIR, in_memory=options.out is None),
+    worker = record["outcome"]
+    steps = model.options.steps
+    first_logged_step = steps + 1 - len(worker.losses)
+    result = model.result.replace(
+        steps=steps,
+        losses=model.result.losses | dict(enumerate(worker.losses, first_logged_step)),
+        step_time=record["step_time"],
+        timed_steps=steps - model.result.steps,
     )
-    if options.out is not None:
-        export_final_model(result.task, options.seed, model.folder)
-        write_files_atomically({model.folder / RESULT_FILE: pretty_json(result.as_json())})
-    return result
+    result = with_worker_result(result, worker, model.trainer)
+    result = keep_model(result, model.trainer, model.options, model.folder)
+    return save_result(result, model.options, {})

@@ -15,9 +15,8 @@ from pathlib import Path
 from rich.console import Console
 
 from geartrain.common.terminal_text import wrap_text
-from geartrain.report.number_format import format_metric
+from geartrain.report.number_format import format_metric, format_metrics
 from geartrain.report.progress import ProgressOption, ProgressUpdate, progress_bar
-from geartrain.run.train.result import format_metrics
 from geartrain.training.trainer import StepCallback
 
 _POLL_SECONDS = 0.25
@@ -39,11 +38,14 @@ def show_training_progress(
     With `count_calls`, every call advances the progress by one step, so that several trainers can share it.
     """
     console = Console(stderr=True, highlight=False)
-    if not (option or (option is None and (console.is_terminal or console.is_jupyter))):
+    if option is None:
+        option = console.is_terminal or console.is_jupyter
+    if not option:
         yield None
         return
-    for note in () if callable(option) else notes:
-        console.print(wrap_text(note, "note: "), style="dim", markup=False, soft_wrap=True)
+    if not callable(option):
+        for note in notes:
+            console.print(wrap_text(note, "note: "), style="dim", markup=False, soft_wrap=True)
     with (
         tempfile.TemporaryDirectory(prefix="geartrain-") as folder,
         _open_progress_display(option, console, first_step, steps) as show,
@@ -52,7 +54,11 @@ def show_training_progress(
         stop = threading.Event()
         file.touch()
         calls = count(first_step + 1)
-        report = (lambda *_: show(next(calls), "all models", False)) if count_calls else show
+
+        def show_next_step(step: int, text: str, keep: bool) -> None:
+            show(next(calls), "all models", False)
+
+        report = show_next_step if count_calls else show
         follower = threading.Thread(target=_tail_progress_file, args=(file, report, stop), name="progress", daemon=True)
         follower.start()
         try:
@@ -73,10 +79,14 @@ def _tail_progress_file(file: Path, show: _ShowStepFn, stop: threading.Event) ->
         stopped = False
         while not stopped:
             stopped = stop.wait(_POLL_SECONDS)
+            # The worker may be in the middle of a line.
             *lines, unfinished = (unfinished + stream.read()).split("\n")
-            for step, loss, metrics in map(json.loads, lines):
+            for line in lines:
+                step, loss, metrics = json.loads(line)
                 text = "" if loss is None else f"loss {format_metric(loss)} (rank 0)"
-                show(step, f"{text}  evaluation: {format_metrics(metrics)}" if metrics else text, bool(metrics))
+                if metrics:
+                    text += f"  evaluation: {format_metrics(metrics)}"
+                show(step, text, bool(metrics))
 
 
 @contextmanager

@@ -1,5 +1,6 @@
 """Tests of `geartrain.train` and `geartrain train` against a plain PyTorch loop."""
 
+import csv
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, OutputError, RunError
+from geartrain.report.loader import read_run
 from geartrain.strategies import general_strategies
 from geartrain.training.task.evaluation import evaluate_metrics
 
@@ -94,7 +96,7 @@ def test_resume_with_more_steps_and_another_layout(tmp_path):
 def test_losses_survive_interruptions_and_changes_of_layout(tmp_path):
     for steps, (strategy, workers) in enumerate([("fsdp", 2), ("ddp", 3), ("ddp", 2)], start=2):
         result = train(strategy=strategy, workers=workers, steps=steps, out=tmp_path, resume=True)
-        (tmp_path / "result.json").unlink()  # an interrupted run has none
+        (tmp_path / "run.json").unlink()  # an interrupted run has none
     assert result.losses == pytest.approx(train_plain(4)[1], rel=1e-5)
 
 
@@ -135,10 +137,10 @@ def test_earlier_run_is_only_replaced_on_request(tmp_path):
     [
         ({"steps": 0}, "steps"),
         ({"steps": 2.5}, "an integer"),
-        ({"checkpoint_every": 2}, "need a folder"),
+        ({"checkpoint_every": 2}, "checkpoint_every"),
         ({"resume": "runs/a"}, "True or False"),
         ({"task": "alexnet"}, "workload"),
-        ({"max_restarts": 1}, 'only to engine="real"'),
+        ({"max_restarts": 1}, "max_restarts"),
     ],
 )
 def test_invalid_arguments_raise(options, message):
@@ -150,6 +152,23 @@ def test_diverged_run_raises_and_saves_no_model(tmp_path):
     with pytest.raises(RunError, match="lower the learning rate"):
         train(make_task(optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=1e30)), out=tmp_path)
     assert not list(tmp_path.glob("*model*")) + list(tmp_path.glob("*weights*"))
+
+
+def test_folder_can_be_read_back_reported_and_exported(tmp_path):
+    out = tmp_path / "run"
+    train(steps=2, out=out)
+    result = train(out=out, resume=True, evaluate_every=2)
+    saved = read_run(out)
+    assert saved.as_json() == result.as_json() and repr(saved) == repr(result)
+    with pytest.raises(ConfigurationError, match="model"):
+        saved.save_model(tmp_path / "copy")
+
+    page = gt.write_report(out).read_text()
+    assert "<h2>Training</h2>" in page and "<h2>Result</h2>" not in page and "Timeline of" in page
+    assert gt.export(out, f"csv:{tmp_path / 'tables'}") == ["run"]
+    rows = list(csv.DictReader((tmp_path / "tables" / "steps.csv").read_text().splitlines()))
+    assert [float(row["loss"]) for row in rows] == list(result.losses.values())
+    assert float(rows[-1]["eval_loss"]) == result.metrics["loss"]
 
 
 def test_compare_keeps_models(tmp_path):

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from pathlib import Path
 
 from geartrain.perf.trace.table_format import format_table_time
 from geartrain.report.charts import PredictedVsMeasuredPoint, predicted_vs_measured_chart
 from geartrain.report.prediction_error import (
     PredictedVsMeasured,
-    SavedValidation,
-    SavedValidationSection,
     drop_unreliable_measurements,
     least_accurate_prediction,
     median_error,
@@ -21,15 +19,10 @@ from geartrain.report.timeline import max_intervals_per_timeline, timeline_view
 from geartrain.report.views import CellView, FigureView, RowView, TableView
 
 ERROR_TOLERANCE = 0.12
-"""Largest relative step time error that a validation accepts."""
+"""Largest relative step time error that counts as accurate."""
 
 MAX_PAIRED_TIMELINES = 12
 """Maximum number of simulated-versus-measured timelines in a report. The least accurate are shown."""
-
-MAX_EXPANDED_NOTES = 24
-MAX_EXPANDED_ROWS = 40
-
-_MAX_UNWRAPPED_LENGTH = 24  # characters; longer table cells wrap so that the numbers stay visible
 
 
 @dataclass(frozen=True)
@@ -49,13 +42,21 @@ class AccuracyView:
     num_omitted: int
 
 
+@dataclass(frozen=True)
+class NoteView:
+    """A line below a table. A failure is shown in red."""
+
+    text: str
+    is_failure: bool = False
+
+
 @dataclass(frozen=True, kw_only=True)
-class ValidationSectionView:
-    """Template data for one result table of `geartrain reproduce`. Notes are collapsible if they have a heading."""
+class SubsectionView:
+    """A table of results with its notes, which are collapsible if they have a heading."""
 
     title: str
     accuracy: AccuracyView | None
-    notes: Sequence[str]
+    notes: Sequence[NoteView]
     notes_heading: str | None
     notes_open: bool
     table: TableView
@@ -63,40 +64,20 @@ class ValidationSectionView:
     table_open: bool
 
 
-@dataclass(frozen=True)
-class ValidationView:
-    """Report content for one output folder of `geartrain reproduce`."""
+@dataclass(frozen=True, kw_only=True)
+class ExtraSection:
+    """A section of the report that a higher package provides, for results of its own.
 
-    name: str
-    summary: str
-    sections: Sequence[ValidationSectionView]
-
-
-def validation_view(validation: SavedValidation) -> ValidationView:
-    """Return the report content for all sections of a validation."""
-    known = sum(section.known_misses for section in validation.sections)
-    count = "1 threshold was" if validation.missed == 1 else f"{validation.missed or 'No'} thresholds were"
-    summary = f"{count} newly missed. {known} are known misses." if known else f"{count} missed."
-    return ValidationView(validation.folder.name, summary, [section_view(section) for section in validation.sections])
-
-
-def section_view(section: SavedValidationSection) -> ValidationSectionView:
-    """Return the HTML template data for one result table of `geartrain reproduce`.
-
-    If checks failed unexpectedly, the table is initially expanded; if the table is long, its notes are instead.
+    Attributes:
+        folder: The folder that it was read from.
+        run_folders: The resolved folders of the runs that it shows. The rest of the page leaves them out.
     """
-    is_long = len(section.rows) > MAX_EXPANDED_ROWS
-    missed = f"{section.num_failed_checks} missed"
-    return ValidationSectionView(
-        title=section.title,
-        accuracy=accuracy_view(section.checks) if section.checks else None,
-        notes=section.notes,
-        notes_heading=f"{len(section.notes)} notes, {missed}" if len(section.notes) > MAX_EXPANDED_NOTES else None,
-        notes_open=bool(section.missed) and is_long,
-        table=_section_table(section),
-        table_heading=f"1 row, {missed}" if len(section.rows) == 1 else f"{len(section.rows)} rows, {missed}",
-        table_open=bool(section.missed) and not section.checks and not is_long,
-    )
+
+    title: str
+    summary: str
+    subsections: Sequence[SubsectionView]
+    folder: Path
+    run_folders: frozenset[Path]
 
 
 def accuracy_view(checks: Sequence[PredictedVsMeasured], host_load_known: bool = True) -> AccuracyView:
@@ -104,7 +85,7 @@ def accuracy_view(checks: Sequence[PredictedVsMeasured], host_load_known: bool =
 
     Args:
         checks: One prediction and measurement per configuration.
-        host_load_known: Whether a validation determined which measurements were limited by the host's CPU.
+        host_load_known: Whether it is known which measurements were limited by the host's CPU.
     """
     paired = [check for check in checks if check.run_pair]
     paired.sort(key=lambda check: (check.untrusted_reason is not None, -abs(check.error())))
@@ -117,54 +98,16 @@ def accuracy_view(checks: Sequence[PredictedVsMeasured], host_load_known: bool =
     )
 
 
-def _section_table(section: SavedValidationSection) -> TableView:
-    headers = [
-        CellView(
-            column.removesuffix("[s]").removesuffix("[%]").strip(),
-            "numeric" if any(_is_number(row[index]) for row in section.rows) else None,
-        )
-        for index, column in enumerate(section.columns)
-    ]
-    rows = []
-    for row in section.rows:
-        cells = [
-            CellView(text, header.css_class or ("wrap" if len(text) > _MAX_UNWRAPPED_LENGTH else None))
-            for text, header in zip(map(_format_cell, row, section.columns), headers, strict=False)
-        ]
-        rows.append(RowView(cells, "failed" if _is_failure(row[-1]) else None))
-    return TableView(headers, rows)
-
-
-def _is_number(value: Any) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool)
-
-
-def _is_failure(verdict: Any) -> bool:
-    return verdict is False or (isinstance(verdict, str) and verdict.startswith(("missed", "cannot", "failed")))
-
-
-def _format_cell(value: Any, column: str) -> str:
-    if value is None:
-        return "–"
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    if not _is_number(value):
-        return str(value)
-    if column.endswith("[s]"):
-        return format_table_time(value)
-    return f"{value:+.1%}" if column.endswith("[%]") else f"{value:.4g}"
-
-
 def _summarize_errors(checks: Sequence[PredictedVsMeasured], host_load_known: bool) -> list[str]:
     trusted = drop_unreliable_measurements(checks)
     if not trusted:
         return [f"None of {len(checks)} measurements is trustworthy: the host was the bottleneck, not the network."]
     if host_load_known:
         intro = f"{len(trusted)} of {len(checks)} measurements are trustworthy."
+    elif len(trusted) == 1:
+        intro = "One configuration ran on two engines."
     else:
-        intro = (
-            "One configuration" if len(trusted) == 1 else f"{len(trusted)} configurations"
-        ) + " ran on two engines."
+        intro = f"{len(trusted)} configurations ran on two engines."
     worst = least_accurate_prediction(trusted, STEP_TIME_LABEL)
     num_within = sum(abs(check.error()) <= ERROR_TOLERANCE for check in trusted)
     phase = max(STEP_PHASE_LABELS[1:], key=lambda phase: median_error(trusted, phase))
@@ -207,7 +150,9 @@ def _phase_error_figure(checks: Sequence[PredictedVsMeasured]) -> FigureView:
     host_bound = [check for check in checks if check.untrusted_reason is not None]
     rows = []
     for suffix, members in (("", drop_unreliable_measurements(checks)), (" (host-bound)", host_bound)):
-        for phase in STEP_PHASE_LABELS if members else ():
+        if not members:
+            continue
+        for phase in STEP_PHASE_LABELS:
             worst = least_accurate_prediction(members, phase)
             median = CellView(f"{median_error(members, phase):.1%}", "numeric")
             largest = CellView(f"{worst.error(phase):+.1%}", "numeric")

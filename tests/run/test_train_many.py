@@ -31,8 +31,8 @@ def make_task(lr, dropout=0.3, optimizer=torch.optim.SGD):
 TASKS = {f"lr={lr}": make_task(lr) for lr in (0.01, 0.03, 0.1)}
 
 
-def assert_equals_solo_run(result):
-    solo = gt.train(result.task, steps=result.steps, batch=4, **SIMULATED)
+def assert_equals_solo_run(result, task):
+    solo = gt.train(task, steps=result.steps, batch=4, **SIMULATED)
     assert result.losses == solo.losses
     torch.testing.assert_close(result.model.state_dict(), solo.model.state_dict(), rtol=0, atol=0)
 
@@ -41,7 +41,7 @@ def assert_equals_solo_run(result):
 def test_models_that_change_devices_within_a_step_equal_solo_runs_bitwise(engine):
     trained = gt.train_many(TASKS, steps=4, layer_groups=3, batch=4, workers=2, **engine)
     for name in TASKS:
-        assert_equals_solo_run(trained.results[name])
+        assert_equals_solo_run(trained.results[name], TASKS[name])
         turns = [row for row in trained.schedule if row["name"] == name]
         if engine:  # the clocks of real ranks differ slightly
             assert [row["group"] for row in turns] == [None, 0, 1, 2, 1, 0, None] * 4 + [None]
@@ -63,7 +63,7 @@ def test_transformer_with_tied_weights_and_clipping_equals_its_solo_run_bitwise(
         max_grad_norm=0.1,
     )
     trained = gt.train_many({"gpt2": task}, steps=2, layer_groups=3, batch=4, **SIMULATED)
-    assert_equals_solo_run(trained.results["gpt2"])
+    assert_equals_solo_run(trained.results["gpt2"], task)
 
 
 def test_copies_are_charged_and_prefetched():
@@ -102,7 +102,7 @@ def test_updates_overlap_with_other_models_unless_they_draw_random_numbers():
         and update["start_time"] < other["end_time"] < update["end_time"]
     }
     assert overlapped == {"plain"}
-    assert_equals_solo_run(trained.results["noisy"])
+    assert_equals_solo_run(trained.results["noisy"], tasks["noisy"])
 
 
 class OptimisticSGD(torch.optim.Optimizer):
@@ -185,15 +185,18 @@ def test_runs_resume_together_or_alone_and_are_not_overwritten(tmp_path, layer_g
     gt.train_many(TASKS, steps=2, workers=2, layer_groups=layer_groups, out=tmp_path, **options)
     with pytest.raises(ConfigurationError, match="resume"):
         gt.train_many(TASKS, steps=4, out=tmp_path, **options)
-    assert_equals_solo_run(gt.train(TASKS["lr=0.1"], steps=4, out=tmp_path / "lr=0.1", resume=True, **options))
+    alone = gt.train(TASKS["lr=0.1"], steps=4, out=tmp_path / "lr=0.1", resume=True, **options)
+    assert_equals_solo_run(alone, TASKS["lr=0.1"])
     resumed = gt.train_many(
         TASKS, steps=4, workers=4, layer_groups=layer_groups, out=tmp_path, resume=True, **SIMULATED
     )
     for name in TASKS:
-        assert_equals_solo_run(resumed.results[name])
+        assert_equals_solo_run(resumed.results[name], TASKS[name])
     replaced = gt.train_many(TASKS, steps=1, out=tmp_path, overwrite=True, **options)
     assert all(list(result.losses) == [1] for result in replaced.results.values())
     assert [path.name for path in tmp_path.glob("lr=0.1/checkpoints/step-*")] == ["step-00000001"]
+    page = gt.write_report(tmp_path).read_text()
+    assert page.count("<h2>Training</h2>") == len(TASKS) and "<h2>Result</h2>" not in page
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,364 @@
+"""`rank_runs`, which alone decides which strategy wins. The terminal, the page and the JSON show its value."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from geartrain.common.options import Option
+from geartrain.common.terminal_text import expand_plural_markers
+from geartrain.common.units import format_size, format_time
+from geartrain.perf.trace.table_format import format_table_time
+from geartrain.report.number_format import format_number, format_workers
+from geartrain.report.run_result import RunResult
+from geartrain.report.trials import RunGroup, SeedStatistics, Trial, best_trial, group_runs, learning_rate_searches
+
+Outcome = Literal["winner", "no winner", "not checked"]
+Basis = Literal["time to target", "step time"]
+
+_TIE_TOLERANCE = 0.05
+"""Relative difference up to which two times or traffic volumes count as equal."""
+
+_MAX_NAMED_TIES = 3
+
+
+@dataclass(frozen=True, kw_only=True)
+class Scope:
+    """What a verdict covers.
+
+    Attributes:
+        subject, cluster, engine: What the compared runs have in common.
+        workers: The number of workers of the ranked runs: the largest that allows a ranking. 0 if no run finished.
+        basis: What the runs are ranked by.
+        ranked: The strategies that have a place in the ranking, the best first.
+        unranked: The others, because they failed, missed the target or were not timed over a whole period.
+    """
+
+    subject: str
+    cluster: str
+    engine: str
+    workers: int
+    basis: Basis
+    ranked: tuple[str, ...]
+    unranked: tuple[str, ...]
+
+    def __str__(self) -> str:
+        count = f"{len(self.ranked)} of {len(self.ranked) + len(self.unranked)} strategies"
+        return f"Ranked by {self.basis}: {count}, with {format_workers(self.workers)} on {self.cluster}, {self.engine}."
+
+
+@dataclass(frozen=True, kw_only=True)
+class Verdict:
+    """Which strategy wins on one task or workload, cluster and engine.
+
+    Attributes:
+        outcome: "winner". Or "no winner", if the best are tied, none reaches the target, or the first does not fit in
+            memory. Or "not checked", if the runs cannot tell: fewer than two could be compared, or they learn
+            differently and had no target.
+        winner: The winning strategy, or None.
+        headline: The answer in one sentence.
+        reasons: Sentences that explain it.
+        scope: What was ranked, and by what.
+        warnings: What a reader must know before acting on the answer.
+        out_of_memory: The simulated runs that would not fit in memory, and what they lack.
+        ranking: The runs of each strategy in `scope.ranked`, at its best learning rate.
+        trials: The same for all strategies and numbers of workers, in the order in which they ran.
+    """
+
+    outcome: Outcome
+    winner: str | None
+    headline: str
+    reasons: tuple[str, ...]
+    scope: Scope
+    warnings: tuple[str, ...]
+    out_of_memory: tuple[str, ...]
+    ranking: tuple[Trial, ...] = field(compare=False, repr=False)
+    trials: tuple[Trial, ...] = field(compare=False, repr=False)
+
+    @property
+    def explanation(self) -> tuple[str, ...]:
+        """The reasons, followed by the scope if there was anything to rank."""
+        if self.scope.ranked and len(self.scope.ranked) + len(self.scope.unranked) > 1:
+            return (*self.reasons, str(self.scope))
+        return self.reasons
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the verdict as `geartrain compare --json` prints it."""
+        return {
+            "outcome": self.outcome,
+            "winner": self.winner,
+            "headline": self.headline,
+            "reasons": list(self.reasons),
+            "scope": dict(vars(self.scope)),
+            "warnings": [expand_plural_markers(warning) for warning in self.warnings],
+            "out_of_memory": [expand_plural_markers(line) for line in self.out_of_memory],
+        }
+
+    def __str__(self) -> str:
+        return expand_plural_markers("\n".join([self.headline, *self.explanation, *self.warnings]))
+
+
+@dataclass(frozen=True)
+class _Answer:
+    """A ranking, and what follows from it. The headline has no final period yet."""
+
+    outcome: Outcome
+    headline: str
+    reasons: Sequence[str] = ()
+    ranking: Sequence[Trial] = ()
+
+
+def rank_runs(runs: Sequence[RunResult]) -> list[Verdict]:
+    """Rank the strategies, and return a verdict for each task or workload, cluster and engine among `runs`.
+
+    Seeds are averaged, and each strategy is judged at its best learning rate. The time to a target loss or metric
+    decides if any strategy reaches one. Otherwise the step time does, but it makes a winner only among strategies that
+    all compute the same weights.
+    """
+    return [_rank_group(group) for group in group_runs(runs)]
+
+
+def _rank_group(group: RunGroup) -> Verdict:
+    searches = learning_rate_searches(group.runs)
+    trials = [best_trial(search) for search in searches]
+    finished = [trial for trial in trials if trial.statistics("step_time")]
+    reached = [trial for trial in finished if trial.statistics("time_to_target")]
+    workers = max((trial.workers for trial in reached or finished), default=0)
+    rivals = [trial for trial in finished if trial.workers == workers]
+
+    if not finished:
+        answer = _Answer("not checked", "No run finished, so there is nothing to compare")
+    elif reached:
+        answer = _rank_by_time_to_target(rivals, reached)
+    else:
+        answer = _rank_by_step_time(rivals)
+
+    setting = []
+    if group.title:
+        setting.append(group.title)
+    if len({trial.workers for trial in finished}) > 1:
+        setting.append(format_workers(workers))
+    suffix = f" ({', '.join(setting)})." if setting else "."
+    outcome = answer.outcome
+    headline = answer.headline + suffix
+    reasons = list(answer.reasons)
+
+    first = group.runs[0]
+    if finished and first.has_target and not reached:
+        outcome = "no winner"
+        reasons.insert(0, headline)
+        headline = f"No strategy reaches the target in every run; raise {Option('steps')}, or ease the target{suffix}"
+    elif not reached and answer.ranking and _learn_differently(rivals):
+        reasons.append(
+            "No winner is declared, because these strategies learn differently: train a task to a "
+            f"{Option('target_loss')} or {Option('target_metric')} that they reach."
+        )
+
+    ranked = tuple(trial.strategy for trial in answer.ranking)
+    strategies = dict.fromkeys(trial.strategy for trial in trials)
+    warnings = []
+    for trial, search in zip(trials, searches, strict=True):
+        warnings += _warnings(trial, search)
+    out_of_memory = []
+    for trial in trials:
+        if trial.runs[0].memory_shortage:
+            out_of_memory.append(f"{trial.description}: {trial.runs[0].memory_shortage}")
+    return Verdict(
+        outcome=outcome,
+        winner=ranked[0] if outcome == "winner" else None,
+        headline=headline,
+        reasons=tuple(reasons),
+        scope=Scope(
+            subject=first.subject,
+            cluster=first.cluster,
+            engine=first.engine,
+            workers=workers,
+            basis="time to target" if reached else "step time",
+            ranked=ranked,
+            unranked=tuple(name for name in strategies if name not in ranked),
+        ),
+        warnings=tuple(dict.fromkeys(warnings)),  # each number of workers repeats those about a strategy
+        out_of_memory=tuple(out_of_memory),
+        ranking=tuple(answer.ranking),
+        trials=tuple(trials),
+    )
+
+
+def _learn_differently(trials: Sequence[Trial]) -> bool:
+    """Return whether a step of one trial may achieve less than a step of another."""
+    runs = [trial.runs[0] for trial in trials]
+    if len({run.samples_per_step for run in runs}) > 1:
+        return True
+    return len({run.strategy for run in runs}) > 1 and any(run.effect != "exact" for run in runs)
+
+
+def _is_tie(best: float, other: float, deviation: float = 0.0) -> bool:
+    return other - best <= max(_TIE_TOLERANCE * best, deviation)
+
+
+# --- by time to target ---
+
+
+def _time_to_target(trial: Trial) -> SeedStatistics:
+    time = trial.statistics("time_to_target")
+    assert time is not None, "only trials that reach the target are ranked by it"
+    return time
+
+
+def _rank_by_time_to_target(rivals: Sequence[Trial], reached: Sequence[Trial]) -> _Answer:
+    """Rank `rivals`, which have the same number of workers. `reached` are all trials that reach the target."""
+    overall = sorted(reached, key=lambda trial: _time_to_target(trial).mean)
+    ranking = [trial for trial in overall if trial.workers == rivals[0].workers]
+    best = ranking[0]
+    time = _time_to_target(best)
+    reaches = f"reaches the target in {time.format(format_time)}"
+
+    reasons = []
+    outcome: Outcome = "winner"
+    headline = f"{best.strategy} wins: it {reaches}"
+    if len(rivals) == 1:
+        outcome = "not checked"
+        headline = f"{best.strategy} {reaches}"
+    elif len(ranking) == 1:
+        reasons.append("No other strategy reaches it in every run.")
+    else:
+        second = ranking[1]
+        second_time = _time_to_target(second)
+        runner_up = f"{second.strategy} in {second_time.format(format_time)}"
+        if _is_tie(time.mean, second_time.mean, math.hypot(time.std or 0.0, second_time.std or 0.0)):
+            outcome = "no winner"
+            headline = f"{best.strategy} and {second.strategy} are too close to call"
+            reasons.append(f"{best.strategy} {reaches}, {runner_up}.")
+        else:
+            reasons.append(f"Next is {runner_up}.")
+    if outcome == "winner" and best.runs[0].memory_shortage:
+        outcome = "no winner"
+        headline = f"{best.strategy} {reaches}, but does not fit in memory"
+
+    if overall[0] is not best:
+        soonest = overall[0]
+        reasons.append(
+            f"With {format_workers(soonest.workers)}, {soonest.strategy} reaches it sooner: "
+            f"in {_time_to_target(soonest).format(format_time)}."
+        )
+    return _Answer(outcome, headline, reasons, ranking)
+
+
+# --- by step time ---
+
+
+def _time_per_sample(run: RunResult) -> float:
+    """Return the seconds per sample. They order runs as the step time does, and also those with different batches."""
+    return (run.step_time or 0.0) / max(run.samples_per_step, 1)
+
+
+def _rank_by_step_time(rivals: Sequence[Trial]) -> _Answer:
+    # A run that ends before its strategy first synchronizes would look fastest, since it has sent nothing.
+    timed = [trial for trial in rivals if trial.mean_run().covers_period]
+    if not timed:
+        return _Answer("not checked", "No strategy was timed over a whole period")
+    ranking = sorted(timed, key=lambda trial: _time_per_sample(trial.mean_run()))
+    fastest, *others = (trial.mean_run() for trial in ranking)
+    per_step = f"{format_time(fastest.step_time or 0.0)} per step"
+    if not others:
+        return _Answer("not checked", f"{fastest.strategy} takes {per_step}", ranking=ranking)
+
+    tied = [run for run in others if _is_tie(_time_per_sample(fastest), _time_per_sample(run))]
+    outcome: Outcome
+    if _learn_differently(rivals):
+        outcome = "not checked"
+    elif tied or fastest.memory_shortage or fastest.has_target:
+        outcome = "no winner"
+    else:
+        outcome = "winner"
+
+    if len(tied) == len(others):
+        subject = "All strategies" if len(timed) == len(rivals) else "The ranked strategies"
+        return _Answer(outcome, f"{subject} take about {per_step}", ranking=ranking)
+    reasons = [_describe_speedup(fastest, others[-1])]
+    if tied:
+        reasons.append(_describe_ties(tied))
+    elif len(others) > 1:
+        reasons.insert(0, _describe_speedup(fastest, others[0]))
+    verb = "wins" if outcome == "winner" else "is fastest"
+    return _Answer(outcome, f"{fastest.strategy} {verb} with {per_step}", reasons, ranking)
+
+
+def _describe_ties(tied: Sequence[RunResult]) -> str:
+    names = ", ".join(run.strategy for run in tied[:_MAX_NAMED_TIES])
+    if len(tied) > _MAX_NAMED_TIES:
+        names += f" and {len(tied) - _MAX_NAMED_TIES} more"
+    return f"About as fast: {names}."
+
+
+def _describe_speedup(fast: RunResult, slow: RunResult) -> str:
+    if not fast.step_time:
+        return f"{slow.strategy} takes {format_time(slow.step_time or 0.0)}."
+    ratio = format_number(_time_per_sample(slow) / _time_per_sample(fast), 2)
+    if fast.samples_per_step != slow.samples_per_step:
+        return f"It processes {ratio} times as many samples per second as {slow.strategy}."
+    return f"It is {ratio} times as fast as {slow.strategy}: {_explain_speedup(fast, slow)}."
+
+
+def _explain_speedup(fast: RunResult, slow: RunResult) -> str:
+    """Describe the largest contributor to the difference in step time."""
+    extra_compute = slow.compute - fast.compute
+    extra_exposed = slow.exposed_communication - fast.exposed_communication
+    extra_wait = slow.wait - fast.wait
+    if extra_compute >= max(extra_exposed, extra_wait):
+        return f"it computes {format_time(fast.compute)} per step instead of {format_time(slow.compute)}"
+    if extra_wait > extra_exposed:
+        return f"it waits {format_table_time(fast.wait)} per step instead of {format_table_time(slow.wait)}"
+    if not _is_tie(fast.max_bytes_sent, slow.max_bytes_sent):
+        return (
+            f"its busiest rank sends {format_size(fast.max_bytes_sent)} "
+            f"per step instead of {format_size(slow.max_bytes_sent)}"
+        )
+    if fast.hidden_communication - slow.hidden_communication > extra_exposed / 2:
+        return f"it hides {format_time(fast.hidden_communication)} of communication behind compute"
+    if not _is_tie(fast.messages, slow.messages):
+        return f"a worker sends {fast.messages:.4g} message(s) per step instead of {slow.messages:.4g}"
+    return (
+        f"it waits {format_time(fast.exposed_communication)} per step for communication instead of "
+        f"{format_time(slow.exposed_communication)}"
+    )
+
+
+# --- warnings ---
+
+
+def _warnings(trial: Trial, search: Sequence[Trial]) -> list[str]:
+    """Return the caveats about a strategy's best trial. `search` has its trials at all learning rates."""
+    if not trial.succeeded:
+        return [f"{trial.description} did not finish, so it is not ranked"]
+    run = trial.runs[0]
+    warnings = list(run.strategy_warnings)
+    if not all(seed.covers_period for seed in trial.runs):
+        warnings.append(
+            f"the timed steps do not cover its period of {run.steps_per_period} steps, so its step time and traffic "
+            f"are not representative; train for {run.warmup_steps + run.steps_per_period} steps or more"
+        )
+    if any(_only_final_model_meets_target(seed) for seed in trial.runs):
+        name = "eval loss" if run.metric_name == "loss" else run.metric_name
+        warnings.append(
+            f"a run met the target {name} only after the averaging that ends training, which is not timed; "
+            f"raise {Option('steps')}"
+        )
+    scales = [other.lr_scale for other in search if other.lr_scale is not None]
+    if len(scales) > 1 and trial.lr_scale in (min(scales), max(scales)):
+        warnings.append(
+            f"the best learning-rate scale, {trial.lr_scale:g}, is the lowest or highest; widen {Option('lr_scales')}"
+        )
+    return [f"{trial.strategy}: {warning}" for warning in warnings]
+
+
+def _only_final_model_meets_target(run: RunResult) -> bool:
+    if run.target_metric is None or run.target_loss is not None:
+        return False
+    if run.time_to_target is not None or run.metric is None:
+        return False
+    if run.metric_name in run.lower_is_better:
+        return run.metric <= run.target_metric
+    return run.metric >= run.target_metric

@@ -1,0 +1,232 @@
+"""`Comparison`, the result of `geartrain.compare`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal
+
+from geartrain.common.options import Option
+from geartrain.perf.trace.run_files import pretty_json
+from geartrain.report.page import report_html
+from geartrain.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.report.run_result import RunResult
+from geartrain.report.trials import Trial, best_trial, best_trials, learning_rate_searches
+from geartrain.report.verdict import Verdict, rank_runs
+from geartrain.run.compare.grid import Grid, folder_name
+from geartrain.run.compare.learning_curves import learning_curves
+from geartrain.run.compare.table import column_legends, runs_table, trials_legend, trials_table
+
+if TYPE_CHECKING:
+    import altair as alt
+
+
+@dataclass(repr=False)
+class Comparison(Result):
+    """The results of all runs of a comparison, or of those so far if it was interrupted.
+
+    Attributes:
+        results: One result for each run that started, ordered by cluster, number of workers and strategy.
+        baselines: Seconds that one worker takes to compute the global batch, by cluster and batch size.
+        baseline_errors: Why a baseline failed, under the same names. Resuming runs it again.
+        interrupted: Whether the user stopped the comparison.
+        write_errors: Errors from writing the files next to the runs.
+        notes: Remarks on how the runs were executed and their compute times estimated.
+    """
+
+    grid: Grid
+    results: list[RunResult] = field(default_factory=list)
+    baselines: dict[str, float] = field(default_factory=dict)
+    baseline_errors: dict[str, str] = field(default_factory=dict)
+    interrupted: bool = False
+    write_errors: Sequence[str] = ()
+    notes: Sequence[str] = ()
+
+    @property
+    def verdicts(self) -> list[Verdict]:
+        """For each cluster, which strategy wins and why, or why none does."""
+        return rank_runs(self._results_of_all_runs())
+
+    @property
+    def best_trials(self) -> list[Trial]:
+        """For each strategy, cluster and number of workers, the runs of all seeds at the best learning rate."""
+        return best_trials(self.results)
+
+    @property
+    def failed(self) -> list[RunResult]:
+        """The runs that failed, except at a learning rate that is not their strategy's best."""
+        failed = []
+        for trial in self.best_trials:
+            failed += [run for run in trial.runs if run.error and not run.interrupted]
+        return failed
+
+    @property
+    def baseline_failed(self) -> bool:
+        """Whether a single-worker run, which scaling efficiency is measured against, failed.
+
+        Running out of memory does not count: the job need not fit on one worker.
+        """
+        return any("out of memory" not in error.lower() for error in self.baseline_errors.values())
+
+    def _results_of_all_runs(self) -> list[RunResult]:
+        """Return `results`, with a placeholder for each run that did not start. The folder reads back the same."""
+        started = {folder_name(result): result for result in self.results}
+        return [started.get(name) or RunResult.missing(setup) for name, setup in self.grid.setups.items()]
+
+    def plot(self, x: Literal["time", "step"] = "time", y: Literal["loss", "metric"] = "loss") -> alt.LayerChart:
+        """Return the learning curves as an Altair chart, which `.save(path)` writes as PDF, PNG or SVG.
+
+        Each line is a strategy's mean over seeds at its best learning rate, in a band of one standard deviation.
+        It ends with the shortest of its runs.
+
+        Args:
+            x: The horizontal axis: training time or steps.
+            y: The training loss, or the task's main metric, which needs `evaluate_every`.
+
+        Raises:
+            ConfigurationError: If no run recorded the values.
+        """
+        return learning_curves(self.best_trials, x, y)
+
+    def records(self) -> list[dict[str, Any]]:
+        """Return one dict of results per run, for a CSV file or a data frame.
+
+        With several seeds or learning rates, each also has the mean and the standard deviation over its seeds, and
+        whether its learning rate was `selected` as the best.
+        """
+        if not self.grid.repeats_runs:
+            return [result.record() for result in self.results]
+        statistics = {}
+        for search in learning_rate_searches(self.results):
+            best = best_trial(search)
+            for trial in search:
+                for run in trial.runs:
+                    statistics[id(run)] = {**trial.record(), "selected": trial is best}
+        return [result.record() | statistics[id(result)] for result in self.results]
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the object that `geartrain compare --json` prints: the `verdicts`, and `records()` as `runs`."""
+        return {"verdicts": [verdict.as_json() for verdict in self.verdicts], "runs": self.records()}
+
+    def files(self) -> Mapping[str, bytes]:
+        records = self.records()
+        return {"comparison.json": pretty_json(records), "comparison.csv": as_csv(records)}
+
+    def to_html(self) -> str:
+        """Return the HTML report of the runs, or only the verdict and the table if they wrote no files."""
+        if any(result.out for result in self.results):
+            return report_html(self._results_of_all_runs())
+        return render_result_page(f"Comparison: {self.grid.jobs[0].setup.task}", self.display_items(details=True))
+
+    # --- text ---
+
+    def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield the verdicts, the table of results, failed runs and warnings."""
+        yield from self.main_items(details)
+        for note in self.footnotes(details):
+            yield Paragraph(note, "yellow")
+
+    def main_items(self, details: bool = False) -> Iterator[DisplayItem]:
+        """Yield `display_items` without the footnotes. `details` adds columns and their definitions."""
+        verdicts = self.verdicts
+        for line in _out_of_memory_messages(verdicts):
+            yield Paragraph(line, "yellow")
+        for verdict in verdicts:
+            yield Paragraph(verdict.headline, "bold")
+            for line in verdict.explanation:
+                yield Paragraph(line)
+        for warning in _distinct_warnings(verdicts):
+            yield Paragraph(warning, "yellow")
+        yield Paragraph("")
+
+        if self.grid.repeats_runs:
+            yield trials_table(self.grid, self.best_trials)
+            yield Paragraph("")
+        if details or not self.grid.repeats_runs:
+            yield runs_table(self.grid, self.results, details)
+            yield Paragraph("")
+        for line in self.failure_messages():
+            yield Paragraph(line, "red")
+        for line in (*self._lost_worker_messages(), *self.grid.task_warnings):
+            yield Paragraph(line, "yellow")
+        legends = trials_legend(self.grid)
+        if details:
+            legends += column_legends(self.grid, self.results)
+        for legend in legends:
+            yield Paragraph(legend, "dim")
+
+    def problems(self) -> list[str]:
+        """Return the errors and warnings among `main_items`, for a reader who gets JSON instead."""
+        verdicts = self.verdicts
+        return [
+            *self.failure_messages(),
+            *self._lost_worker_messages(),
+            *_out_of_memory_messages(verdicts),
+            *_distinct_warnings(verdicts),
+        ]
+
+    def footnotes(self, details: bool) -> list[str]:
+        """Return the notes of the runs, such as skipped checkpoints, write errors, and notes on the engine."""
+        # Seeds and learning rates repeat the same notes.
+        runs_by_note: dict[tuple[str, str], list[RunResult]] = {}
+        for result in self.results:
+            setting = result.replace(seed_varies=False, lr_scale=None).description
+            for note in result.notes:
+                runs_by_note.setdefault((setting, note), []).append(result)
+        lines = []
+        for (setting, note), runs in runs_by_note.items():
+            name = runs[0].description if len(runs) == 1 else setting
+            lines.append(f"{name}: {note}")
+        lines += self.write_errors
+
+        # A simulation with the default compute model needs no explanation.
+        is_routine = all(self.grid.engines.uses_default_compute(run.cluster) for run in self.grid.runs)
+        if details or not is_routine:
+            lines += self.notes
+        return lines
+
+    def failure_messages(self) -> list[str]:
+        """Return messages for runs that failed, were interrupted or never ran."""
+        names_by_error: dict[str, list[str]] = {}  # one user error often fails many runs; report it once
+        for result in self.results:
+            error = result.error
+            if result.interrupted:
+                error = f"stopped after {result.steps} of {result.max_steps} steps ({error})"
+            if error:
+                names_by_error.setdefault(error, []).append(result.description)
+        if any(result.step_time is not None for result in self.results):  # otherwise there is no efficiency to miss
+            for name, error in self.baseline_errors.items():
+                names_by_error.setdefault(error, []).append(f"one worker alone on {name} (the baseline for efficiency)")
+        lines = [f"{'; '.join(names)}: {error}" for error, names in names_by_error.items()]
+        total = len(self.grid.setups)
+        if len(self.results) < total:
+            lines.append(f"{total - len(self.results)} of {total} runs did not start")
+        return lines
+
+    def _lost_worker_messages(self) -> list[str]:
+        lines = []
+        for result in self.results:
+            for worker, reason in result.lost_workers.items():
+                lines.append(f"{result.description}: worker {worker} {reason}; the others continued without it")
+        return lines
+
+
+def _distinct_warnings(verdicts: Sequence[Verdict]) -> list[str]:
+    warnings: list[str] = []
+    for verdict in verdicts:
+        warnings += verdict.warnings
+    return list(dict.fromkeys(warnings))  # each cluster repeats those about a strategy
+
+
+def _out_of_memory_messages(verdicts: Sequence[Verdict]) -> list[str]:
+    shortages = []
+    for verdict in verdicts:
+        shortages += [f"  {line}" for line in verdict.out_of_memory]
+    if not shortages:
+        return []
+    total = sum(len(verdict.trials) for verdict in verdicts)
+    return [
+        f"{len(shortages)} of {total} run(s) would not fit in memory; the times ignore this.",
+        *shortages,
+        f"Try a smaller {Option('batch')} or the strategy fsdp. `geartrain plan` finds what fits.\n",
+    ]

@@ -1,0 +1,73 @@
+"""Executes one job of a comparison, or reads its result from before the comparison was resumed."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from geartrain.common.errors import GeartrainError, TaskError
+from geartrain.common.output_files import make_folder
+from geartrain.perf.trace.run_files import RUN_FILE
+from geartrain.report.loader import read_run
+from geartrain.report.run_result import RunResult
+from geartrain.run.compare.grid import Grid, Job, folder_name
+from geartrain.run.compare.output_folder import comparable_values
+from geartrain.run.execute import execute, save_result, with_error
+from geartrain.run.options import RunOptions
+from geartrain.run.resume import with_resume_point
+
+
+def execute_job(grid: Grid, job: Job) -> RunResult:
+    """Execute a job, from its last checkpoint if the comparison is resumed. A failure becomes its result."""
+    options = job.options
+    if options.out is None:
+        return execute(job.run, options, grid.engines)
+    try:
+        make_folder(options.out)
+    except TaskError as error:
+        # The measurements are still worth printing.
+        unsaved = replace(options, out=None, keep_model=False, checkpoint_every=0, resume=False)
+        return with_error(execute(job.run, unsaved, grid.engines), str(error))
+    if options.resume:
+        try:
+            options = _resumed_options(grid, job)
+        except GeartrainError as error:
+            return failed_result(job, str(error))
+    return execute(job.run, options, grid.engines)
+
+
+def failed_result(job: Job, error: str) -> RunResult:
+    """Save and return the result of a job that failed outside `execute`."""
+    return save_result(RunResult.of(job.setup, error=error), job.options, {})
+
+
+def _resumed_options(grid: Grid, job: Job) -> RunOptions:
+    options = job.options
+    assert options.out is not None, "a resumed comparison has a folder"
+    if (options.out / RUN_FILE).exists():
+        try:
+            read_run(options.out, require_checksum=True)
+        except TaskError as error:
+            options = replace(options, notes=(f"{error}; it runs again",))
+    if not options.checkpoint_every:
+        return options
+    assert grid.options.out is not None
+    other_runs = []
+    for workers in grid.earlier_workers:
+        other_runs.append(grid.options.out / folder_name(job.setup.model_copy(update={"workers": workers})))
+    return with_resume_point(options, other_runs)
+
+
+def saved_result(job: Job) -> RunResult | None:
+    """Return the job's result from its folder, or None unless a run with the same setup has finished there."""
+    if job.options.out is None:
+        return None
+    try:
+        result = read_run(job.options.out, require_checksum=True)
+    except TaskError:
+        return None
+    if result.error is not None or comparable_values(result.setup) != comparable_values(job.setup):
+        return None
+    # With more steps, a run that has reached its target would stop there again.
+    if result.max_steps != job.setup.max_steps and result.time_to_target is None:
+        return None
+    return result.replace(from_cache=True)

@@ -1,0 +1,239 @@
+"""`execute`, the one path from a `Run` to its `RunResult`. `train` takes it once, and `compare` once for each run."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+
+from geartrain.common.errors import GeartrainError, OutputError, RunError
+from geartrain.common.output_files import remove_outputs
+from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.engines.base import Engine
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE, log_files, software_versions
+from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.report.run_result import RunResult, RunSetup
+from geartrain.run.engines import EngineFactory, create_engines
+from geartrain.run.measurements import with_measurements
+from geartrain.run.options import RunOptions
+from geartrain.run.preparation import describe_run, engine_for, prepare, with_analytical_model
+from geartrain.run.progress import show_training_progress
+from geartrain.run.resume import CHECKPOINT_DIR, recover_history
+from geartrain.run.run import Run, unchecked_copy
+from geartrain.run.trained_model import SavedModel
+from geartrain.training.checkpoint.files import merge_earlier_logs
+from geartrain.training.checkpoint.final_model import (
+    MODEL_DIR,
+    TARGET_WEIGHTS_DIR,
+    WEIGHTS_DIR,
+    atomic_output_folder,
+    export_final_model,
+)
+from geartrain.training.trainer import Trainer, WorkerResult, check_finished
+
+_HISTORY_NAMES = (CHECKPOINT_DIR, RUN_FILE, STEPS_FILE, TRACE_FILE)
+
+OUTPUT_NAMES = (*_HISTORY_NAMES, MODEL_DIR, WEIGHTS_DIR)
+"""What a run without a target writes into its folder."""
+
+
+def execute(run: Run, options: RunOptions, engines: EngineFactory | None = None) -> RunResult:
+    """Train or simulate `run`, save its files in `options.out`, and return its result.
+
+    Args:
+        engines: Those that the runs of a comparison share. By default, the run gets its own.
+
+    Raises:
+        ConfigurationError: If the run cannot start. No earlier result has been changed.
+        RunError: If a rank fails or hangs, or if the loss diverges. In a comparison, the result reports both kinds.
+    """
+    with ExitStack() as stack:
+        if engines is None:
+            engines = stack.enter_context(closing(create_engines([run], options)))
+        folder = options.out
+        if folder is None and options.keep_model:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="geartrain-")))
+        setup = describe_run(run, options, engines)
+        try:
+            with report_user_errors():
+                result, logs = _train_and_measure(run, options, setup, engines, folder)
+        except GeartrainError as error:
+            if not options.in_comparison:
+                raise
+            result = RunResult.of(setup, error=str(error), notes=options.notes)
+            logs = {}
+    return save_result(result, options, logs)
+
+
+def _train_and_measure(
+    run: Run, options: RunOptions, setup: RunSetup, engines: EngineFactory, folder: Path | None
+) -> tuple[RunResult, dict[str, bytes]]:
+    """Return the run's result and the contents of its log files. `folder` receives the weights, if they are kept."""
+    prepared = prepare(run, options, engines)
+    trainer = prepared.trainer
+    engine = engine_for(run, engines)
+    result = initial_result(setup, run, options, prepared.notes)
+    if options.overwrite:  # only now, so that an invalid request deletes nothing
+        discard_earlier_run(options)
+
+    record: RunRecord | None
+    with show_training_progress(options.progress, result.steps, options.steps, result.notes) as on_step:
+        try:
+            record = _run_ranks(run, replace(trainer, on_step=on_step), engine, folder if options.keep_model else None)
+        except RunError as error:
+            record = error.record if isinstance(error.record, RunRecord) else None
+            interrupted = record is not None and record.interrupted == str(error)
+            if not options.in_comparison:
+                if interrupted:
+                    raise KeyboardInterrupt(str(error)) from None
+                raise
+            result = result.replace(error=str(error), interrupted=interrupted)
+    if record is None:
+        return with_analytical_model(result, run, prepared, engines), {}
+
+    notes = list(record.notes)
+    if options.in_comparison:
+        # A comparison resumes only with the same cluster and engine, so the earlier steps count for its times.
+        record, log_problems = merge_earlier_logs(record, options.start)
+        notes += log_problems
+    if not (options.in_comparison and run.cluster.events):  # its table and report list the injected ones
+        notes += [str(restart) for restart in record.restarts]
+    breakdown = compute_run_time_breakdown(record)
+    result = with_measurements(result.replace(notes=(*result.notes, *notes)), record, breakdown)
+    for worker_result in record.results:
+        if isinstance(worker_result, WorkerResult):  # the first surviving worker evaluates
+            result = with_worker_result(result, worker_result, trainer)
+            break
+    result = with_analytical_model(result, run, prepared, engines)
+
+    if options.keep_model and folder is not None and not result.error:
+        result = keep_model(result, trainer, options, folder)
+    if options.in_comparison and run.cluster.events and not result.interrupted:
+        result = _with_fault_free_times(result, run, options, engines)
+    return result, log_files(record, breakdown) if options.out else {}
+
+
+def initial_result(setup: RunSetup, run: Run, options: RunOptions, notes: tuple[str, ...]) -> RunResult:
+    """Return the result as it stands before the first step, with the history up to the checkpoint of a resumed run."""
+    result = RunResult.of(setup, notes=(*options.notes, *notes), versions=software_versions())
+    if run.task is not None:
+        result = result.replace(strategy_warnings=tuple(run.strategy.warnings_for_task(run.task)))
+    if options.start is None or options.out is None:
+        return result
+    history, history_notes = recover_history(options.out, options.start)
+    return result.replace(
+        steps=options.start.step,
+        resumed_from=options.start.step,
+        losses=history.losses,
+        evaluations=history.evaluations,
+        notes=(*result.notes, *history_notes),
+    )
+
+
+def discard_earlier_run(options: RunOptions) -> None:
+    """Delete the checkpoints and the result in the run's folder. The model stays until the new one is complete."""
+    if options.out is not None:
+        remove_outputs(options.out, _HISTORY_NAMES)
+
+
+def _run_ranks(run: Run, trainer: Trainer, engine: Engine, weights_parent: Path | None) -> RunRecord:
+    """Run `trainer` on all ranks. Raises `RunError`, with the record so far, unless it ran to its end."""
+    with ExitStack() as stack:
+        if weights_parent is not None:
+            trainer = replace(
+                trainer,
+                weights_folder=stack.enter_context(atomic_output_folder(weights_parent / WEIGHTS_DIR)),
+                target_weights_folder=weights_parent.absolute() / TARGET_WEIGHTS_DIR,
+            )
+        record = engine.run(
+            trainer,
+            run.cluster,
+            workers=run.workers,
+            services=tuple(trainer.services(run.workers)),
+            seed=trainer.seed,
+            meta=run.workload is not None,
+        )
+        check_finished(record)  # inside the block, so that unfinished weights never replace earlier ones
+    return record
+
+
+def with_worker_result(result: RunResult, worker: WorkerResult, trainer: Trainer) -> RunResult:
+    """Add the evaluations and the time to target that the evaluating worker returned."""
+    evaluations = result.evaluations | {step + 1: metrics for step, metrics in worker.evaluations}
+    result = result.replace(
+        metrics=worker.metrics,
+        evaluations=evaluations,
+        time_to_target=worker.time_to_target,
+        notes=(*result.notes, *worker.notes),
+    )
+    # The workers stop at least one step after the target, so the final model may miss it again.
+    return result.replace(metrics=_metrics_at_target(result, trainer) or worker.metrics)
+
+
+def _metrics_at_target(result: RunResult, trainer: Trainer) -> dict[str, float] | None:
+    """Return the last evaluation that met the target metric, or None unless the run stopped at such a target."""
+    if result.target_metric is None or result.time_to_target is None:
+        return None
+    for metrics in reversed(result.evaluations.values()):
+        name, value = next(iter(metrics.items()))
+        if trainer.task.meets_target(name, value, result.target_metric):
+            return metrics
+    return None
+
+
+def keep_model(result: RunResult, trainer: Trainer, options: RunOptions, folder: Path) -> RunResult:
+    """Convert the weights that the workers wrote into `folder` to a plain model, and attach it to the result."""
+    weights = folder / WEIGHTS_DIR
+    if _metrics_at_target(result, trainer):
+        weights = folder.absolute() / TARGET_WEIGHTS_DIR
+        if not weights.exists() and options.start:
+            # The target was met before the number of workers changed, by the run that wrote the checkpoint.
+            weights = options.start.path.absolute().parents[1] / TARGET_WEIGHTS_DIR
+    if options.out is not None:
+        try:
+            export_final_model(trainer.task, options.seed, folder, weights)
+        except RunError as error:
+            if not options.in_comparison:
+                raise
+            return result.replace(error=str(error))  # keep the measurements
+    if options.in_comparison:
+        return result  # which may have to leave a forked process, and the task need not be picklable
+    return result.with_model(SavedModel(trainer.task, options.seed, weights, in_memory=options.out is None))
+
+
+def _with_fault_free_times(result: RunResult, run: Run, options: RunOptions, engines: EngineFactory) -> RunResult:
+    """Repeat the run without the cluster's injected faults, and add its times to `result`."""
+    healthy = execute(
+        unchecked_copy(run, cluster=run.cluster.without_faults()),
+        replace(options, out=None, keep_model=False, checkpoint_every=0, resume=False, start=None),
+        engines,
+    )
+    if healthy.interrupted:
+        return result.replace(error=healthy.error, interrupted=True)
+    if healthy.error:
+        return result
+    return result.replace(
+        training_time_without_events=healthy.training_time, time_to_target_without_events=healthy.time_to_target
+    )
+
+
+def save_result(result: RunResult, options: RunOptions, logs: Mapping[str, bytes]) -> RunResult:
+    """Write the result into the run's folder, if it has one. In a comparison, a write error joins the result."""
+    if options.out is None:
+        return result
+    try:
+        return result.write(options.out, logs)
+    except OutputError as error:
+        if not options.in_comparison:
+            raise
+        return with_error(result, str(error))
+
+
+def with_error(result: RunResult, error: str) -> RunResult:
+    """Return `result` with one more error."""
+    if result.error:
+        error = f"{result.error}\n{error}"
+    return result.replace(error=error)

@@ -1,0 +1,107 @@
+"""Reduces the logs of all ranks to the numbers of a `RunResult`."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+
+from geartrain.perf.trace.rank_log import RankLog, RunRecord, StepLogEntry
+from geartrain.perf.trace.run_files import sorted_wait_times, to_jsonable
+from geartrain.perf.trace.step_times import busiest_rank_bytes, mean_step_statistics
+from geartrain.perf.trace.summary import summarise
+from geartrain.perf.trace.time_breakdown import RunBreakdown
+from geartrain.report.run_result import RunResult
+
+
+def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakdown) -> RunResult:
+    """Add the losses, times and traffic in `record`, which may be that of a failed run, to `result`."""
+    summary = summarise(record, breakdown)
+    finished = list(breakdown.finished_steps())
+    result = result.replace(
+        steps=finished[-1] + 1 if finished else result.steps,  # the log of a resumed run may lack the earlier steps
+        losses=result.losses | global_losses(record.logs),
+        loss_times=_loss_times(record.logs),
+        training_time=_training_time(record.logs),
+        lost_workers=record.lost,
+        events=to_jsonable(record.incidents),
+        restarts=to_jsonable(record.restarts),
+        virtual=record.virtual,
+        ranks=summary["ranks"],
+        slowest_rank=summary["sentence"],
+        waits=[(rank, other, seconds) for (rank, other), seconds in sorted_wait_times(breakdown)],
+        link_bytes=record.link_bytes,
+        counts={log.rank: log.counts for log in record.logs if log.counts},
+        emulation=record.emulation,
+    )
+    mean = mean_step_statistics(breakdown, result.warmup_steps, result.steps_per_period)
+    if mean is None:
+        return result
+    return result.replace(
+        timed_steps=mean.steps,
+        step_time=mean.step_time,
+        compute=mean.compute,
+        exposed_communication=mean.exposed_communication,
+        wait=mean.wait,
+        codec=mean.codec,
+        communication=mean.wire,
+        hidden_communication=mean.hidden_communication,
+        bytes_sent=mean.bytes_sent,
+        messages=mean.messages,
+        max_bytes_sent=busiest_rank_bytes(record, breakdown, result.warmup_steps, result.steps_per_period),
+    )
+
+
+def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
+    """Return each step's loss: the mean of the workers' losses, weighted by the items or samples that they average.
+
+    Steps are counted from 1. Those without a finite loss are left out.
+    """
+    sums = defaultdict[int, float](float)
+    weights = defaultdict[int, float](float)
+    for entry in _entries_with_loss(logs):
+        weight = entry.values.get("items", entry.values.get("samples", 1))
+        sums[entry.step + 1] += entry.values["loss"] * weight
+        weights[entry.step + 1] += weight
+    losses = {}
+    for step in sorted(sums):
+        if weights[step] and math.isfinite(sums[step]):
+            losses[step] = sums[step] / weights[step]
+    return losses
+
+
+def _entries_with_loss(logs: Sequence[RankLog]) -> list[StepLogEntry]:
+    """Return the workers' steps that logged a loss, rank by rank."""
+    entries = []
+    for log in logs:
+        if log.role == "worker":
+            # After a restart the log has some steps twice, and the later one counts.
+            by_step = {entry.step: entry for entry in log.steps}
+            entries += [entry for entry in by_step.values() if entry.values.get("loss") is not None]
+    return entries
+
+
+def _worker_steps(logs: Sequence[RankLog]) -> list[StepLogEntry]:
+    entries = []
+    for log in logs:
+        if log.role == "worker":
+            entries += log.steps
+    return entries
+
+
+def _loss_times(logs: Sequence[RankLog]) -> dict[int, float]:
+    """Return `RunResult.loss_times`. Like the time to target, they leave out the pauses."""
+    origin = min((entry.begin for entry in _worker_steps(logs)), default=0.0)
+    ends: dict[int, float] = {}
+    for entry in _entries_with_loss(logs):
+        end = entry.end - entry.values.get("paused_seconds", 0.0)
+        ends[entry.step + 1] = max(ends.get(entry.step + 1, 0.0), end)
+    return {step: ends[step] - origin for step in sorted(ends)}
+
+
+def _training_time(logs: Sequence[RankLog]) -> float | None:
+    entries = _worker_steps(logs)
+    ends = [entry.end for entry in entries if entry.end >= entry.begin]  # an unfinished step ends at -1
+    if not ends:
+        return None
+    return max(ends) - min(entry.begin for entry in entries)

@@ -1,0 +1,144 @@
+"""`RunOptions`: how to execute a `Run`, as opposed to what it trains and where."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from pathlib import Path
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option, Placeholder
+from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.perf.workload.spec import Workload
+from geartrain.report.progress import ProgressOption
+from geartrain.run.arguments import argument_type_error, require_int
+from geartrain.run.run import Run
+from geartrain.training.checkpoint.files import CheckpointMetadata
+from geartrain.training.early_stopping import StoppingTargets
+
+SOME_FOLDER = Option("out", Placeholder("DIR"))
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunOptions:
+    """The options of `execute`. `geartrain.train` and `geartrain.compare` describe those that users set.
+
+    Attributes:
+        seed_varies: Whether a comparison repeats the run with other seeds.
+        lr_scale: A multiple of the task's learning rate, or None to leave it.
+        keep_model: Collect the model at the end, and save it if there is a folder.
+        out: The folder for this run's files. The caller creates and locks it.
+        start: The checkpoint to resume from; see `with_resume_point`.
+        notes: Warnings that were found before the run, to show and keep with it.
+        in_comparison: The run's measurements are wanted more than its model. It also gets the analytical model's
+            prediction and, if the cluster injects faults, the times without them. A failure becomes its result.
+        traced: The task's training step, which a comparison traces once for all its runs.
+    """
+
+    steps: int
+    seed: int = 0
+    seed_varies: bool = False
+    lr_scale: float | None = None
+
+    evaluate: bool = True
+    evaluate_every: int = 0
+    charge_evaluation: bool = False
+    target_loss: float | None = None
+    target_metric: float | None = None
+
+    out: Path | None = None
+    keep_model: bool = False
+    checkpoint_every: int = 0
+    resume: bool = False
+    overwrite: bool = False
+    start: CheckpointMetadata | None = None
+
+    timeout: str | None = None
+    max_restarts: int = 0
+    progress: ProgressOption = False
+    notes: tuple[str, ...] = ()
+
+    in_comparison: bool = False
+    traced: Workload | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("steps", "seed", "evaluate_every", "checkpoint_every", "max_restarts"):
+            object.__setattr__(self, name, require_int(name, getattr(self, name)))  # NumPy's cannot be saved as JSON
+        for name in ("evaluate", "charge_evaluation", "resume", "overwrite"):
+            if not isinstance(getattr(self, name), bool):
+                raise argument_type_error(name, getattr(self, name), "True or False")
+        check_int_range(Option("steps"), self.steps)
+        check_int_range(Option("seed"), self.seed, minimum=0, maximum=MAX_SEED)
+        for name in ("evaluate_every", "checkpoint_every", "max_restarts"):
+            check_int_range(Option(name), getattr(self, name), minimum=0)
+        for name in ("target_loss", "target_metric"):
+            target = getattr(self, name)
+            if target is not None and not math.isfinite(target):
+                raise ConfigurationError("{}: give a finite number", Option(name, target))
+        if self.charge_evaluation and self.targets is None:
+            raise ConfigurationError(
+                "{} has no effect without {} or {}",
+                Option("charge_evaluation", True),
+                Option("target_metric"),
+                Option("evaluate_every"),
+            )
+
+    @property
+    def has_target(self) -> bool:
+        """Whether training stops at a loss or a metric."""
+        return self.target_loss is not None or self.target_metric is not None
+
+    @property
+    def targets(self) -> StoppingTargets | None:
+        """The trainer's configuration of early stopping and periodic evaluation, or None if there is neither."""
+        if not self.has_target and not self.evaluate_every:
+            return None
+        return StoppingTargets(
+            loss=self.target_loss,
+            metric=self.target_metric,
+            evaluate_every=self.evaluate_every,
+            charge_evaluation=self.charge_evaluation,
+        )
+
+    def _check_folder(self) -> None:
+        """Raise `ConfigurationError` if an option needs a folder, and there is none."""
+        if self.out is not None:
+            return
+        if self.checkpoint_every:
+            raise ConfigurationError("{} needs a folder to write to: give {}", Option("checkpoint_every"), SOME_FOLDER)
+        if self.resume:
+            raise ConfigurationError("{} needs the folder to continue in: give {}", Option("resume", True), SOME_FOLDER)
+
+    def check(self, run: Run) -> None:
+        """Raise `ConfigurationError` if an option does not apply to `run`."""
+        if run.workload and (self.checkpoint_every or self.targets):
+            raise ConfigurationError(
+                "a workload is simulated for timing only: it has no checkpoints, loss or metric, so leave out "
+                "{}, {}, {} and {}",
+                Option("checkpoint_every"),
+                Option("target_loss"),
+                Option("target_metric"),
+                Option("evaluate_every"),
+            )
+        self._check_folder()
+        if self.max_restarts and run.engine != "real":
+            raise ConfigurationError(
+                "{} applies only to {}; leave it out. Simulated runs continue by themselves after what the cluster's "
+                "[[events]] plan",
+                Option("max_restarts", self.max_restarts),
+                Option("engine", "real"),
+            )
+        if self.timeout and run.engine == "simulated":
+            raise ConfigurationError(
+                "{} is for real time; a simulated run that cannot continue is ended at once, so leave it out",
+                Option("timeout"),
+            )
+
+
+def as_folder(out: str | Path | None) -> Path | None:
+    """Return the argument `out` as a path. Raises `ConfigurationError` if it has another type."""
+    if out is None:
+        return None
+    if not isinstance(out, str | Path):
+        raise argument_type_error("out", out, "the path of a folder")
+    return Path(out)

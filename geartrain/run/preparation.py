@@ -1,0 +1,247 @@
+"""Turns a `Run` and its options into a validated `Trainer`, and describes them for the result."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, fields, is_dataclass
+from typing import Any
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
+from geartrain.common.units import format_memory
+from geartrain.distributed.cost_terms import set_node_speeds
+from geartrain.engines.base import Engine
+from geartrain.engines.simulated.engine import SimulatedEngine
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.models.tasks.workload_cache import task_workload_if_traceable
+from geartrain.models.tracing.meta_device import build_meta_model
+from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.compute.contention import with_contention
+from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel, Roofline
+from geartrain.perf.graph.framework_overhead import framework_comm_overheads, with_framework_timing
+from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework
+from geartrain.perf.step_cost import Cost
+from geartrain.perf.trace.run_files import to_jsonable
+from geartrain.perf.trace.step_times import WARMUP_STEPS
+from geartrain.perf.workload.spec import Workload
+from geartrain.report.run_result import RunResult, RunSetup
+from geartrain.run.engines import EngineFactory
+from geartrain.run.options import RunOptions
+from geartrain.run.predict.memory import rank_memory
+from geartrain.run.resume import CHECKPOINT_DIR
+from geartrain.run.run import Run
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.training.checkpoint.manager import CheckpointConfig
+from geartrain.training.core.sparse_gradients import reject_sparse_gradients
+from geartrain.training.core.strategy import Strategy, check_batch_size
+from geartrain.training.task.definition import Task
+from geartrain.training.trainer import Trainer
+
+
+@dataclass(frozen=True)
+class PreparedRun:
+    """A run that is ready to start.
+
+    Attributes:
+        trainer: What every rank runs. Its strategy has all automatic options resolved.
+        placement: Where the ranks run, and how the batch is split among them.
+        cost: The strategy's analytical step cost. None outside a comparison, or without a model or a traced step.
+        notes: What the user should know about the choices made.
+    """
+
+    trainer: Trainer
+    placement: Placement
+    cost: Cost | None
+    notes: tuple[str, ...]
+
+
+def training_task(run: Run) -> Task:
+    """Return the task that the ranks run. For a workload, it replays the shapes on meta tensors."""
+    if run.task is not None:
+        return run.task
+    assert run.workload is not None, "a run has a workload or a task"
+    return TimingOnlyTask(run.workload)
+
+
+def place(run: Run) -> Placement:
+    """Place the run's workers and servers on its cluster. Raises `PlacementError` if they do not fit."""
+    return Placement(run.cluster, run.workers, tuple(run.strategy.roles(run.workers).services))
+
+
+def prepare(run: Run, options: RunOptions, engines: EngineFactory) -> PreparedRun:
+    """Resolve the strategy and build the trainer. Raises `ConfigurationError` if they do not fit the task."""
+    check_batch_size(run.strategy, run.workers, run.batch)
+    if options.start and options.start.step > options.steps:
+        raise ConfigurationError(
+            "{} is before the last checkpoint, which is of step {}; give the total number of steps",
+            Option("steps", options.steps),
+            options.start.step,
+        )
+    task = training_task(run)
+    if options.lr_scale is not None:
+        task = task.with_lr_scale(options.lr_scale)
+    workload = _traced_step(run, options)
+
+    placement = place(run)
+    formula_compute = with_contention(_formula_compute_model(run, engines), placement)
+    set_node_speeds(placement, workload, run.batch, formula_compute)
+    if run.engine == "simulated":
+        choice_compute = formula_compute
+    else:
+        choice_compute = with_contention(_default_compute_model(run), placement)
+    strategy = run.strategy.resolve_options(workload, placement, run.batch, choice_compute, task)
+    if strategy.needs_dense_gradients:
+        reject_sparse_gradients(build_meta_model(task), strategy.name)
+
+    trainer = Trainer(
+        strategy=strategy,
+        task=task,
+        task_label=run.subject,
+        steps=options.steps,
+        batch=run.batch,
+        seed=options.seed,
+        evaluate=options.evaluate,
+        checkpoints=_checkpoint_config(options),
+        targets=options.targets,
+        worker_speeds=placement.speeds,
+    )
+    trainer.check(run.workers, options.seed)
+
+    cost = None
+    if options.in_comparison and workload is not None and run.strategy.has_analytical_model:
+        cost = strategy.cost(workload, placement, run.batch, formula_compute)
+    notes = []
+    if isinstance(run.strategy, LayoutSearch):
+        target = run.cluster.name
+        if target == LOCAL_CLUSTER_NAME:
+            target = f"this machine's CPU cores; describe GPUs with {Option('cluster')}"
+        notes.append(f"{run.strategy.name} chose {strategy} for {target}")
+    return PreparedRun(trainer, placement, cost, tuple(notes))
+
+
+def _traced_step(run: Run, options: RunOptions) -> Workload | None:
+    """Return the description of a training step, or None if the task cannot be traced or nothing needs it."""
+    if run.task is None:
+        return run.workload
+    if options.in_comparison:
+        return options.traced
+    has_automatic_options = type(run.strategy).resolve_options is not Strategy.resolve_options
+    if has_automatic_options or run.cluster.batch_split == "speed":
+        return task_workload_if_traceable(run.task)
+    return None  # tracing is slow
+
+
+def _checkpoint_config(options: RunOptions) -> CheckpointConfig | None:
+    if options.out is None or (options.in_comparison and not options.checkpoint_every):
+        return None
+    return CheckpointConfig(
+        folder=options.out / CHECKPOINT_DIR,
+        every=options.checkpoint_every,
+        # A resumed comparison reads a finished run's result, so it needs no checkpoint of the end.
+        last_step=None if options.in_comparison else options.steps,
+        resume=options.start.path if options.start else None,
+    )
+
+
+# --- compute models ---
+
+
+def _framework(run: Run) -> FrameworkProfile:
+    """Return the run's training framework. Only a timing-only simulation can model one other than geartrain."""
+    if run.workload is None:
+        return load_framework("eager")
+    return load_framework(getattr(run.strategy, "framework", "eager"))
+
+
+def _default_compute_model(run: Run) -> ComputeModel:
+    """Return the estimator of operator times that `predict` uses unless it is given another."""
+    return with_framework_timing(DEFAULT_COMPUTE, _framework(run), run.cluster.nodes[0].device)
+
+
+def _formula_compute_model(run: Run, engines: EngineFactory) -> ComputeModel:
+    """Return the estimator of operator times for the analytical model: the default if the run uses it too."""
+    if engines.uses_default_compute(run.cluster):
+        return _default_compute_model(run)
+    return Roofline()
+
+
+def engine_for(run: Run, engines: EngineFactory) -> Engine:
+    """Return the engine that executes `run`, with the timing of its training framework."""
+    engine = engines(run.cluster)
+    uses_default = isinstance(engine, SimulatedEngine) and engines.uses_default_compute(run.cluster)
+    if uses_default and not _framework(run).is_eager:
+        return SimulatedEngine(_default_compute_model(run))
+    return engine
+
+
+# --- the parts of the result that need no training ---
+
+
+def describe_run(run: Run, options: RunOptions, engines: EngineFactory) -> RunSetup:
+    """Return everything that determines the run's result, in the form in which it is saved."""
+    task = training_task(run)
+    strategy = run.strategy
+    strategy_fields: dict[str, object] = {}
+    if is_dataclass(strategy):
+        strategy_fields = {field.name: getattr(strategy, field.name) for field in fields(strategy)}
+    config = {
+        "strategy_fields": strategy_fields,
+        "cluster": run.cluster.model_dump(mode="json"),
+        "services": [service.name for service in strategy.roles(run.workers).services],
+        "compute": engines.compute_model_name(run.cluster),
+        "evaluate_every": options.evaluate_every,
+        "charge_evaluation": options.charge_evaluation,
+        "checkpoint_every": options.checkpoint_every,
+        "keep_model": options.keep_model,
+    }
+    # The default number of steps for a workload leaves room for the strategy's profiling; that for a task does not.
+    profiling_steps = strategy.profiling_steps if run.workload else 0
+    return RunSetup(
+        strategy=str(strategy),
+        engine=run.engine,
+        cluster=run.cluster.name,
+        workers=run.workers,
+        batch=run.batch,
+        task=task.name,
+        subject=run.subject,
+        samples_per_step=strategy.samples_per_step(task, run.batch),
+        max_steps=options.steps,
+        seed=options.seed,
+        seed_varies=options.seed_varies,
+        lr_scale=options.lr_scale,
+        effect=strategy.effect,
+        steps_per_period=strategy.steps_per_period,
+        warmup_steps=WARMUP_STEPS + profiling_steps,
+        target_loss=options.target_loss,
+        target_metric=options.target_metric,
+        lower_is_better=tuple(sorted(task.lower_is_better)),
+        injects_faults=bool(run.cluster.events),
+        in_comparison=options.in_comparison,
+        config=to_jsonable(config),
+    )
+
+
+def with_analytical_model(result: RunResult, run: Run, prepared: PreparedRun, engines: EngineFactory) -> RunResult:
+    """Add the step time and the memory that the strategy's analytical model predicts."""
+    cost = prepared.cost
+    if cost is None:
+        return result
+    values: dict[str, Any] = {
+        "analytical": to_jsonable(asdict(cost)),
+        "residual_memory": cost.memory.get("residual", 0),
+    }
+    if engines.uses_default_compute(run.cluster):
+        slowdown = framework_comm_overheads(_default_compute_model(run)).overlap_slowdown
+        values["analytical_step_time"] = cost.step_time + slowdown * cost.hidden_communication
+    elif result.step_time is not None:
+        # The run's own compute time replaces the formula's, so that the two step times are comparable.
+        values["analytical_step_time"] = result.compute + cost.step_time - cost.compute - cost.codec
+
+    if run.engine == "simulated":  # which does not enforce the devices' memory
+        for rank in rank_memory(cost, prepared.placement):
+            if rank.shortage:
+                needed, capacity, location = rank.shortage
+                shortage = f"a rank needs {format_memory(needed)}, {location} has {format_memory(capacity)}"
+                values["memory_shortage"] = shortage
+                break
+    return result.replace(**values)

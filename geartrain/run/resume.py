@@ -1,0 +1,89 @@
+"""Finds the checkpoint that a run resumes from, and recovers the losses and metrics from before it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.input_files import read_json, validate_data
+from geartrain.common.output_files import make_folder, write_files_atomically
+from geartrain.perf.trace.run_files import MAX_RUN_FILE_BYTES, RUN_FILE, pretty_json
+from geartrain.report.run_result import Metric
+from geartrain.run.measurements import global_losses
+from geartrain.run.options import RunOptions
+from geartrain.training.checkpoint.files import (
+    CheckpointMetadata,
+    find_last_valid_checkpoint,
+    read_checkpoint_metadata,
+    read_saved_logs,
+)
+
+CHECKPOINT_DIR = "checkpoints"
+"""Name of the checkpoint subfolder of a run."""
+
+_HISTORY_FILE = "history.json"
+
+
+def with_resume_point(options: RunOptions, other_runs: Sequence[Path] = ()) -> RunOptions:
+    """Return `options` with the last valid checkpoint as `start`, and a note for each damaged one that it skips.
+
+    Args:
+        other_runs: Folders of the same run with other numbers of workers. They count if it has no checkpoint yet.
+    """
+    assert options.out is not None, "resuming needs a folder"
+    checkpoint, found_problems = find_last_valid_checkpoint(options.out / CHECKPOINT_DIR)
+    problems = list(found_problems)
+    if checkpoint is None and not problems:
+        for folder in other_runs:
+            candidate, found_problems = find_last_valid_checkpoint(folder / CHECKPOINT_DIR)
+            problems += found_problems
+            # The names hold the step with leading zeros.
+            if candidate and (checkpoint is None or candidate.name > checkpoint.name):
+                checkpoint = candidate
+    if checkpoint is None:
+        notes = [f"{problem}; there is no earlier one" for problem in problems]
+        return replace(options, notes=(*options.notes, *notes))
+    notes = [f"{problem}; using {checkpoint.name}" for problem in problems]
+    return replace(options, start=read_checkpoint_metadata(checkpoint), notes=(*options.notes, *notes))
+
+
+@dataclass(frozen=True)
+class History:
+    """Training losses and evaluation metrics by step, under the same keys as in run.json."""
+
+    losses: dict[int, float] = field(default_factory=dict)
+    evaluations: dict[int, dict[str, Metric]] = field(default_factory=dict)
+
+
+def recover_history(folder: Path, start: CheckpointMetadata) -> tuple[History, list[str]]:
+    """Collect the losses and metrics up to the checkpoint `start`, and warnings about damaged logs.
+
+    They are also written to a separate file. Checkpoints with a new parallel layout drop the earlier logs, which would
+    otherwise be lost if the resumed run were interrupted too.
+    """
+    history = History()
+    notes = []
+    history_path = folder / CHECKPOINT_DIR / _HISTORY_FILE
+    for path in (folder / RUN_FILE, history_path):
+        if not path.exists():
+            continue
+        try:
+            content = read_json(path, "training result", ConfigurationError, MAX_RUN_FILE_BYTES)
+            saved = validate_data(History, content, repr(str(path)), "training result", ConfigurationError)
+        except ConfigurationError as error:
+            notes.append(f"{error}; it is replaced")
+            continue
+        history.losses.update({step: loss for step, loss in saved.losses.items() if step <= start.step})
+        history.evaluations.update({step: values for step, values in saved.evaluations.items() if step <= start.step})
+    for logs in read_saved_logs(start):
+        with suppress(TypeError, KeyError):  # invalid logged values are reported as missing below
+            history.losses.update(global_losses(logs or ()))
+    missing = start.step - len(history.losses)
+    if missing > 0:
+        notes.append(f"the logs in {str(start.path.parent)!r} have no valid loss for {missing} earlier step(s)")
+    make_folder(history_path.parent)  # `start` may be in the folder of another run
+    write_files_atomically({history_path: pretty_json(history)})
+    return history, notes

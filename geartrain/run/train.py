@@ -1,0 +1,180 @@
+"""Implements `geartrain.train`, which trains a task with one strategy and returns the model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from geartrain.common.aliases import accepts_ranks
+from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
+from geartrain.common.output_files import output_folder
+from geartrain.common.usercode.stack_frames import report_user_errors
+from geartrain.engines.launch.multinode.command import current_coordinator, run_multinode_command
+from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.perf.trace.run_files import RUN_FILE
+from geartrain.report.progress import ProgressOption
+from geartrain.report.run_result import RunResult
+from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike
+from geartrain.run.execute import OUTPUT_NAMES, execute
+from geartrain.run.options import RunOptions, as_folder
+from geartrain.run.resume import CHECKPOINT_DIR, with_resume_point
+from geartrain.run.run import Run
+from geartrain.training.checkpoint.files import list_checkpoints
+from geartrain.training.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
+from geartrain.training.task.dry_run import validate_task
+
+DEFAULT_CHECKPOINT_EVERY = 500
+
+DEFAULT_TRAIN_TIMEOUT = "10 min"
+"""Default time without progress after which training is aborted, equal to PyTorch's NCCL timeout.
+
+It is long because ranks may have to wait for a download or a slow disk.
+"""
+
+
+@use_argument_names_in_errors()
+@accepts_ranks
+def train(
+    task: TaskLike,
+    *,
+    steps: int,
+    strategy: StrategyLike | None = None,
+    workers: int | None = None,
+    batch: int | None = None,
+    seed: int = 0,
+    evaluate: bool = True,
+    evaluate_every: int = 0,
+    out: str | Path | None = None,
+    checkpoint_every: int | None = None,
+    resume: bool = False,
+    overwrite: bool = False,
+    engine: str = "real",
+    cluster: ClusterLike = LOCAL_CLUSTER_NAME,
+    timeout: str | None = None,
+    max_restarts: int = 0,
+    progress: ProgressOption = None,
+) -> RunResult:
+    """Train a task with one strategy and return the trained model.
+
+    Under torchrun, srun or mpirun, call this in every process. They train together, and each receives the result.
+
+    Args:
+        task: A `Task`, the name of a built-in task, or "FILE.py:NAME".
+        steps: Total number of optimizer steps, including those before a resume.
+        strategy: For example "fsdp" or `geartrain.DiLoCo(period=50)`. Default: "ddp", or "single" for one worker.
+        workers: Number of training processes. Default: as many as the launcher started, else one per GPU in a
+            real run, else 1.
+        batch: Global batch size. Default: that of the resumed checkpoint, else 32 per worker.
+        seed: Seed for the weights, the data order and dropout.
+        evaluate: Evaluate the final model.
+        evaluate_every: Steps between evaluations during training. 0 disables them.
+        out: Folder for the checkpoints, the final model, the result and the logs. All machines must have access to it.
+        checkpoint_every: Steps between checkpoints; one more is saved after the last step. 0 disables them. Default:
+            500 if `out` is given.
+        resume: Continue from the last valid checkpoint in `out`, or start if `out` is still unused.
+        overwrite: Replace an earlier run in `out`.
+        engine, cluster: See `geartrain.Run`. The default is real processes.
+        timeout: Abort if no rank makes progress for this long. Default: "10 min".
+        max_restarts: Number of times to restart from the last checkpoint after a rank fails.
+        progress: True shows the step and worker 0's loss on stderr; by default they are shown in a terminal or
+            notebook. A function is called for each step, from another thread, with `done`, `total` and `text`.
+
+    Raises:
+        ConfigurationError: If an argument is invalid, or if `out` holds a run that would be lost.
+        RunError: If a rank fails or hangs, or if the loss diverges. The checkpoints are kept.
+
+    Example:
+        >>> result = train("digits", workers=2, steps=5, engine="simulated", cluster="ethernet-10g")
+        >>> result.model.head
+        Linear(in_features=64, out_features=10, bias=True)
+    """
+    folder = as_folder(out)
+    options = RunOptions(
+        steps=steps,
+        seed=seed,
+        evaluate=evaluate,
+        evaluate_every=evaluate_every,
+        out=folder,
+        keep_model=True,
+        checkpoint_every=checkpoint_interval(checkpoint_every, folder),
+        resume=resume,
+        overwrite=overwrite,
+        timeout=timeout,
+        max_restarts=max_restarts,
+        progress=progress,
+    )
+
+    def train_on_first_process() -> RunResult:
+        num_workers = default_num_workers(engine) if workers is None else workers
+        run = Run(task=task, strategy=strategy, workers=num_workers, batch=batch, engine=engine, cluster=cluster)
+        with open_training(run, options, has_default_batch=batch is None) as (run, run_options):
+            return execute(run, run_options)
+
+    return run_multinode_command(train_on_first_process)
+
+
+def checkpoint_interval(checkpoint_every: int | None, out: Path | None) -> int:
+    """Return the argument `checkpoint_every` with its default applied."""
+    if checkpoint_every is not None:
+        return checkpoint_every
+    return 0 if out is None else DEFAULT_CHECKPOINT_EVERY
+
+
+def default_num_workers(engine: str) -> int:
+    """Return the number of processes that a launcher started, else of GPUs in a real run, else 1."""
+    leader = current_coordinator()
+    if leader:
+        return leader.topology.env.size
+    return max(torch.cuda.device_count(), 1) if engine == "real" else 1
+
+
+@contextmanager
+def open_training(run: Run, options: RunOptions, *, has_default_batch: bool) -> Iterator[tuple[Run, RunOptions]]:
+    """Check a training and lock its folder. Yield the run and its options, completed from the last checkpoint."""
+    task = run.task
+    assert task is not None, "training requires a task"
+    if isinstance(task, TimingOnlyTask):
+        raise ConfigurationError(f"{task.name} is a workload, which has no weights or data; give a task")
+    options.check(run)
+    leader = current_coordinator()
+    if options.out is None and leader and leader.topology.num_machines > 1:
+        raise ConfigurationError(
+            "training on several machines needs {}, a folder that all of them can access", Option("out")
+        )
+
+    with output_folder(options.out, OUTPUT_NAMES, resume=options.resume, overwrite=options.overwrite):
+        if options.resume:
+            options = _resume_or_start(options)
+        if options.start and has_default_batch:
+            run = replace(run, batch=options.start.run.get("batch", run.batch))
+        with report_user_errors():
+            warnings = (*validate_task(task, run.batch, options.seed), *run.strategy.warnings_for_task(task))
+        timeout = options.timeout or DEFAULT_TRAIN_TIMEOUT
+        yield run, replace(options, notes=(*options.notes, *warnings), timeout=timeout)
+
+
+def _resume_or_start(options: RunOptions) -> RunOptions:
+    """Return the options with the checkpoint to resume from, if there is one.
+
+    Raises:
+        ConfigurationError: If there is none, and starting from the first step would replace earlier work.
+    """
+    folder = options.out
+    assert folder is not None, "resuming needs a folder"
+    options = with_resume_point(options)
+    if options.start:
+        return options
+    has_results = any((folder / name).exists() for name in (MODEL_DIR, WEIGHTS_DIR, RUN_FILE))
+    if has_results or list_checkpoints(folder / CHECKPOINT_DIR):
+        reason = options.notes[0] if options.notes else f"{str(folder)!r} has results, but no checkpoint"
+        raise ConfigurationError(
+            "cannot resume: {}\n  start again with {}, or in another folder", reason, Option("overwrite", True)
+        )
+    return replace(options, notes=(f"{str(folder)!r} has no checkpoint to resume; starting at step 1",))

@@ -1,0 +1,146 @@
+"""Which strategy wins, and what the verdict says about its own limits."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from geartrain.report.run_result import RunResult
+from geartrain.report.trials import group_runs
+from geartrain.report.verdict import rank_runs
+
+FAST = RunResult(
+    strategy="ddp",
+    engine="simulated",
+    cluster="ethernet-1g",
+    workers=4,
+    task="digits",
+    subject="digits",
+    batch=100,
+    samples_per_step=100,
+    timed_steps=3,
+    step_time=0.010,
+    compute=0.002,
+    exposed_communication=0.008,
+    max_bytes_sent=1e6,
+    messages=6,
+    analytical_step_time=0.010,
+)
+SLOW = FAST.replace(strategy="servers", step_time=0.030, exposed_communication=0.026, wait=0.002, max_bytes_sent=4e6)
+TIED = FAST.replace(strategy="ring", step_time=0.0102)
+FAILED = FAST.replace(strategy="broken", step_time=0.001, error="rank 1 was killed")
+UNSYNCHRONIZED = FAST.replace(strategy="diloco", step_time=0.002, steps_per_period=50, effect="local steps")
+
+
+def verdict_of(*runs):
+    (verdict,) = rank_runs(runs)
+    return verdict
+
+
+def reaching(run, *times):
+    """Return `run` with a target, once for each seed, with the given times to it."""
+    return [
+        run.replace(target_loss=0.1, seed=seed, seed_varies=len(times) > 1, time_to_target=time)
+        for seed, time in enumerate(times)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("runs", "outcome", "ranked"),
+    [
+        ([SLOW, FAST], "winner", ("ddp", "servers")),
+        ([SLOW, FAILED, FAST], "winner", ("ddp", "servers")),
+        ([SLOW, FAST.replace(workers=2, step_time=0.001), FAST], "winner", ("ddp", "servers")),
+        ([FAST, TIED], "no winner", ("ddp", "ring")),
+        ([SLOW, TIED, FAST], "no winner", ("ddp", "ring", "servers")),
+        ([SLOW, FAST.replace(memory_shortage="a rank needs more")], "no winner", ("ddp", "servers")),
+        ([*reaching(FAST, None), *reaching(SLOW, None)], "no winner", ("ddp", "servers")),
+        ([FAST], "not checked", ("ddp",)),
+        ([FAST, FAILED], "not checked", ("ddp",)),
+        ([FAILED], "not checked", ()),
+        ([UNSYNCHRONIZED], "not checked", ()),
+        ([UNSYNCHRONIZED, SLOW, FAST], "not checked", ("ddp", "servers")),
+        ([SLOW.replace(effect="lossy"), FAST], "not checked", ("ddp", "servers")),
+        ([FAST, SLOW.replace(batch=400, samples_per_step=400)], "not checked", ("servers", "ddp")),
+        ([*reaching(FAST, 3), *reaching(SLOW, 2)], "winner", ("servers", "ddp")),
+        ([*reaching(FAST, None), *reaching(SLOW, 2)], "winner", ("servers",)),
+        ([*reaching(FAST, 2), *reaching(FAILED, 1)], "not checked", ("ddp",)),
+        # A lucky seed does not win.
+        ([*reaching(FAST, 2, 3, 4), *reaching(SLOW, 1, 5, 6)], "no winner", ("ddp", "servers")),
+        ([*reaching(FAST, 2, 3, 4), *reaching(SLOW, 1, 1, None)], "winner", ("ddp",)),
+        ([*reaching(FAST, 2, 3, 4), *reaching(SLOW, 1, 1, 1)], "winner", ("servers", "ddp")),
+    ],
+)
+def test_outcome_and_scope(runs, outcome, ranked):
+    verdict = verdict_of(*runs)
+    assert (verdict.outcome, verdict.scope.ranked) == (outcome, ranked)
+    assert verdict.winner == (ranked[0] if outcome == "winner" else None)
+    assert ("wins" in verdict.headline) == (outcome == "winner")
+    assert {*ranked, *verdict.scope.unranked} == {run.strategy for run in runs}
+
+
+def test_wording():
+    assert str(verdict_of(SLOW, FAST, FAILED)).splitlines() == [
+        "ddp wins with 10 ms per step.",
+        "It is 3 times as fast as servers: its busiest rank sends 1 MB per step instead of 4 MB.",
+        "Ranked by step time: 2 of 3 strategies, with 4 workers on ethernet-1g, simulated.",
+        "broken on ethernet-1g with 4 workers did not finish, so it is not ranked",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("changes", "word"),
+    [
+        ({"compute": 0.012}, "computes"),
+        ({"wait": 0.01}, "it waits 0"),
+        ({"exposed_communication": 0.018, "messages": 14}, "instead of 14"),
+        ({"exposed_communication": 0.018}, "for communication"),
+    ],
+)
+def test_reason_names_the_largest_difference(changes, word):
+    (reason,) = verdict_of(FAST, FAST.replace(strategy="other", step_time=0.02, **changes)).reasons
+    assert word in reason
+
+
+def test_reasons_cover_the_second_and_the_slowest():
+    others = [SLOW.replace(strategy=f"s{n}", step_time=0.01 * n) for n in (2, 3, 4)]
+    second, slowest = verdict_of(FAST, *others).reasons
+    assert "2 times as fast as s2" in second and "4 times as fast as s4" in slowest
+
+
+def test_tie_names_at_most_three_strategies():
+    equals = [FAST.replace(strategy=f"s{i}") for i in range(6)]
+    assert "s0, s1, s2 and 3 more" in verdict_of(FAST, SLOW, *equals).reasons[-1]
+
+
+def test_missed_target_is_the_first_line():
+    assert verdict_of(*reaching(FAST, None), *reaching(SLOW, None)).headline.startswith("No strategy reaches")
+
+
+def test_fewer_workers_that_reach_the_target_sooner_are_named():
+    verdict = verdict_of(*reaching(FAST, 3), *reaching(SLOW, 4), *reaching(SLOW.replace(workers=2), 1))
+    assert (verdict.winner, verdict.scope.workers) == ("ddp", 4) and "2 workers, servers" in verdict.reasons[-1]
+
+
+def test_strategy_is_judged_at_its_best_learning_rate():
+    search = [*reaching(SLOW.replace(lr_scale=1.0), 9), *reaching(SLOW.replace(lr_scale=2.0), 1)]
+    verdict = verdict_of(*reaching(FAST, 3), *search, *reaching(SLOW.replace(lr_scale=4.0, error="NaN"), None))
+    assert (verdict.winner, verdict.ranking[0].lr_scale, verdict.warnings) == ("servers", 2.0, ())
+    (warning,) = verdict_of(*search).warnings
+    assert "lr_scales" in warning
+
+
+def test_only_comparable_runs_are_ranked_together():
+    others = [SLOW.replace(cluster="ethernet-10g"), SLOW.replace(subject="digits:width=8"), *reaching(SLOW, 1)]
+    assert [verdict.scope.ranked for verdict in rank_runs([FAST, *others])] == [("ddp",), *[("servers",)] * 3]
+
+
+def test_group_titles_name_the_fields_that_vary():
+    real = FAST.replace(engine="real", cluster="local")
+    assert [group.title for group in group_runs([FAST, SLOW])] == [""]
+    assert [group.title for group in group_runs([FAST, real])] == ["ethernet-1g, simulated", "local, real"]
+
+
+@given(st.permutations([FAST, SLOW, FAILED, SLOW.replace(strategy="slowest", step_time=1.0), FAST.replace(workers=2)]))
+def test_order_of_the_runs_does_not_change_the_answer(runs):
+    verdict = verdict_of(*runs)
+    assert (verdict.winner, verdict.scope.ranked) == ("ddp", ("ddp", "servers", "slowest"))
