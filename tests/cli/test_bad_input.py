@@ -123,7 +123,7 @@ def test_task_setup_error_reports_source_line(method, capsys, workdir):
 def test_failing_metric_keeps_other_results(capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    evaluate = fails\n")
     code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
-    row = json.loads(out)[0]
+    row = json.loads(out)["runs"][0]
     assert code == 1 and row["steps"] >= 1 and row["final_loss"] > 0 and row["metric"] is None
     assert 'own.py:8 in fails: return {}["no such key"]' in err
 
@@ -133,7 +133,7 @@ def test_failing_metric_keeps_other_results(capsys, workdir):
 def test_non_numeric_metric_is_reported(value, capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    def evaluate(self, model): return {value}\n")
     code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
-    assert code == 1 and json.loads(out)[0]["steps"] >= 1
+    assert code == 1 and json.loads(out)["runs"][0]["steps"] >= 1
     assert "the metric of task 'failing' returned" in err and "return a dict of numbers" in err
 
 
@@ -154,7 +154,7 @@ class Mine(DDP):
 def test_failing_strategy_does_not_affect_other_runs(method, capsys, workdir):
     (workdir / "own.py").write_text(STRATEGY.format(method=method))
     code, out, err = run_cli(capsys, *DIGITS, "--strategies", "ddp,own.py:Mine", "--json")
-    assert code == 1 and [row["steps"] for row in json.loads(out)] == [2, 0]
+    assert code == 1 and [row["steps"] for row in json.loads(out)["runs"]] == [2, 0]
     assert "own.py:10" in err and "ValueError: not like this" in err
 
 
@@ -174,7 +174,7 @@ def test_report_names_corrupt_run_and_shows_the_rest(capsys, workdir):
     assert run_cli(capsys, *DIGITS, "--strategies", "ddp,dear", "--out", "runs")[0] == 0
     path = next(workdir.glob("runs/dear*/run.json"))
     path.write_text(path.read_text().replace('"steps": 2', '"steps": 3'))
-    steps = next(workdir.glob("runs/sync*/steps.jsonl"))
+    steps = next(workdir.glob("runs/ddp*/steps.jsonl"))
     steps.write_text(steps.read_text()[:-20])
     code, out, err = run_cli(capsys, "report", "runs")
     assert code == 2 and out == "runs/report.html\n"

@@ -8,6 +8,7 @@ from typing import cast
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
+from geartrain.common.options import Option
 from geartrain.distributed.cost_terms import local_batch_sizes, set_node_speeds
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
@@ -29,7 +30,7 @@ _placements: LRUCache[Placement] = LRUCache(8)
 
 @dataclass(frozen=True, kw_only=True)
 class RunSpec:
-    """A training run to predict.
+    """A `Run` as predictions need it: with its model traced, and its compute model measured or loaded.
 
     Args:
         workload: Description of one training step.
@@ -83,16 +84,20 @@ class RunSpec:
         if isinstance(resolved, ParallelPreset):
             parallel = resolved.parallel(self.ranks)
             # Each framework chooses its own pipeline stages, unless the user has.
-            automatic = getattr(self.strategy, "split_points", "") is None
-            return replace(parallel, split_points=None) if automatic else parallel
+            if getattr(self.strategy, "split_points", "") is None:
+                return replace(parallel, split_points=None)
+            return parallel
         count = getattr(resolved, "num_microbatches", None) or 1
         mode: ActivationCheckpoint = getattr(resolved, "activation_checkpoint", "none")
         for unsharded in (Single, DDP):
             if resolved == unsharded(num_microbatches=count, activation_checkpoint=mode):
                 return Parallel(num_microbatches=count, activation_checkpoint=mode)
         raise StrategyError(
-            f"{self.strategy} is predicted only for geartrain's own worker, not for {self.framework_spec_string}.\n"
-            "  leave out --framework, or give a parallel layout such as ddp, fsdp or parallel"
+            "{} is predicted only for geartrain's own worker, not for {}.\n"
+            "  leave out {}, or give a parallel layout such as ddp, fsdp or parallel",
+            str(self.strategy),
+            self.framework_spec_string,
+            Option("framework"),
         )
 
     @property
