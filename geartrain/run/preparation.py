@@ -239,9 +239,11 @@ def with_analytical_model(result: RunResult, run: Run, prepared: PreparedRun, en
 
     if run.engine == "simulated":  # which does not enforce the devices' memory
         for rank in rank_memory(cost, prepared.placement):
-            if rank.shortage:
-                needed, capacity, location = rank.shortage
-                shortage = f"a rank needs {format_memory(needed)}, {location} has {format_memory(capacity)}"
-                values["memory_shortage"] = shortage
+            shortage = rank.shortage
+            if shortage:
+                values["memory_shortage"] = (
+                    f"a rank needs {format_memory(shortage.required)}, "
+                    f"{shortage.location} has {format_memory(shortage.capacity)}"
+                )
                 break
     return result.replace(**values)
