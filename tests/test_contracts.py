@@ -8,14 +8,13 @@ import pytest
 
 from geartrain.distributed.compression.base import Codec
 from geartrain.distributed.gradient_exchange.base import Exchange, ExchangeChannel, PendingExchange
-from geartrain.distributed.gradient_exchange.sync_schedule import SyncSchedule
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker
 from geartrain.training.task.definition import Task
 
 PAGE = Path(__file__).parents[1] / "docs" / "decisions.md"
-CONTRACTS = {kind.__name__: (kind,) for kind in (Strategy, Worker, Service, Context, Task, Codec, SyncSchedule)}
+CONTRACTS = {kind.__name__: (kind,) for kind in (Strategy, Worker, Service, Context, Task, Codec)}
 CONTRACTS["Exchange"] = (Exchange, ExchangeChannel, PendingExchange)
 
 

@@ -76,7 +76,7 @@ class AveragingHooks(StepHooks):
     Subclasses add the periodic averaging.
     """
 
-    saved: ClassVar[tuple[str, ...]] = ("_step", "_apart", "_average")
+    saved: ClassVar[tuple[str, ...]] = ("_step", "_models_differ", "_average")
 
     def __init__(
         self, ctx: Context, loop: TrainingLoop, schedule: PeriodicSchedule, *, keep_sent: bool = False
@@ -85,20 +85,20 @@ class AveragingHooks(StepHooks):
         self._schedule = schedule
         self._average = ModelAverage(ctx, trainable_parameters(loop.model), keep_sent=keep_sent)
         self._step = 0
-        self._apart = False  # whether the models may differ
+        self._models_differ = False
 
     def after_backward(self) -> None:
         self._average.record_step(self._loop.batch_weight())
 
     def after_step(self) -> None:
         self._step += 1
-        self._apart = True
+        self._models_differ = True
 
     def finish(self) -> None:
         """Replace all models with their average, discarding any stale one in flight."""
-        if self._apart:
+        if self._models_differ:
             self._average.discard_in_flight()
             self._average.start()
             self._average.wait()
             self._average.copy_to_model()
-            self._apart = False
+            self._models_differ = False

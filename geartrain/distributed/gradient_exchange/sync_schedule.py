@@ -1,43 +1,24 @@
-"""Schedules that decide at which steps workers start to synchronize, and when the result is applied.
+"""The schedule that decides at which steps workers start to synchronize, and when the result is applied.
 
 Steps count from 1: `should_start(t)` is called after t steps have been taken.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 from geartrain.common.errors import StrategyError
 
 
-class SyncSchedule(ABC):
-    """Base class for schedules that decide at which training steps workers synchronize.
-
-    Attributes:
-        delay: Number of steps between starting an exchange and applying its result. 0 applies it at once.
-    """
-
-    delay: int
-
-    @abstractmethod
-    def should_start(self, step: int, signal: float | None = None) -> bool:
-        """Return whether the workers start to synchronize after this step.
-
-        Args:
-            step: Number of steps taken so far.
-            signal: A measurement from the strategy, for adaptive schedules.
-        """
-
-
 @dataclass(frozen=True, kw_only=True)
-class PeriodicSchedule(SyncSchedule):
+class PeriodicSchedule:
     """Starts a synchronization between workers after step t if `t > start and (t - start) % period == 0`.
 
     Args:
         period: Number of steps between synchronizations, at least 1.
         start: Step from which periods are counted, such as the one at which post-local SGD switches.
-        delay: See `SyncSchedule`. It cannot exceed `period`, so that at most one exchange is in flight.
+        delay: Number of steps between starting an exchange and applying its result. It cannot exceed `period`, so that
+            at most one exchange is in flight.
 
     Example:
         >>> [step for step in range(12) if PeriodicSchedule(period=4, start=2).should_start(step)]
@@ -55,7 +36,8 @@ class PeriodicSchedule(SyncSchedule):
                 "since at most one exchange is in flight"
             )
 
-    def should_start(self, step: int, signal: float | None = None) -> bool:
+    def should_start(self, step: int) -> bool:
+        """Return whether the workers start to synchronize after `step` steps."""
         return step > self.start and (step - self.start) % self.period == 0
 
     def should_apply(self, step: int) -> bool:

@@ -604,4 +604,5 @@ def _wait_unless_worker_lost(works: Sequence[dist.Work]) -> bool:
 
 def _control_message_tensor(ctx: Context, code: int = 0) -> Tensor:
     """Return a one-element message that holds the control `code`. It has real data even in a run on meta tensors."""
-    return torch.full((1,), float(code), device="cpu" if ctx.uses_meta_tensors else ctx.device)
+    device = "cpu" if ctx.uses_meta_tensors else ctx.device
+    return torch.full((1,), float(code), device=device)

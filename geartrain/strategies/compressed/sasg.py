@@ -369,8 +369,9 @@ class _SASGHooks(GradientSyncHooks):
 
 
 def _flat_gradient(parameter: Tensor) -> Tensor:
-    gradient = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-    return gradient.detach().reshape(-1)
+    if parameter.grad is None:
+        return torch.zeros_like(parameter).reshape(-1)
+    return parameter.grad.detach().reshape(-1)
 
 
 def _squared_norm(tensors: Iterable[Tensor]) -> float:

@@ -186,10 +186,8 @@ class PeerToPeer(Strategy):
         workers = placement.num_workers
         size = workload.gradient_bytes
         numel = workload.num_parameters
-        reduce_seconds = max(
-            cost_terms.reduce_time(placement, rank, numel, workload, compute_model)
-            for rank in placement.representative_ranks
-        )
+        ranks = placement.representative_ranks
+        reduce_seconds = max(cost_terms.reduce_time(placement, rank, numel, workload, compute_model) for rank in ranks)
         exposed = self._all_to_all_time(placement, lambda source, target: size)
         sum_seconds = (workers - 1) * reduce_seconds
         update_seconds = compute.update_after(exposed + sum_seconds, (workers - 1) * compute.host_per_kernel)

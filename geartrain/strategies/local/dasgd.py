@@ -130,4 +130,4 @@ class _DaSGDHooks(AveragingHooks):
             self._average.blend_into_model(self._local_weight)
         else:
             self._average.apply_delta(self._local_weight)
-        self._apart = not self._merge_makes_models_equal
+        self._models_differ = not self._merge_makes_models_equal

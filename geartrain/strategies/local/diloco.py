@@ -106,9 +106,9 @@ class _DiLoCoHooks(AveragingHooks):
             theta.add_(nesterov_update, alpha=-self._lr)
             buffer.copy_(theta)
         self._average.copy_to_model()
-        self._apart = False
+        self._models_differ = False
 
     def finish(self) -> None:
         """Take a final outer step if there have been inner steps since the last one."""
-        if self._apart:
+        if self._models_differ:
             self._outer_step()

@@ -229,8 +229,9 @@ def run_switch(ctx: Context, config: ProtocolConfig) -> None:
 
 def _raise_if_workers_timed_out(missing: Sequence[int], waited: float) -> None:
     if missing and waited > STRAGGLER_TIMEOUT:
+        ranks = ", ".join(str(rank) for rank in missing)
         raise RunError(
-            f"the other workers have waited {waited:.0f} s for worker(s) {', '.join(map(str, missing))}, "
+            f"the other workers have waited {waited:.0f} s for worker(s) {ranks}, "
             "from which the switch received no packet.\n"
             "  check that they are still running, "
             "and that all workers make the same calls with tensors of the same sizes"
