@@ -111,7 +111,7 @@ def _plan_batch_if_fits(predict: Predictor, strategy: Strategy, ranks: int, batc
         if request.layouts_only or "full" not in request.layout_space.checkpoints:
             return None
         prediction = predict(with_options(strategy, {"activation_checkpoint": "full"}), ranks, batch)
-        if prediction is None or not prediction.fits:
+        if prediction is None or prediction.verdict != "fits":  # recomputing is not worth a tight fit
             return None
     samples = max(local_batch_sizes(prediction.spec.placement(), batch))
     return BatchPlan(local_batch_size=samples, global_batch_size=batch, recomputes=recomputes, prediction=prediction)
