@@ -11,5 +11,7 @@ Start with `worker`. The first group of modules below is what it calls in a step
     full_model                          the unsharded model, for evaluation and saving
 
     pipeline_stages, pipeline_executor  pipeline parallelism
-    activation_checkpointing, offloading
+    bucketed_reducer                    the gradient all-reduce of a layout that shards nothing
+    activation_checkpointing            recomputation of blocks in backward
+    offloading                          weights and optimizer state in host memory or on disk
 """
