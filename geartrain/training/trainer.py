@@ -437,7 +437,8 @@ class _WorkerLoop:
         self._worker.prepare_evaluation()
         if has_real_clock:
             # If the evaluating worker is lost meanwhile, the log says so, and the next rank takes over.
-            while monitor.last_evaluated_step < step and not self._is_lowest_live_rank():
+            # `_is_lowest_live_rank` reads the log, so it comes first: it may consume the very entry that is awaited.
+            while not self._is_lowest_live_rank() and monitor.last_evaluated_step < step:
                 monitor.process_entries(log.wait())
 
         if self._is_lowest_live_rank() and monitor.last_evaluated_step < step:
