@@ -10,7 +10,6 @@ JavaScript. The same folders always produce the same bytes.
 from __future__ import annotations
 
 import json
-import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -35,7 +34,7 @@ from geartrain.report.run_figures import (
     timeline_figure,
 )
 from geartrain.report.run_result import RunResult
-from geartrain.report.runs_table import build_runs_table
+from geartrain.report.runs_table import build_runs_table, in_verdict_order
 from geartrain.report.timeline import max_intervals_per_timeline
 from geartrain.report.trials import group_runs
 from geartrain.report.verdict import Verdict, rank_runs
@@ -143,8 +142,7 @@ def report_html(runs: Sequence[RunResult], sections: Sequence[ExtraSection] = ()
         )
 
     checks = compare_paired_runs(runs)
-    # The first run is expanded, so start with the fastest of the largest.
-    on_disk = sorted((run for run in runs if run.out), key=lambda run: (-run.workers, run.step_time or math.inf))
+    on_disk = [run for run in in_verdict_order(runs, verdicts) if run.out]
     versions = _common_library_versions(on_disk)
     max_intervals = max_intervals_per_timeline(len(runs))
     return render_template(

@@ -428,6 +428,7 @@ class RunResult(RunSetup):
             **self.record(),
             "metrics": self.metrics,
             "resumed_from": self.resumed_from,
+            "lost_workers": self.lost_workers,
             "notes": self.notes,
             "evaluations": self.evaluations,
             "losses": self.losses,

@@ -11,7 +11,6 @@ from geartrain.perf.trace.table_format import format_table_time
 from geartrain.report.charts import BEST_RUN_LABEL_PREFIX
 from geartrain.report.glossary import COLUMN_DEFINITIONS
 from geartrain.report.run_result import RunResult, main_metric_name
-from geartrain.report.trials import Trial
 from geartrain.report.verdict import Verdict
 from geartrain.report.views import CellView, RowView, TableView
 
@@ -65,18 +64,24 @@ class RunsTableView:
         return len(self.main.rows) > _MAX_EXPANDED_ROWS
 
 
-def build_runs_table(runs: Sequence[RunResult], verdicts: Sequence[Verdict]) -> RunsTableView:
-    """Return the report's tables with one row per run, in the order of `verdicts`. A winner's runs have a star."""
-    ordered = []
-    best: list[RunResult] = []
+def in_verdict_order(runs: Sequence[RunResult], verdicts: Sequence[Verdict]) -> list[RunResult]:
+    """Order `runs` by verdict: the ranked ones, then those with the most workers. Other learning rates come last."""
+    ordered: list[RunResult] = []
     for verdict in verdicts:
         others = sorted(verdict.trials, key=lambda trial: (not trial.succeeded, -trial.workers))
-        ordered += _runs_of([*verdict.ranking, *others])
+        for trial in [*verdict.ranking, *others]:
+            ordered += trial.runs
+    first_appearances = {id(run): run for run in [*ordered, *runs]}
+    return list(first_appearances.values())
+
+
+def build_runs_table(runs: Sequence[RunResult], verdicts: Sequence[Verdict]) -> RunsTableView:
+    """Return the report's tables with one row per run, in the order of `verdicts`. A winner's runs have a star."""
+    ordered = in_verdict_order(runs, verdicts)
+    best: list[RunResult] = []
+    for verdict in verdicts:
         if verdict.outcome == "winner":
             best += verdict.ranking[0].runs
-    # The runs at other learning rates come last, and no run appears twice.
-    ordered = list({id(run): run for run in [*ordered, *runs]}.values())
-
     main, extra = _select_columns(runs)
     failures: dict[str, list[str]] = {}
     for run in runs:
@@ -84,13 +89,6 @@ def build_runs_table(runs: Sequence[RunResult], verdicts: Sequence[Verdict]) -> 
             failures.setdefault(run.error, []).append(expand_plural_markers(run.description))
     definitions = {name: COLUMN_DEFINITIONS[name] for name, _ in main + extra if name in COLUMN_DEFINITIONS}
     return RunsTableView(_build_table(main, ordered, best), _build_table(extra, ordered, best), failures, definitions)
-
-
-def _runs_of(trials: Sequence[Trial]) -> list[RunResult]:
-    runs: list[RunResult] = []
-    for trial in trials:
-        runs += trial.runs
-    return runs
 
 
 def _select_columns(runs: Sequence[RunResult]) -> tuple[list[_Column], list[_Column]]:

@@ -46,7 +46,7 @@ class Scope:
 
     def __str__(self) -> str:
         count = f"{len(self.ranked)} of {len(self.ranked) + len(self.unranked)} strategies"
-        return f"Ranked by {self.basis}: {count}, with {format_workers(self.workers)} on {self.cluster}, {self.engine}."
+        return f"Ranked by {self.basis}: {count}, with {format_workers(self.workers)} on {self.cluster}."
 
 
 @dataclass(frozen=True, kw_only=True)

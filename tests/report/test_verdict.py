@@ -82,7 +82,7 @@ def test_wording():
     assert str(verdict_of(SLOW, FAST, FAILED)).splitlines() == [
         "ddp wins with 10 ms per step.",
         "It is 3 times as fast as servers: its busiest rank sends 1 MB per step instead of 4 MB.",
-        "Ranked by step time: 2 of 3 strategies, with 4 workers on ethernet-1g, simulated.",
+        "Ranked by step time: 2 of 3 strategies, with 4 workers on ethernet-1g.",
         "broken on ethernet-1g with 4 workers did not finish, so it is not ranked",
     ]
 
