@@ -26,12 +26,8 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.rank_log import Restart, RunRecord
 from geartrain.perf.trace.restarts import RestartGeneration, merge_elastic_run_records
-from geartrain.training.checkpoint.manager import (
-    CheckpointConfig,
-    CheckpointMetadata,
-    latest_checkpoint,
-    read_checkpoint_metadata,
-)
+from geartrain.training.checkpoint.files import CheckpointMetadata, latest_checkpoint, read_checkpoint_metadata
+from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.trainer import Trainer
 
 DEFAULT_CHECKPOINT_INTERVAL = 10

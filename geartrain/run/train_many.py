@@ -35,7 +35,7 @@ from geartrain.run.run import Run
 from geartrain.run.train import checkpoint_interval, default_num_workers, open_training
 from geartrain.training.checkpoint.final_model import WEIGHTS_DIR, atomic_output_folder
 from geartrain.training.core.context import Context
-from geartrain.training.multi_model_trainer import MultiModelTrainer
+from geartrain.training.multi_model_trainer import DivergedModel, MultiModelTrainer, TrainedModel, WorkRecord
 from geartrain.training.trainer import Trainer
 
 _SCHEDULE_KEYS = ("worker", "phase", "group", "start_time", "end_time")
@@ -206,12 +206,12 @@ def _train_on_shared_devices(
         errors = {}
         finished = {}
         for record in records:
-            name = names[record["model"]]
-            schedule.append({"name": name, **{key: record[key] for key in _SCHEDULE_KEYS}})
-            if "error" in record:
-                errors[name] = record["error"]
-            elif "outcome" in record:
-                finished[name] = record
+            name = names[record.model]
+            schedule.append({"name": name, **{key: getattr(record, key) for key in _SCHEDULE_KEYS}})
+            if isinstance(record.result, DivergedModel):
+                errors[name] = record.result.reason
+            elif isinstance(record.result, TrainedModel):
+                finished[name] = record.result
         results = {}
         for name, model in zip(names, models, strict=True):
             if name not in errors:
@@ -249,7 +249,7 @@ def _single_machine_cluster(cluster: Cluster, workers: int) -> Cluster:
 
 def _train_models(
     models: Sequence[_Model], engines: EngineFactory, cluster: Cluster, workers: int, layer_groups: int | None
-) -> list[dict[str, Any]]:
+) -> list[WorkRecord]:
     """Train all models, and return a record of each period that a model ran on a device, in start order."""
     options = models[0].options
     first_steps = [model.result.steps for model in models]
@@ -282,24 +282,24 @@ def _train_models(
         record = engine.run(main, cluster, workers=workers, seed=options.seed)
     if record.interrupted:
         raise KeyboardInterrupt(record.interrupted)
-    records = []
+    records: list[WorkRecord] = []
     for rank_records in record.results:
         records += rank_records
-    return sorted(records, key=lambda row: row["start_time"])
+    return sorted(records, key=lambda work: work.start_time)
 
 
-def _finish_model(model: _Model, record: Mapping[str, Any]) -> RunResult:
-    """Move a trained model's weights to their final path, and build its result from its last record."""
+def _finish_model(model: _Model, trained: TrainedModel) -> RunResult:
+    """Move a trained model's weights to their final path, and build its result."""
     assert model.trainer.weights_folder is not None, "set by _prepare_model"
     with atomic_output_folder(model.folder / WEIGHTS_DIR) as folder:
         model.trainer.weights_folder.replace(folder)
-    worker = record["outcome"]
+    worker = trained.worker_result
     steps = model.options.steps
     first_logged_step = steps + 1 - len(worker.losses)
     result = model.result.replace(
         steps=steps,
         losses=model.result.losses | dict(enumerate(worker.losses, first_logged_step)),
-        step_time=record["step_time"],
+        step_time=trained.step_time,
         timed_steps=steps - model.result.steps,
     )
     result = with_worker_result(result, worker, model.trainer)

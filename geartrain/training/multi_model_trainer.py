@@ -15,23 +15,62 @@ from geartrain.perf.trace.rank_log import RankLog, StepLogEntry
 from geartrain.training.core.context import Context
 from geartrain.training.core.sharded_replicas import replica_context
 from geartrain.training.core.worker import Worker
-from geartrain.training.trainer import Trainer
+from geartrain.training.trainer import Trainer, WorkerResult
+
+
+@dataclass(frozen=True)
+class TrainedModel:
+    """A model whose training has finished, and its median step time in seconds (None if it ran no step)."""
+
+    worker_result: WorkerResult
+    step_time: float | None
+
+
+@dataclass(frozen=True)
+class DivergedModel:
+    """A model whose loss or weights became NaN or infinite. `reason` says which, and in what step."""
+
+    reason: str
+
+
+ModelResult = TrainedModel | DivergedModel
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkRecord:
+    """A period in which a rank worked on one model.
+
+    Attributes:
+        model: Index of the model.
+        worker: The rank.
+        phase: "all" if it trained the model from start to end, or else the phase of an offloaded model's step.
+        group: Index of the layer group that ran, if any.
+        start_time, end_time: In seconds, on the run's clock.
+        result: Set in the period in which the model's training ended.
+    """
+
+    model: int
+    worker: int
+    phase: str = "all"
+    group: int | None = None
+    start_time: float
+    end_time: float
+    result: ModelResult | None
 
 
 @dataclass(frozen=True)
 class MultiModelTrainer:
     """Trains several independent models: each rank runs the next single-worker trainer in `trainers` when free.
 
-    It returns a dict for each model that the rank trained, with "model" (its index), "phase", "group", "worker",
-    "start_time", "end_time" and the result of `SingleRankContext.train_model`.
+    It returns a `WorkRecord` for each model that the rank trained.
     """
 
     trainers: Sequence[Trainer]
 
-    def __call__(self, ctx: Context) -> list[dict[str, Any]]:
+    def __call__(self, ctx: Context) -> list[WorkRecord]:
         single_rank = single_rank_context(ctx)
         log = ctx.control_plane.open_coordination_log("job queue")
-        records: list[dict[str, Any]] = []
+        records: list[WorkRecord] = []
         requests: list[Any] = []
         step_numbers = count()
         while True:
@@ -42,9 +81,12 @@ class MultiModelTrainer:
             index = requests.index(request)
             if index >= len(self.trainers):
                 return records
-            record = {"model": index, "phase": "all", "group": None, "worker": ctx.rank, "start_time": ctx.clock.now()}
+            start_time = ctx.clock.now()
             result = SingleRankContext(single_rank, index, step_numbers).train_model(self.trainers[index])
-            records.append({**record, "end_time": ctx.clock.now(), **result})
+            end_time = ctx.clock.now()
+            records.append(
+                WorkRecord(model=index, worker=ctx.rank, start_time=start_time, end_time=end_time, result=result)
+            )
             gc.collect()  # hooks form reference cycles, which would keep this model in memory beside the next
 
 
@@ -72,21 +114,21 @@ class SingleRankContext:
         self.control_plane.open_coordination_log = lambda name: open_log(f"model {model} {name}")
         self.control_plane.current_rank_log = lambda: self._log
 
-    def train_model(self, trainer: Trainer, worker: Worker | None = None) -> dict[str, Any]:
-        """Run `trainer`. Return its "outcome" and the median "step_time", or an "error" if the model diverged."""
+    def train_model(self, trainer: Trainer, worker: Worker | None = None) -> ModelResult:
+        """Run `trainer`. A model that diverges does not raise, so that the other models can finish."""
         if trainer.checkpoints is not None:
             # A resume time of zero leaves the device's clock as it is.
             trainer = replace(trainer, checkpoints=replace(trainer.checkpoints, resume_time=0.0))
         try:
-            outcome = trainer(cast("Context", self), worker)
+            result = trainer(cast("Context", self), worker)
         except NonFiniteLossError as error:
-            return {"error": f"its loss became NaN or infinite in step {error.step}"}
-        assert outcome is not None, "a single rank is a worker"
-        if outcome.nonfinite_step is not None:
-            return {"error": f"its weights became NaN or infinite in step {outcome.nonfinite_step}"}
+            return DivergedModel(f"its loss became NaN or infinite in step {error.step}")
+        assert result is not None, "a single rank is a worker"
+        if result.nonfinite_step is not None:
+            return DivergedModel(f"its weights became NaN or infinite in step {result.nonfinite_step}")
         step_times = [entry.end - entry.begin for entry in self._log.steps]
         step_time = median(step_times) if step_times else None
-        return {"outcome": outcome, "step_time": step_time}
+        return TrainedModel(result, step_time)
 
     def group(self, ranks: Sequence[int]) -> Any:
         return self._parent.workers  # creating a group would need all ranks

@@ -24,8 +24,9 @@ from geartrain.perf.capture.compute_accounting import force_op_timing, uncharged
 from geartrain.perf.cluster.batch_split import split_global_batch
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.training.checkpoint.files import read_checkpoint_metadata
 from geartrain.training.checkpoint.final_model import write_final_weights, write_unsharded_weights
-from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager, read_checkpoint_metadata
+from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME

@@ -13,7 +13,7 @@ from geartrain.cli.main import main
 from geartrain.report.loader import read_runs
 from geartrain.run.compare.jobs import execute_job, failed_result
 from geartrain.run.resume import CHECKPOINT_DIR
-from geartrain.training.checkpoint.manager import latest_checkpoint
+from geartrain.training.checkpoint.files import latest_checkpoint
 from tests.printed_text import unwrapped
 
 GRID = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--batch", "64", "--steps", "50"]

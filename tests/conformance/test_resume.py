@@ -17,14 +17,13 @@ from geartrain.perf.cluster.overrides import NodeOverride, Overrides
 from geartrain.perf.compute.models import Roofline
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.strategies import STRATEGY_REGISTRY, parse
-from geartrain.training.checkpoint.manager import (
-    CheckpointConfig,
+from geartrain.training.checkpoint.files import (
     latest_checkpoint,
     list_checkpoints,
     merge_earlier_logs,
     read_checkpoint_metadata,
-    read_rank_state,
 )
+from geartrain.training.checkpoint.manager import CheckpointConfig, read_rank_state
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import (
     check_applies,

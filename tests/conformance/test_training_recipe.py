@@ -14,7 +14,8 @@ from geartrain.common.errors import StrategyError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.compute.models import Roofline
 from geartrain.strategies import general_strategies, parse
-from geartrain.training.checkpoint.manager import CheckpointConfig, list_checkpoints
+from geartrain.training.checkpoint.files import list_checkpoints
+from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.trainer import Trainer
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import run

@@ -24,7 +24,8 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.strategies import parse
-from geartrain.training.checkpoint.manager import CheckpointConfig, latest_checkpoint, list_checkpoints
+from geartrain.training.checkpoint.files import latest_checkpoint, list_checkpoints
+from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.trainer import Trainer
 from tests.faults.task import DAMAGED, FULL_DISK, RANK, SLOW_STEP_SECONDS, STEP, FaultyTask
 

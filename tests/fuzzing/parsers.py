@@ -18,13 +18,8 @@ from geartrain.perf.cluster.files import load_cluster, parse_cluster
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.report.loader import read_runs, read_trace
 from geartrain.strategies import parse, parse_list
-from geartrain.training.checkpoint.manager import (
-    CheckpointConfig,
-    find_last_valid_checkpoint,
-    merge_earlier_logs,
-    read_checkpoint_metadata,
-    read_rank_state,
-)
+from geartrain.training.checkpoint.files import find_last_valid_checkpoint, merge_earlier_logs, read_checkpoint_metadata
+from geartrain.training.checkpoint.manager import CheckpointConfig, read_rank_state
 from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
 from tests.fuzzing import commands, mutations

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from geartrain.engines.launch.rank_process import RankProcess
-from geartrain.training.checkpoint.manager import find_last_valid_checkpoint, read_checkpoint_metadata
+from geartrain.training.checkpoint.files import find_last_valid_checkpoint, read_checkpoint_metadata
 from geartrain.training.trainer import Trainer
 
 ATTEMPT_START_FILE = "begun"

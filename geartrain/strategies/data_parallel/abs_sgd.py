@@ -19,12 +19,8 @@ from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.compute.models import step_times
 from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.training.checkpoint.resharding import reshard_residuals
-from geartrain.training.core.backward import (
-    cache_op_costs_if_static_graph,
-    find_nonfinite_flag_param,
-    weighted_backward,
-)
-from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.backward import cache_op_costs_if_static_graph, weighted_backward
+from geartrain.training.core.buckets import find_nonfinite_flag_param, trainable_parameters
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (

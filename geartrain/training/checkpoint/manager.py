@@ -38,21 +38,18 @@ from geartrain.training.checkpoint.files import (
     LOG_DIR,
     METADATA_FILE,
     STAGING_DIR,
+    CheckpointMetadata,
     checkpoint_path,
     file_checksum,
     folder_checksums,
+    list_checkpoints,
     log_segment_path,
     rank_folder,
+    read_checkpoint_metadata,
     remove_checkpoint,
     remove_checkpoints_after,
     temp_checkpoint_path,
 )
-from geartrain.training.checkpoint.files import CheckpointMetadata as CheckpointMetadata
-from geartrain.training.checkpoint.files import find_last_valid_checkpoint as find_last_valid_checkpoint
-from geartrain.training.checkpoint.files import latest_checkpoint as latest_checkpoint
-from geartrain.training.checkpoint.files import list_checkpoints as list_checkpoints
-from geartrain.training.checkpoint.files import merge_earlier_logs as merge_earlier_logs
-from geartrain.training.checkpoint.files import read_checkpoint_metadata as read_checkpoint_metadata
 from geartrain.training.checkpoint.resharding import LazyWorkerStates
 from geartrain.training.checkpoint.serialization import read_state, report_invalid_state, write_state
 from geartrain.training.core.context import Context

@@ -13,7 +13,6 @@ from torch.optim import Optimizer
 from geartrain.common.torch_compat import has_step_hooks, run_backward
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, cache_op_costs, uncharged
 from geartrain.perf.compute.host_work import host_optimizer_step_cost
-from geartrain.training.core.buckets import find_nonfinite_flag_param as find_nonfinite_flag_param
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 

@@ -24,7 +24,7 @@ from geartrain.perf.workload.spec import Block
 from geartrain.training.task.batch import Batch, Batches, SplitFn
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.kind import TaskKind
-from geartrain.training.task.loss import BatchLoss as BatchLoss
+from geartrain.training.task.loss import BatchLoss
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.task.sharded_batches import ShardedBatches

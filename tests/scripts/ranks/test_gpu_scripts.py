@@ -202,7 +202,7 @@ log = SimpleNamespace(post=entries.put, wait=lambda: [entries.get()])
 context.control_plane = SimpleNamespace(open_coordination_log=lambda _: log, elastic=False, has_virtual_clock=True)
 folder = pathlib.Path("{tmp_path}")
 sharp = MultiModelOffloadTrainer(trainers=[trainer], remaining_steps=[3], num_groups=2, folder=folder)
-print(sharp(context)[-1]["outcome"].losses == trainer(context).losses)
+print(sharp(context)[-1].result.worker_result.losses == trainer(context).losses)
 """
     simulate(PREAMBLE.format(backend="nccl") + text, ranks=1, cluster=CLUSTER, fake_cuda=True)
     assert capsys.readouterr().out == "True\n"

@@ -17,14 +17,14 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.strategies import parse
-from geartrain.training.checkpoint.files import file_checksum
-from geartrain.training.checkpoint.manager import (
-    CheckpointConfig,
+from geartrain.training.checkpoint.files import (
+    file_checksum,
     latest_checkpoint,
     list_checkpoints,
     merge_earlier_logs,
     read_checkpoint_metadata,
 )
+from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.checkpoint.serialization import read_state, write_state
 from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask

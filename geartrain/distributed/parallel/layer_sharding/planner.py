@@ -50,7 +50,8 @@ from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism, is_li
 from geartrain.perf.graph.fsdp_units import has_no_empty_shard
 from geartrain.perf.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_axes
 from geartrain.perf.workload.spec import TensorParallelLinearPair
-from geartrain.training.task.definition import BatchLoss, Task
+from geartrain.training.task.definition import Task
+from geartrain.training.task.loss import BatchLoss
 
 VERIFICATION_BATCH_SIZE = 2
 """Number of samples in the batch on which sharded modules are compared with their unsharded originals."""

@@ -24,7 +24,7 @@ from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.context import Context
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.worker import StepResult, Worker
-from geartrain.training.multi_model_trainer import SingleRankContext, single_rank_context
+from geartrain.training.multi_model_trainer import ModelResult, SingleRankContext, WorkRecord, single_rank_context
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import get_global_rng_state, peek_random_numbers, set_global_rng_state
@@ -51,7 +51,7 @@ class MultiModelOffloadTrainer:
     num_groups: int
     folder: Path
 
-    def __call__(self, ctx: Context) -> list[dict[str, Any]]:
+    def __call__(self, ctx: Context) -> list[WorkRecord]:
         with closing(_WorkItemRunner(ctx, self)) as runner:
             for work_item, following in self._work_assigned_to_rank(ctx):
                 if work_item.phase == "update":
@@ -92,7 +92,7 @@ class _WorkItemRunner:
 
     def __init__(self, ctx: Context, config: MultiModelOffloadTrainer) -> None:
         self._ctx = ctx
-        self.records = list[dict[str, Any]]()
+        self.records: list[WorkRecord] = []
         # Every rank can run the layer groups of every model. Only its own models have their data and optimizer here.
         own_context = single_rank_context(ctx)
         own_models = range(ctx.rank, len(config.trainers), ctx.num_workers)
@@ -114,7 +114,7 @@ class _WorkItemRunner:
     def run_on_device(self, work_item: WorkItem, following: WorkItem | None) -> None:
         """Load a batch or run a layer group's forward or backward, and prefetch the weights of `following`."""
         start = self._ctx.clock.now()
-        result = {}
+        result = None
         self._prefetch_weights(work_item, following)
         if work_item.group is None:
             result = self._loops[work_item.model].run_until_next_forward()
@@ -163,18 +163,27 @@ class _WorkItemRunner:
         def update_model(thread: str) -> None:
             start = self._ctx.clock.now()
             worker.apply_gradients()
-            self._report_finished_work(thread, work_item, start, {})
+            self._report_finished_work(thread, work_item, start, None)
 
         if worker.is_update_deterministic:
             self._streams["optimizer"].start_job(lambda: update_model("optimizer"))
         else:
             update_model("main")
 
-    def _report_finished_work(self, thread: str, work_item: WorkItem, start: float, result: dict[str, Any]) -> None:
+    def _report_finished_work(self, thread: str, work_item: WorkItem, start: float, result: ModelResult | None) -> None:
         end = self._ctx.clock.now()
         rank = self._ctx.rank
-        self.records.append({**work_item._asdict(), "worker": rank, "start_time": start, "end_time": end, **result})
-        is_last = bool(result)
+        record = WorkRecord(
+            model=work_item.model,
+            worker=rank,
+            phase=work_item.phase,
+            group=work_item.group,
+            start_time=start,
+            end_time=end,
+            result=result,
+        )
+        self.records.append(record)
+        is_last = result is not None
         self._logs[thread].post(["work item ended", work_item.model, end - start, is_last])
 
     def close(self) -> None:
@@ -204,13 +213,14 @@ class _PausableTrainer:
         ctx.spawn(train_model, f"model {index}", daemon=True)
 
     def _pause(self) -> None:
-        self._paused.put({})
+        self._paused.put(None)
         self._resumed.get()
 
-    def run_until_next_forward(self) -> dict[str, Any]:
-        """Finish the current step and load the next batch. Return {}, or the result if the training has ended."""
+    def run_until_next_forward(self) -> ModelResult | None:
+        """Finish the current step and load the next batch. Return None, or the result if the training has ended."""
         self._resumed.put(None)
-        return dict(self._paused.get())
+        result: ModelResult | None = self._paused.get()
+        return result
 
 
 class _OffloadedOptimizerStep(OptimizerStep):
