@@ -91,7 +91,7 @@ class _ResultRow(BaseModel):
 def _read_comparison_results(folder: Path) -> list[_ResultRow]:
     if not (folder / RESULTS_FILE).is_file():
         raise ConfigurationError(
-            f"the grid in {str(folder)!r} is not finished\n  continue with geartrain compare --resume {folder}"
+            f"the grid in {str(folder)!r} is not finished\n  continue with `geartrain compare --resume {folder}`"
         )
     content = read_json(folder / RESULTS_FILE, "list of results", ConfigurationError)
     rows = validate_data(

@@ -25,18 +25,18 @@ def run(words, capsys):
 
 def test_saved_plan_runs_unchanged(tmp_path, capsys):
     given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--workers", "2", "--batch", "1024"]
-    code, told = run([*given, "--out", str(tmp_path / "plan"), "--json"], capsys)
+    code, output = run([*given, "--out", str(tmp_path / "plan"), "--json"], capsys)
     assert code == 0
-    found = json.loads(told.out)
+    found = json.loads(output.out)
     assert found["task"] == "digits"
     assert found["simulated"]["step_time"] == pytest.approx(found["step_time"])
     assert set(path.name for path in (tmp_path / "plan").iterdir()) >= {"plan.py", "plan.toml", "plan.sh", "plan.json"}
 
     command = (tmp_path / "plan" / "plan.sh").read_text().strip()
     assert command == found["command"]
-    code, told = run([*shlex.split(command)[1:], "--steps", "3", "--json"], capsys)
+    code, output = run([*shlex.split(command)[1:], "--steps", "3", "--json"], capsys)
     assert code == 0
-    (ran,) = json.loads(told.out)
+    (ran,) = json.loads(output.out)["runs"]
     assert (ran["strategy"], ran["ranks"], ran["steps"]) == (found["strategy"], found["ranks"], 3)
     assert ran["final_loss"] > 0
 
@@ -61,12 +61,12 @@ def test_generated_python_script_trains(tmp_path, capsys):
 
 def test_explanation_ends_with_the_command(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")
-    code, told = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--details"], capsys)
+    code, output = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--details"], capsys)
     assert code == 0
-    assert "digits on ethernet-1g with 1 worker: " in told.out
+    assert "digits on ethernet-1g with 1 worker: " in output.out
     assert (
         "geartrain compare --task digits --cluster ethernet-1g --workers 1 --batch 64 --strategies single"
-        in unwrapped(told.out)
+        in unwrapped(output.out)
     )
 
 
@@ -89,6 +89,6 @@ def test_explanation_ends_with_the_command(capsys, monkeypatch):
     ],
 )
 def test_invalid_request_exits_with_code_2(words, message, capsys):
-    code, told = run(["plan", *words], capsys)
+    code, output = run(["plan", *words], capsys)
     assert code == 2
-    assert message in unwrapped(told.err)
+    assert message in unwrapped(output.err)

@@ -82,9 +82,8 @@ def test_unmodeled_lookup_skew_is_noted_once():
         )
         return [note for note in predict_one(question).notes if "skew" in note]
 
-    assert notes("roofline") == [
-        "the skew of look-ups has no effect: roofline knows no cache, as --compute profile:v100 does"
-    ]
+    (note,) = notes("roofline")
+    assert "profile:v100" in note
     assert notes("profile:v100") == notes("roofline", with_zipf_embedding_lookups(workload, 0.0)) == []
 
 

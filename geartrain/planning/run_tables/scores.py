@@ -71,7 +71,7 @@ def rows_with_reliable_measurements(rows: Iterable[CsvRow]) -> list[CsvRow]:
             selected.append(row)
     if not selected:
         raise ConfigurationError(
-            "no run has a step_s, memory_gib or oom to score against; use geartrain predict --runs"
+            "no run has a step_s, memory_gib or oom to score against; use `geartrain predict --runs`"
         )
     return selected
 
