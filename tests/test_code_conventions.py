@@ -7,6 +7,9 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+import torch
+from torch.distributed import ProcessGroup
+from torch.distributed.tensor import DTensor
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "geartrain"
@@ -77,11 +80,56 @@ def test_private_torch_names_are_confined_to_compatibility_code():
     assert violations and {name: names for name, names in violations.items() if names} == {}
 
 
+def private_torch_attributes() -> set[str]:
+    """Return the private attributes of the PyTorch objects that the package handles."""
+    parameter = torch.nn.Parameter(torch.zeros(1))
+    objects = (
+        parameter,
+        parameter.untyped_storage(),
+        torch.nn.Module(),
+        torch.ops.aten.add.Tensor,
+        sys.modules["torch._C"],
+    )
+    objects += (torch.optim.SGD([parameter]), torch.utils.data.DataLoader([]), DTensor, ProcessGroup)
+    return {name for value in objects for name in dir(value) if is_private(name)}
+
+
+def foreign_attributes(text: str) -> list[tuple[int, str]]:
+    """Return the line and name of each attribute that is private, except on `self` and on operators."""
+    uses = []
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Attribute):
+            owner = node.value
+            name = node.attr
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) in {"getattr", "hasattr", "setattr"}:
+            if not is_string_literal(node.args[1]):
+                continue
+            owner = node.args[0]
+            name = node.args[1].value
+        else:
+            continue
+        if is_private(name) and ast.unparse(owner) not in {"self", "cls", "super()", "aten"}:
+            uses.append((node.lineno, name))
+    return uses
+
+
+def test_private_attributes_of_torch_objects_are_confined_to_compatibility_code():
+    private = private_torch_attributes()
+    example = "op._schema, getattr(tensor, '_version'), self.weight._backward_hooks, self._modules"
+    assert {name for _, name in foreign_attributes(example)} & private == {"_schema", "_version", "_backward_hooks"}
+    violations = []
+    for path in checked_files():
+        if PACKAGE in path.parents:
+            uses = foreign_attributes(read_source(path))
+            violations += [f"{path}:{line} {name}" for line, name in uses if name in private]
+    assert violations == []
+
+
 @pytest.mark.parametrize(
     ("text", "violations"),
     [
         ("import torch\ntorch.nn.Linear, torch.__version__, self._hook", []),
-        ("from torch import nn\nnn.Linear(1, 1)._modules", []),  # instance attributes are not detected
+        ("from torch import nn\nnn.Linear(1, 1)._modules", []),  # instance attributes have their own test
         ("import torch._dynamo", ["1 torch._dynamo"]),
         ("from torch._C import Future", ["1 torch._C.Future"]),
         ("from torch.testing._internal.common_utils import run", ["1 torch.testing._internal.common_utils.run"]),

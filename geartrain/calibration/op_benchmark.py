@@ -32,6 +32,7 @@ from geartrain.calibration.step_recorder import (
     record_step,
 )
 from geartrain.common.os_features import IS_POSIX
+from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.perf.compute.models import OpCost
 from geartrain.perf.compute.op_table import OpSignature, OpTimingEntry, TimingTable
 from geartrain.strategies import parse
@@ -326,7 +327,7 @@ def _random_tensor(shape: RecordedTensor, device: torch.device) -> Tensor:
 
 def _args_with_index_generators(call: RecordedOp) -> Any:
     """Return an operator's (args, kwargs) with each int64 tensor replaced by a generator of in-range indices."""
-    names = [argument.name for argument in call.func._schema.arguments]
+    names = [argument.name for argument in operator_schema(call.func).arguments]
     named = {**dict(zip(names, call.args, strict=False)), **call.kwargs}
     limit = _index_argument_upper_bound(str(call.func).split(".")[1], named)
 

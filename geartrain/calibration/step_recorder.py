@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from geartrain.common.torch_compat import in_backward
+from geartrain.common.torch_compat.introspection import storage_impl_address
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.capture.compute_accounting import is_op_timing_paused
 from geartrain.perf.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
@@ -157,7 +158,7 @@ class _CacheReuseTracker:
 
 
 def _storage_id(tensor: Tensor) -> int:
-    return int(tensor.untyped_storage()._cdata)
+    return storage_impl_address(tensor.untyped_storage())
 
 
 class _OpCollector:

@@ -34,6 +34,12 @@ def start_record(folder: Path) -> None:
     temporary.replace(record)
 
 
+def ensure_record(folder: Path) -> None:
+    """Give `folder` an empty record unless it has one. This needs no lock."""
+    with suppress(FileExistsError), (folder / RECORD_FILE).open("xb") as file:
+        file.write(_format_header(folder.name))
+
+
 def drop_empty_record(folder: Path) -> None:
     """Remove the record of a folder to which nothing was written."""
     if not _read_record(folder):

@@ -16,7 +16,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from geartrain.common.errors import TaskError
-from geartrain.common.output_files import check_output_files, write_files_atomically
+from geartrain.common.output_files import (
+    check_not_user_files,
+    check_output_files,
+    wrap_write_errors,
+    write_files_atomically,
+)
+from geartrain.common.written_files import ensure_record
 from geartrain.perf.trace.run_files import RUN_FILE, to_jsonable
 from geartrain.report.accuracy import ExtraSection, accuracy_view
 from geartrain.report.comparison_figures import LineStyles, loss_figures, scaling_figures, step_breakdown_figure
@@ -80,7 +86,7 @@ def write_report(
         folders: An output folder of `train` or `compare`, a folder above such folders, or several to merge.
         out: The file to write, or a folder for it. Default: report.html in the folder, or in the working directory if
             there are several.
-        overwrite: Replace an existing file. A single folder's own report.html is always replaced.
+        overwrite: Replace an existing file. A single folder's earlier report.html is always replaced.
         on_damage: Called with a message for each damaged file. The page shows the other runs.
         sections: Other results to show above the runs, such as those of `geartrain reproduce`.
 
@@ -97,6 +103,7 @@ def write_report(
         raise TaskError("no folder to report on; give the output folder of `train` or `compare`")
     own_page = paths[0] / REPORT_FILE if len(paths) == 1 else None
     page = Path(out or own_page or REPORT_FILE)
+    page_is_named = bool(out) and not page.is_dir()
     if page.is_dir():
         page = page / REPORT_FILE
 
@@ -109,7 +116,14 @@ def write_report(
         on_damage(message)
 
     html = report_html(runs, sections, damage)
-    check_output_files([page], overwrite or page == own_page)
+    if page_is_named:
+        check_output_files([page], overwrite)
+    else:
+        # Without a lock, so that a run in progress can be reported on.
+        check_not_user_files(page.parent, [page.name])
+        check_output_files([page], overwrite or page == own_page)
+        with wrap_write_errors(page):
+            ensure_record(page.parent)
     write_files_atomically({page: html.encode()})
     return page
 

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
-from geartrain.common.output_files import check_output_files, make_folder, write_files_atomically
+from geartrain.common.output_files import make_folder, output_folder, remove_outputs, write_files_atomically
+from geartrain.common.written_files import record_file, written_files
 from geartrain.report.loader import read_runs, read_step_records
 from geartrain.report.result import as_csv
 from geartrain.report.run_result import RunResult
@@ -73,20 +74,35 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
     runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _unique_run_names(saved), strict=True)]
     if overwrite and _DESTINATION_PLACEHOLDERS[kind] != "FOLDER":
         raise ConfigurationError(f"an export to {kind} always adds new runs, and cannot overwrite earlier ones")
-    earlier = _files_to_be_overwritten(kind, Path(target), runs)
-    check_output_files(earlier, overwrite)
-    TRACKERS[kind](runs, target)
-    if kind == "tensorboard":  # it would draw old and new events as one curve
-        for path in earlier:
-            path.unlink()
+    if kind == "tensorboard":
+        _replace_tensorboard_events(runs, Path(target), overwrite)
+    elif _DESTINATION_PLACEHOLDERS[kind] == "FOLDER":
+        tables = [f"{name}.{kind}" for name in _run_and_step_tables([])]
+        with output_folder(Path(target), tables, overwrite=overwrite):
+            TRACKERS[kind](runs, target)
+    else:
+        TRACKERS[kind](runs, target)
     return [run.name for run in runs]
 
 
-def _files_to_be_overwritten(kind: str, folder: Path, runs: Sequence[ExportedRun]) -> list[Path]:
-    """Return the existing files that an export of `runs` would replace."""
-    if kind == "tensorboard":
-        return [path for run in runs for path in (folder / run.name).glob("events.out.tfevents.*")]
-    return [path for name in _run_and_step_tables([]) for path in folder.glob(f"{name}.{kind}")]
+def _replace_tensorboard_events(runs: Sequence[ExportedRun], folder: Path, overwrite: bool) -> None:
+    """Export `runs` and delete their earlier exports, which TensorBoard would draw as part of the same curves."""
+    existing = _event_files(runs, folder)
+    earlier = [name for name in existing if written_files(folder, name)]
+    with output_folder(folder, earlier, overwrite=overwrite):
+        TRACKERS["tensorboard"](runs, str(folder))
+        for name in _event_files(runs, folder):
+            if name not in existing:
+                record_file(folder / name)
+        remove_outputs(folder, earlier)
+
+
+def _event_files(runs: Sequence[ExportedRun], folder: Path) -> list[str]:
+    names = []
+    for run in runs:
+        for path in (folder / run.name).glob("events.out.tfevents.*"):
+            names.append(f"{run.name}/{path.name}")
+    return names
 
 
 def _unique_run_names(folders: Iterable[Path]) -> list[str]:

@@ -13,6 +13,7 @@ from typing import Any
 from torch import Tag, Tensor
 
 from geartrain.common.torch_compat.compiler import KernelParameter
+from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.perf.capture.op_cost import dtype_key, has_cost_formula
 from geartrain.perf.compute.kernel_classes import kernel_class
 from geartrain.perf.compute.models import OpCost
@@ -26,7 +27,7 @@ def is_fusible(op: Any) -> bool:
     """Return whether Inductor generates the kernel of an operator, and so can fuse it, instead of calling a library."""
     needs_values = Tag.dynamic_output_shape in op.tags or Tag.data_dependent_output in op.tags
     is_generated = op.namespace == "aten" and op.overloadpacket.__name__ not in _LIBRARY_KERNELS and not needs_values
-    has_result = bool(op._schema.returns)
+    has_result = bool(operator_schema(op).returns)
     return is_generated and has_result and has_cost_formula(op) and kernel_class(str(op)) in _FUSIBLE_CLASSES
 
 

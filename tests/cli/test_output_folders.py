@@ -62,7 +62,7 @@ def test_results_are_not_replaced_by_default(out, command):
     with pytest.raises(TaskError) as error:
         run(command)
     # The files above are not ours, so only a command that was given their name may offer to replace them.
-    is_ours_or_named = not command.startswith(("plan", "predict", "reproduce"))
+    is_ours_or_named = not command.startswith(("plan", "predict", "reproduce")) and "csv:" not in command
     assert (Option("overwrite", True) in error.value.options) == is_ours_or_named
     assert contents(out) == before
 
@@ -111,6 +111,7 @@ def test_exports_and_reports_replace_files_on_request():
         "runs.csv": lambda **options: gt.export("out", "csv:.", **options),
         "report.html": prediction.report,
     }.items():
+        write()
         Path(name).write_text("earlier")
         with pytest.raises(TaskError, match="overwrite=True"):
             write()

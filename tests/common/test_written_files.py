@@ -116,3 +116,22 @@ def test_checkpoint_that_was_copied_into_a_new_folder_resumes(tmp_path):
     train(tmp_path / "old", 1)
     shutil.copytree(tmp_path / "old/checkpoints/step-00000001", tmp_path / "new/checkpoints/step-00000001")
     assert train(tmp_path / "new", 2, resume=True).resumed_from == 1
+
+
+@pytest.mark.parametrize("name", ["report.html", "runs.csv"])
+def test_reports_and_exports_replace_only_their_own_files(tmp_path, name):
+    def write_output():
+        if name == "report.html":
+            gt.write_report(tmp_path, overwrite=True)
+        else:
+            gt.export(tmp_path, f"csv:{tmp_path}", overwrite=True)
+
+    train(tmp_path / "run", 1)
+    write(tmp_path / name, "theirs")
+    with pytest.raises(TaskError):
+        write_output()
+    assert (tmp_path / name).read_text() == "theirs"
+    (tmp_path / name).unlink()
+    write_output()
+    write_output()
+    assert (tmp_path / name).exists()

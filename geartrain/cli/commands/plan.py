@@ -25,7 +25,12 @@ from geartrain.cli.output import (
 from geartrain.cli.startup import import_torch_with_gc_paused
 from geartrain.cli.world_sizes import parse_int_list, parse_worker_counts
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.output_files import check_output_files, output_folder, write_files_into_folder
+from geartrain.common.output_files import (
+    check_not_user_files,
+    check_output_files,
+    output_folder,
+    write_files_into_folder,
+)
 
 if TYPE_CHECKING:
     from geartrain.planning.result import PlanResult
@@ -200,6 +205,7 @@ def _print_trial_schedule(
 
 
 def _write_plan_files(result: PlanResult, out: Path, overwrite: bool) -> None:
+    check_not_user_files(out, result.config_files)
     check_output_files([out / name for name in result.config_files], overwrite)
     write_files_into_folder(out, result.files())
     print_notes(*(f"wrote {out / name}" for name in (*result.config_files, "plan.html")))

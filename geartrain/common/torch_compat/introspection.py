@@ -1,4 +1,4 @@
-"""Read-only access to the private state of operators, DTensors, DDP and FSDP1."""
+"""Read-only access to the private state of operators, tensors, modules, DDP and FSDP1."""
 
 from __future__ import annotations
 
@@ -78,3 +78,42 @@ def reduced_gradients_id(frame: FrameType | None) -> int:
         frame = frame.f_back
     parameter = getattr(torch._C._current_autograd_node(), "variable", None)
     return 0 if parameter is None else id(parameter)
+
+
+def operator_schema(op: Any) -> Any:
+    """Return the `FunctionSchema` of an `OpOverload`, or None for any other function."""
+    return getattr(op, "_schema", None)
+
+
+def tensor_version(tensor: Tensor) -> int:
+    """Return the number of in-place writes to a tensor and its views."""
+    return tensor._version
+
+
+def sparse_nbytes(tensor: Tensor) -> int:
+    """Return the bytes of the indices and values of a sparse COO tensor, which need not be coalesced."""
+    return tensor._indices().nbytes + tensor._values().nbytes
+
+
+def storage_impl_address(storage: Any) -> int:
+    """Return the address of a storage's C++ object, which identifies it even if it holds no data."""
+    return int(storage._cdata)
+
+
+def has_backward_hooks(tensor: Tensor) -> bool:
+    """Return whether `register_hook` has added a hook to the tensor."""
+    return bool(tensor._backward_hooks)
+
+
+def has_forward_hooks(module: torch.nn.Module) -> bool:
+    """Return whether hooks run before or after the module's forward pass."""
+    return bool(module._forward_pre_hooks or module._forward_hooks)
+
+
+def in_fake_tensor_mode() -> bool:
+    """Return whether a `FakeTensorMode` is active, as it is while `torch.compile` traces."""
+    return torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
+
+
+storage_from_pointer: Callable[[int, torch.device, int], Any] = torch._C._construct_storage_from_data_pointer
+"""Return a storage for an address, a device and a size in bytes. It does not own the memory."""

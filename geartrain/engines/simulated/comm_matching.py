@@ -17,6 +17,7 @@ from torch import Tensor
 
 from geartrain.common.errors import CollectiveMismatch
 from geartrain.common.torch_compat import CollectiveCall, IdenticalMetaTensorList, without_dispatch_modes
+from geartrain.common.torch_compat.introspection import sparse_nbytes
 from geartrain.common.units import format_size
 from geartrain.engines.simulated import collective_results
 from geartrain.engines.simulated.discrete_event.scheduler import SimEvent
@@ -57,7 +58,7 @@ def _shard_numels(tensors: Sequence[Tensor]) -> int | tuple[int, ...]:
 def nbytes(tensor: Tensor) -> int:
     """Return a tensor's size in bytes. For a sparse tensor, count its indices and values."""
     if tensor.is_sparse:
-        return int(tensor._indices().nbytes + tensor._values().nbytes)
+        return sparse_nbytes(tensor)
     return tensor.numel() * tensor.element_size()
 
 

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import TaskError
 from geartrain.common.torch_compat import post_accumulate_grad_hooks, without_dispatch_modes
+from geartrain.common.torch_compat.introspection import has_backward_hooks, has_forward_hooks
 from geartrain.models.tasks.backward_recorder import GradState, RecordedBackwardCosts, record_backward_costs
 from geartrain.perf.capture.compute_accounting import OpCostSequence, add_simulated_op_time, add_simulated_op_times
 from geartrain.perf.compute.models import OpCost, backward_op_cost, forward_op_cost, optimizer_step_op_cost
@@ -236,9 +237,7 @@ class TimingOnlyModel(nn.Module):
 
     def _simulate_forward_time(self, samples: int) -> None:
         """Add the forward pass's time to the simulated clock, in a single call if no module has forward hooks."""
-        if not any(
-            module._forward_pre_hooks or module._forward_hooks for modules in self._group_modules for module in modules
-        ):
+        if not any(has_forward_hooks(module) for modules in self._group_modules for module in modules):
             add_simulated_op_times(self.shape.forward_costs(samples))
             return
         for modules, costs in zip(self._group_modules, self.shape.forward_costs_by_group(samples), strict=True):
@@ -282,7 +281,7 @@ def _can_replay_recorded_backward(parameter: nn.Parameter, dtype: torch.dtype) -
     """Return whether a recorded backward pass is valid for a parameter: its dtype is unchanged and it has no tensor
     hooks.
     """
-    return parameter.dtype == dtype and not parameter._backward_hooks
+    return parameter.dtype == dtype and not has_backward_hooks(parameter)
 
 
 class TimingOnlySGD(torch.optim.Optimizer):

@@ -14,6 +14,7 @@ from torch.overrides import TorchFunctionMode
 
 from geartrain.common.resource_limits import check_memory
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, meta_flash_attention
+from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.perf.capture.constant_folding import ConstantFolder
 from geartrain.perf.capture.memory_tracker import map_tensors, storage_key, tensors_in
 from geartrain.training.task.definition import Task
@@ -223,7 +224,7 @@ _UNCACHEABLE = object()
 @cache
 def _classify_op_mutation(func: Any) -> Literal["makes", "writes"] | None:
     """Return "makes" if an operator returns new tensors, "writes" if it mutates only its first argument, else None."""
-    schema = getattr(func, "_schema", None)
+    schema = operator_schema(func)
     if schema is None:
         return None
     if not schema.is_mutable:

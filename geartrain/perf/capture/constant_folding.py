@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from geartrain.common.torch_compat import without_dispatch_modes
+from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.perf.capture.memory_tracker import map_tensors, storage_key, tensors_in
 
 _MAX_FOLDED_NUMEL = 1 << 22
@@ -36,7 +37,7 @@ class ConstantFolder:
 
     def fold_op(self, func: Any, args: Any, kwargs: Any, out: Any) -> None:
         """Compute an operator's output from known inputs, and forget tensors overwritten by unknown values."""
-        mutates = func._schema.is_mutable
+        mutates = operator_schema(func).is_mutable
         if not isinstance(out, Tensor) or out.device.type != "meta":
             for tensor in tensors_in((args, kwargs)) if mutates else ():
                 self._values.pop(storage_key(tensor), None)
@@ -46,7 +47,7 @@ class ConstantFolder:
             return  # a view of a known tensor
         with without_dispatch_modes():
             known = [self.known_values(tensor) for tensor in tensors_in((args, kwargs))]
-            nondeterministic = torch.Tag.nondeterministic_seeded in func.tags or "empty" in func._schema.name
+            nondeterministic = torch.Tag.nondeterministic_seeded in func.tags or "empty" in operator_schema(func).name
             if nondeterministic or out.numel() > _MAX_FOLDED_NUMEL or any(values is None for values in known):
                 self._values.pop(storage, None)
                 return

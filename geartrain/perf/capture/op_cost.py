@@ -23,6 +23,7 @@ from torch.utils.flop_counter import flop_registry
 from geartrain.common.cache import LRUCache
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.common.torch_compat.autograd_dispatch import sparse_stored_numel
+from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.perf.capture.compute_accounting import redirect_op_costs_to
 from geartrain.perf.compute.models import OpCost
 
@@ -115,7 +116,7 @@ def _get_op_info(func: Any) -> _OpInfo:
     if cached is None:
         space, _, full = func.name().partition("::")
         base = full.partition(".")[0]
-        arguments = func._schema.arguments
+        arguments = operator_schema(func).arguments
         formula = flop_registry.get(func.overloadpacket)
         if formula is None and base in _FLOP_FORMULA_ALIASES:
             formula = flop_registry.get(getattr(torch.ops.aten, _FLOP_FORMULA_ALIASES[base]))

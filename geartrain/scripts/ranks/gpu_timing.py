@@ -22,6 +22,7 @@ from torch import Tensor
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, without_dispatch_modes
 from geartrain.common.torch_compat.autograd_dispatch import TO_COPY_OP
 from geartrain.common.torch_compat.compiler import compiled_call_patches
+from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
@@ -210,7 +211,7 @@ class SimulatedGpu:
         """Return the cost under the TF32 flags and, if it leaves tensor cores unused, the cost with them."""
         if op_cost.dtype != "fp32" or self._op_times is None:
             return op_cost, None
-        name = op._schema.name.removeprefix("aten::")
+        name = operator_schema(op).name.removeprefix("aten::")
         if name not in _MATMUL_OPS and name not in _CONVOLUTION_OPS:
             return op_cost, None
         faster = self._tensor_core_costs.get(op_cost)

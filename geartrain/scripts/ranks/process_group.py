@@ -425,7 +425,8 @@ def patch_ddp_join_work_lifetime(join: Any) -> None:
     notify = join.Join.notify_join_context
 
     def notify_and_keep(joinable: Any) -> Any:
-        work = joinable._latest_join_work = notify(joinable)
+        work = notify(joinable)
+        joinable.geartrain_join_work = work
         return work
 
     join.Join.notify_join_context = staticmethod(notify_and_keep)

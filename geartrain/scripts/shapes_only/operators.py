@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.utils.flop_counter import flop_registry
 
 from geartrain.common.torch_compat import without_dispatch_modes
+from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.scripts.fake_cuda.backend import torch_c
 from geartrain.scripts.shapes_only import storage
 from geartrain.scripts.shapes_only.placeholder_values import (
@@ -37,7 +38,7 @@ _Arguments = tuple[Any, ...]
 
 def shapes_only_kernel(op: Any, kernel: Callable[..., Any], *, on_gpu: bool = True) -> Callable[..., Any]:
     """Wrap `kernel`, which computes `op` on CPU tensors, so that it skips large tensors."""
-    name = op._schema.name.partition("::")[2]
+    name = operator_schema(op).name.partition("::")[2]
     if name in ("resize_", "resize_as_"):
         return lambda tensor, size, **options: kernel(_grow_storage(tensor, size), size, **options)
     is_view = op.is_view or torch.Tag.inplace_view in op.tags or name.startswith("unsafe_split")
@@ -59,7 +60,7 @@ class ShapesOnlyOperator:
     """
 
     def __init__(self, op: Any, kernel: Callable[..., Any], on_gpu: bool) -> None:
-        schema = op._schema
+        schema = operator_schema(op)
         self._op = op
         self._kernel = kernel
         self._on_gpu = on_gpu

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.torch_compat import DispatchMode, FakeTensor, OpOverload
+from geartrain.common.torch_compat.introspection import in_fake_tensor_mode
 from geartrain.scripts.fake_cuda import storages
-from geartrain.scripts.fake_cuda.backend import torch_c
 from geartrain.scripts.fake_cuda.kernels import KernelWrappers
 from geartrain.scripts.shapes_only import storage
 from geartrain.scripts.shapes_only.checkpoints import install_checkpoint_hooks
@@ -42,7 +42,7 @@ class ShapesOnlyCpuMode(DispatchMode):
         subclasses = [tensor_type for tensor_type in types if tensor_type not in _PLAIN_TYPES]
         if subclasses and not all(issubclass(subclass, FakeTensor) for subclass in subclasses):
             return NotImplemented  # a subclass such as DTensor runs its local operators, which come back here
-        if subclasses or not _is_on_cpu(args, kwargs) or torch_c._get_dispatch_mode(torch_c._TorchDispatchModeKey.FAKE):
+        if subclasses or not _is_on_cpu(args, kwargs) or in_fake_tensor_mode():
             return func(*args, **kwargs)
         kernel = self._kernels.get(id(func))
         if kernel is None:

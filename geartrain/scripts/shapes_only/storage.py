@@ -23,6 +23,7 @@ from torch import Tensor
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.os_features import MAP_NORESERVE
+from geartrain.common.torch_compat.introspection import storage_from_pointer, storage_impl_address
 from geartrain.scripts.fake_cuda.backend import torch_c
 
 MAX_FLOAT_BYTES = 1 << 16
@@ -34,7 +35,6 @@ _ADDRESS_SPACE_SIZES = (1 << 44, 1 << 41, 1 << 38)
 _CPU = torch.device("cpu")
 # before they are patched
 _empty = torch.empty
-_storage_from_pointer = torch_c._construct_storage_from_data_pointer
 storage_of = torch_c.TensorBase.untyped_storage
 
 
@@ -72,21 +72,21 @@ def _get_fake_address_allocator() -> _FakeAddressAllocator:
 
 
 def _new_dataless_storage(nbytes: int) -> Any:
-    return _storage_from_pointer(_get_fake_address_allocator().next_address(nbytes), _CPU, nbytes)
+    return storage_from_pointer(_get_fake_address_allocator().next_address(nbytes), _CPU, nbytes)
 
 
 @functools.cache
 def _storage_size_field_offset() -> int:
     """Return the byte offset of the size in `StorageImpl`. PyTorch cannot resize a storage that it does not own."""
     probe = _new_dataless_storage(123_457)
-    return 8 * list((ctypes.c_int64 * 10).from_address(probe._cdata)).index(probe.nbytes())
+    return 8 * list((ctypes.c_int64 * 10).from_address(storage_impl_address(probe))).index(probe.nbytes())
 
 
 def resize_if_dataless(storage: Any, nbytes: int) -> bool:
     """Resize `storage` and return True if it has no memory behind it. Otherwise, return False."""
     if not hasattr(storage, "constant_fill_value") or storage.data_ptr() not in _get_fake_address_allocator():
         return False
-    ctypes.c_int64.from_address(storage._cdata + _storage_size_field_offset()).value = nbytes
+    ctypes.c_int64.from_address(storage_impl_address(storage) + _storage_size_field_offset()).value = nbytes
     return True
 
 

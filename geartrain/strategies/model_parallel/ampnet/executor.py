@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, fx, nn
 from torch.autograd.graph import saved_tensors_hooks
 
+from geartrain.common.torch_compat.introspection import tensor_version
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.strategies.model_parallel.ampnet.call_graph import (
@@ -264,5 +265,5 @@ def _reject_shared_input_mutation(call: fx.Node, inputs: dict[fx.Node, Any], los
         is_read_later = any(consumer.meta["index"] > call.meta["index"] for consumer in producer.users)
         # If nothing reads the result, as of `x[:, :4].mul_(2)`, the call was made to change a tensor through a view.
         is_side_effect = not call.users and call is not loss
-        if (is_read_later or is_side_effect) and any(tensor._version for tensor in tensors_in(value)):
+        if (is_read_later or is_side_effect) and any(tensor_version(tensor) for tensor in tensors_in(value)):
             raise unsuitable_model_error(f"{call.name} changes the output of {producer.name} in place for later calls")

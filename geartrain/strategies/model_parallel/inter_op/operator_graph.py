@@ -17,6 +17,7 @@ from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import DispatchMode
+from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.perf.capture.op_cost import ZERO_COST, estimate_op_cost
 from geartrain.perf.compute.models import OpCost
@@ -168,7 +169,7 @@ def _is_data_dependent_op(func: Any, args: Any) -> bool:
 
 
 def _mutated_tensors(func: Any, args: Any, kwargs: Any) -> Iterable[Tensor]:
-    schema = func._schema.arguments
+    schema = operator_schema(func).arguments
     values = {argument.name: value for argument, value in zip(schema, args, strict=False)} | kwargs
     names = [argument.name for argument in schema if argument.alias_info and argument.alias_info.is_write]
     if values.get("training"):  # the schemas of batch norm do not declare these updates

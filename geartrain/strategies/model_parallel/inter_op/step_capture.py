@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from geartrain.common.torch_compat.introspection import has_backward_hooks
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.strategies.model_parallel.inter_op.graph_runners import GraphExecution
 from geartrain.strategies.model_parallel.inter_op.operator_graph import (
@@ -95,7 +96,7 @@ def verify_replay_matches_eager(task: Task) -> None:
     """Raise `StrategyError` unless a recorded step, replayed with new data and seeds, matches eager PyTorch."""
     model = task.build_model(0)
     reference = task.build_model(0)
-    if any(parameter._backward_hooks for parameter in model.parameters()):
+    if any(has_backward_hooks(parameter) for parameter in model.parameters()):
         raise dynamic_graph_error("its parameters have gradient hooks, which would run twice")
     batches = task.batches(0, 1, _NUM_TRIAL_SAMPLES, 0)
     first = batches.take()
