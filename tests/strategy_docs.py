@@ -41,7 +41,8 @@ def regenerate_pages(pages: Mapping[str, str]) -> dict[str, str]:
 
 
 def replace_block(text: str, content: str) -> str:
-    begin, end = "<!-- generated -->", "<!-- end -->"
+    begin = "<!-- generated -->"
+    end = "<!-- end -->"
     return re.sub(f"{begin}.*?{end}", lambda _: f"{begin}\n\n{content}\n\n{end}", text, flags=re.DOTALL)
 
 
@@ -66,30 +67,36 @@ def source_path(strategy_class: type) -> str:
 
 def docstring_to_markdown(text: str) -> str:
     """Fence indented paragraphs, and unwrap the others so that a line starting with a minus sign is not a list."""
-    return "\n\n".join(
-        f"```text\n{textwrap.dedent(paragraph)}\n```" if paragraph.startswith("    ") else " ".join(paragraph.split())
-        for paragraph in text.rstrip().split("\n\n")
-    )
+    paragraphs = []
+    for paragraph in text.rstrip().split("\n\n"):
+        if paragraph.startswith("    "):
+            paragraphs.append(f"```text\n{textwrap.dedent(paragraph)}\n```")
+        else:
+            paragraphs.append(" ".join(paragraph.split()))
+    return "\n\n".join(paragraphs)
 
 
 def strategy_sections(name: str, *, with_differences: bool) -> str:
     """Return the sections of a strategy's page that come from its docstring and attributes."""
     strategy_class = STRATEGY_REGISTRY[name].kind
     strategy = strategy_class()
-    info, types = describe_strategy(strategy), option_types(strategy_class)
-    rule, prefix, differences = info["rule"].partition("Differs from the paper")
-    options = [
-        f"- **`{key}`** ({types[key]}; default `{option['value']}`): {option['meaning']}"
-        for key, option in info["options"].items()
-    ]
+    info = describe_strategy(strategy)
+    types = option_types(strategy_class)
+    rule = info["rule"]
+    if not with_differences:
+        rule = rule.partition("Differs from the paper")[0]
+    options = []
+    for key, option in info["options"].items():
+        options.append(f"- **`{key}`** ({types[key]}; default `{option['value']}`): {option['meaning']}")
+    attachable = "yes" if strategy.requirements.attachable else "no"
     support = [
         f"- Effect on learning: [{strategy.effect}](index.md#{strategy.effect})",
-        f"- Works in [your own loop](../../how-to/attach.md): {'yes' if strategy.requirements.attachable else 'no'}",
+        f"- Works in [your own loop](../../how-to/attach.md): {attachable}",
         f"- If a worker fails: {info['lost worker']}",
         f"- With another number of workers: {info['resize']}",
     ]
     sections = {
-        "Algorithm": docstring_to_markdown(rule + (prefix + differences if with_differences else "")),
+        "Algorithm": docstring_to_markdown(rule),
         "Cost": docstring_to_markdown(info["cost"]),
         "When to use it": docstring_to_markdown(info["when to use"]) + "\n\n" + "\n".join(support),
         "Options": "\n".join(options),

@@ -6,6 +6,7 @@ import itertools
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Literal, get_args
 
 import numpy as np
@@ -117,11 +118,18 @@ class ShardedHead:
 
     def rank_batch_sizes_by_round(self, local_batches: Sequence[int]) -> list[list[int]]:
         """Return the samples that each rank contributes to each sub-batch of the sharded classifier head."""
-        ranks = range(len(local_batches))
+        num_ranks = len(local_batches)
+        rounds = []
         if self.exchange == "broadcast":
-            return [[local_batches[rank] if rank == sender else 0 for rank in ranks] for sender in ranks]
-        num_rounds = 1 if self.exchange == "gather" else min(len(ranks), max(local_batches))
-        return [[even_split_size(size, num_rounds, index) for size in local_batches] for index in range(num_rounds)]
+            for sender, size in enumerate(local_batches):
+                sizes = [0] * num_ranks
+                sizes[sender] = size
+                rounds.append(sizes)
+            return rounds
+        num_rounds = 1 if self.exchange == "gather" else min(num_ranks, max(local_batches))
+        for index in range(num_rounds):
+            rounds.append([even_split_size(size, num_rounds, index) for size in local_batches])
+        return rounds
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,10 +183,10 @@ class ParallelLayout:
         if self.rank_order == tuple(range(self.world_size)):  # any other order takes a slower path in predictions
             object.__setattr__(self, "rank_order", None)
         object.__setattr__(self, "default", self._normalize_block_plan(self.default, "the default plan"))
-        overrides = tuple(
-            (name, self._normalize_block_plan(plan, f"the plan of {name!r}")) for name, plan in self.overrides
-        )
-        object.__setattr__(self, "overrides", overrides)
+        overrides = []
+        for pattern, plan in self.overrides:
+            overrides.append((pattern, self._normalize_block_plan(plan, f"the plan of {pattern!r}")))
+        object.__setattr__(self, "overrides", tuple(overrides))
         self._check_schedule()
         if self.head and (set(self.plans) != {BlockPlan()} or self.pp > 1 or self.num_microbatches > 1):
             raise StrategyError("a sharded head needs a plain data-parallel layout with one micro-batch")
@@ -206,7 +214,9 @@ class ParallelLayout:
     @property
     def num_chunks(self) -> int:
         """The number of model chunks, a multiple of `pp`."""
-        return len(self.split_points) + 1 if self.split_points else self.pp
+        if not self.split_points:  # they have not been chosen yet
+            return self.pp
+        return len(self.split_points) + 1
 
     @property
     def plans(self) -> tuple[BlockPlan, ...]:
@@ -229,15 +239,19 @@ class ParallelLayout:
 
     def plan_for(self, name: str) -> BlockPlan:
         """Return the sharding plan of the module or parameter with this qualified name."""
-        matches = (plan for pattern, plan in self.overrides if matches_module(pattern, name))
-        return next(matches, self.default)
+        for pattern, plan in self.overrides:
+            if matches_module(pattern, name):
+                return plan
+        return self.default
 
     def submodule_with_sharding_override(self, name: str, block: str) -> str | None:
         """Return the outermost submodule of `block` that contains parameter `name` and is sharded differently."""
         if not (self.overrides and block) or self.plan_for(name) is self.plan_for(block):
             return None
-        ancestors = (name[:end] for end in range(len(block) + 1, len(name)) if name[end] == ".")
-        return next((module for module in ancestors if self.plan_for(module) != self.plan_for(block)), None)
+        for end in range(len(block) + 1, len(name)):
+            if name[end] == "." and self.plan_for(name[:end]) != self.plan_for(block):
+                return name[:end]
+        return None
 
     def check_overrides(self, blocks: Collection[str], parameters: Collection[str] = ()) -> None:
         """Raise `StrategyError` unless each sharding override covers a whole block or only replicates submodules.
@@ -249,15 +263,15 @@ class ParallelLayout:
             return
         applied = [self.plan_for(name) for name in blocks]
         for name in parameters:
-            block = next((block for block in blocks if name.startswith(f"{block}.")), "")
-            if module := self.submodule_with_sharding_override(name, block):
-                applied.append(self.plan_for(module))
-                if applied[-1] != self.plan_for(block).unsharded():
-                    raise StrategyError(
-                        f"{module} is inside the block {block}, so its override can only have shard=off"
-                    )
+            block = _block_containing(name, blocks)
+            module = self.submodule_with_sharding_override(name, block)
+            if module is None:
+                continue
+            if self.plan_for(module) != self.plan_for(block).unsharded():
+                raise StrategyError(f"{module} is inside the block {block}, so its override can only have shard=off")
+            applied.append(self.plan_for(module))
         for pattern, plan in self.overrides:
-            if not any(plan is other for other in applied):
+            if not any(plan is other for other in applied):  # by identity, since two overrides can be equal
                 raise StrategyError(f"the override {pattern!r} applies to no block.\n  blocks: {', '.join(blocks)}")
 
     def replica_axes(self, plan: BlockPlan | None = None) -> MeshAxes:
@@ -281,8 +295,8 @@ class ParallelLayout:
         for name, size in reversed(self.mesh):
             position, coordinate = divmod(position, size)
             if name in axes:
-                index = index + coordinate * stride
-                stride = stride * size
+                index += coordinate * stride
+                stride *= size
         return index
 
     def rank_grid(self) -> np.typing.NDArray[np.int64]:
@@ -292,7 +306,7 @@ class ParallelLayout:
 
     def groups(self, axes: Collection[str], stage: int | None = None) -> tuple[tuple[int, ...], ...]:
         """Return the groups of ranks that differ only along `axes`, optionally only those of one pipeline stage."""
-        return tuple(map(tuple, self.group_array(axes, stage).tolist()))
+        return tuple(tuple(group) for group in self.group_array(axes, stage).tolist())
 
     def group_array(self, axes: Collection[str], stage: int | None = None) -> np.typing.NDArray[np.int64]:
         """Return the process groups along the mesh axes `axes` as an array of shape `(groups, ranks per group)`."""
@@ -300,8 +314,9 @@ class ParallelLayout:
         grid = self.rank_grid()
         if stage is not None and "pp" in names:
             grid = grid.take([stage], axis=names.index("pp"))
-        dims = sorted(range(len(names)), key=lambda dim: names[dim] in axes)
-        return grid.transpose(dims).reshape(-1, self.size(axes))
+        across_groups = [dim for dim, name in enumerate(names) if name not in axes]
+        within_group = [dim for dim, name in enumerate(names) if name in axes]
+        return grid.transpose(across_groups + within_group).reshape(-1, self.size(axes))
 
     def group(self, rank: int, axes: Collection[str]) -> tuple[int, ...]:
         """Return the group along `axes` that contains `rank`, in mesh order."""
@@ -318,7 +333,8 @@ class ParallelLayout:
     def _normalize_block_plan(self, plan: BlockPlan, label: str) -> BlockPlan:
         usable = exclude_axes(dict(self.mesh), ("pp",))
         for field in _AXIS_FIELDS:
-            if unknown := exclude_axes(getattr(plan, field), usable):
+            unknown = exclude_axes(getattr(plan, field), usable)
+            if unknown:
                 raise StrategyError(f"{label} has {field}={unknown[0]}; choose from the mesh axes {', '.join(usable)}")
             axes = tuple(axis for axis in self.axes if axis in getattr(plan, field))
             plan = replace(plan, **{field: axes})  # type: ignore[arg-type]
@@ -331,7 +347,9 @@ class ParallelLayout:
                 f"{label} has weight_slices={plan.weight_slices}, which needs all state sharded over the same axes, "
                 "without tp, cp, ep, pp or cpu_offload.\n  give weight_slices=1"
             )
-        return plan if plan.tensor else replace(plan, sequence_parallel=False, vocab_parallel=False)
+        if not plan.tensor:
+            plan = replace(plan, sequence_parallel=False, vocab_parallel=False)
+        return plan
 
     def _check_schedule(self) -> None:
         pp = self.pp
@@ -374,15 +392,24 @@ def exclude_axes(axes: Iterable[str], removed: Collection[str]) -> MeshAxes:
     return tuple(axis for axis in axes if axis not in removed)
 
 
+def _block_containing(name: str, blocks: Iterable[str]) -> str:
+    for block in blocks:
+        if name.startswith(f"{block}."):
+            return block
+    return ""
+
+
 def _check_block_plan(plan: BlockPlan, label: str) -> None:
-    if missing := exclude_axes((*plan.param_shard, *plan.grad_shard), plan.optim_shard):
+    missing = exclude_axes((*plan.param_shard, *plan.grad_shard), plan.optim_shard)
+    if missing:
         raise StrategyError(
             f"{label} shards parameters or gradients over {missing[0]}, but not the optimizer state; a rank can only "
             f"update what it holds.\n  add {missing[0]} to optim_shard"
         )
     exclusive = [("tensor", "optim_shard"), ("tensor", "context"), ("tensor", "expert"), ("context", "expert")]
     for first, second in exclusive:
-        if shared := [axis for axis in getattr(plan, first) if axis in getattr(plan, second)]:
+        shared = [axis for axis in getattr(plan, first) if axis in getattr(plan, second)]
+        if shared:
             raise StrategyError(f"{label} uses the axis {shared[0]} for both {first} and {second}; give each its own")
 
 
@@ -400,38 +427,56 @@ def check_parallel_degrees(
     """
     divides = divides or {}
     product = math.prod(degrees.values())
-    problems = [
-        f"{axis}={degrees[axis]} does not divide the {count} {what}"
-        for axis, (count, what) in divides.items()
-        if count % degrees.get(axis, 1)
-    ]
+    problems = []
+    limits = {}
+    for axis, (count, what) in divides.items():
+        limits[axis] = count
+        if count % degrees.get(axis, 1):
+            problems.append(f"{axis}={degrees[axis]} does not divide the {count} {what}")
     if product != world_size:
         problems.append(f"{_format_degrees(degrees)} needs {product} worker(s), but there are {world_size}")
-    if problems:
-        nearest = _nearest_valid_degrees(degrees, world_size, {axis: count for axis, (count, _) in divides.items()})
-        advice = f"nearest valid layouts: {' | '.join(nearest)}" if nearest else "use another number of workers"
-        raise StrategyError(f"{problems[0]}.\n  {advice}")
+    if not problems:
+        return
+    nearest = _nearest_valid_degrees(degrees, world_size, limits)
+    advice = "use another number of workers"
+    if nearest:
+        advice = f"nearest valid layouts: {' | '.join(nearest)}"
+    raise StrategyError(f"{problems[0]}.\n  {advice}")
 
 
 def _nearest_valid_degrees(degrees: Mapping[str, int], world_size: int, limits: Mapping[str, int]) -> list[str]:
     """Suggest up to three valid combinations of parallel degrees that are closest to the requested one."""
     divisors = [size for size in range(1, world_size + 1) if world_size % size == 0]
 
-    def choices(axis: str) -> list[int]:
-        valid = (size for size in divisors if limits.get(axis, world_size) % size == 0)
-        return [1, *sorted(valid, key=lambda size: abs(math.log(size / degrees[axis])))[:3]]
+    def log_ratio(axis: str, size: int) -> float:
+        return abs(math.log(size / degrees[axis]))
 
     def distance(mesh: Mapping[str, int]) -> float:
-        changed = [axis for axis in degrees if mesh[axis] != degrees[axis]]
-        return sum(1 + (degrees[axis] == 1) + abs(math.log(mesh[axis] / degrees[axis])) for axis in changed)
+        total = 0.0
+        for axis in degrees:
+            if mesh[axis] != degrees[axis]:
+                penalty = 2 if degrees[axis] == 1 else 1  # a new kind of parallelism is a larger change
+                total += penalty + log_ratio(axis, mesh[axis])
+        return total
 
+    nearby_sizes = {}
+    for axis in degrees:
+        valid = [size for size in divisors if limits.get(axis, world_size) % size == 0]
+        valid.sort(key=partial(log_ratio, axis))
+        nearby_sizes[axis] = [1, *valid[:3]]
+
+    # One axis at a time takes whatever the others leave of the workers.
     meshes = []
-    for free in degrees:
-        for sizes in itertools.product(*([1] if axis == free else choices(axis) for axis in degrees)):
+    for free_axis in degrees:
+        choices = {**nearby_sizes, free_axis: [1]}
+        for sizes in itertools.product(*choices.values()):
             rest, remainder = divmod(world_size, math.prod(sizes))
-            if not remainder and limits.get(free, rest) % rest == 0:
-                meshes.append({**dict(zip(degrees, sizes, strict=True)), free: rest})
-    return list(dict.fromkeys(map(_format_degrees, sorted(meshes, key=distance))))[:3]
+            if remainder == 0 and limits.get(free_axis, rest) % rest == 0:
+                mesh = dict(zip(degrees, sizes, strict=True))
+                mesh[free_axis] = rest
+                meshes.append(mesh)
+    suggestions = [_format_degrees(mesh) for mesh in sorted(meshes, key=distance)]
+    return list(dict.fromkeys(suggestions))[:3]
 
 
 def _format_degrees(degrees: Mapping[str, int]) -> str:

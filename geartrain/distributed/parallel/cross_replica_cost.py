@@ -7,7 +7,6 @@ rank's shards and whose forward pass takes as long as the replica's step, on lin
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from itertools import product
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.cluster.device import Device
@@ -29,19 +28,20 @@ def workload_of_local_shards(model: PartitionedModel, stage: int) -> Workload:
 
     This is the input for estimating the cost of synchronizing those shards across replicas.
     """
-    shapes = [
-        (-(-parameter.shape[0] // unit.num_shards), *parameter.shape[1:]) if parameter.shape else ()
-        for unit in model.stage_fsdp_units(stage)
-        for parameter in unit.trainable
-    ]
-    parameters = tuple(
-        ParameterSpec(f"{_REPLICA_LAYER_NAME}.shard{index}", shape, index) for index, shape in enumerate(shapes)
-    )
+    parameters: list[ParameterSpec] = []
+    for unit in model.stage_fsdp_units(stage):
+        for parameter in unit.trainable:
+            shape = parameter.shape
+            if shape:
+                rows = -(-shape[0] // unit.num_shards)  # the first rank's shard is the largest
+                shape = (rows, *shape[1:])
+            index = len(parameters)
+            parameters.append(ParameterSpec(f"{_REPLICA_LAYER_NAME}.shard{index}", shape, index))
     full = model.workload
     return Workload(
         name=full.name,
         source=full.source,
-        layers=(Layer(name=_REPLICA_LAYER_NAME, parameters=parameters, num_kernels=0, num_backward_kernels=0),),
+        layers=(Layer(name=_REPLICA_LAYER_NAME, parameters=tuple(parameters), num_kernels=0, num_backward_kernels=0),),
         dtype=full.dtype,
         gradient_dtype=full.gradient_dtype,
         element_size=full.element_size,
@@ -60,9 +60,9 @@ class _ReplicaStepComputeModel(ComputeModel):
     step_time: float
 
     def seconds(self, op_cost: OpCost, device: Device) -> float:
-        return (
-            self.step_time if op_cost.name == f"{_REPLICA_LAYER_NAME} forward" else self.base.seconds(op_cost, device)
-        )
+        if op_cost.name == f"{_REPLICA_LAYER_NAME} forward":
+            return self.step_time
+        return self.base.seconds(op_cost, device)
 
 
 def sharded_replicas_step_cost(
@@ -91,26 +91,27 @@ def sharded_replicas_step_cost(
     for stage in range(layout.pp):
         groups = layout.groups(REPLICATE_AXES, stage)
         replicas = placement.subgroup(groups[0], all_groups)
-        step_time = inner.step_time * min(map(replicas.speed, replicas.representative_ranks))
-        arguments = (
-            workload_of_local_shards(model, stage),
-            replicas,
-            batch,
-            _ReplicaStepComputeModel(compute_model, step_time),
-        )
-        outers.append(replicate.resolve_options(*arguments).cost(*arguments))
-        for group, index in product(groups, range(replicas.num_workers)):
-            sent[group[index]] += outers[-1].sent[index]
+        # The outer cost model divides by the device's speed, which the inner step already includes.
+        slowest_speed = min(replicas.speed(rank) for rank in replicas.representative_ranks)
+        replica_compute = _ReplicaStepComputeModel(compute_model, inner.step_time * slowest_speed)
+        shards = workload_of_local_shards(model, stage)
+        resolved = replicate.resolve_options(shards, replicas, batch, replica_compute)
+        stage_cost = resolved.cost(shards, replicas, batch, replica_compute)
+        outers.append(stage_cost)
+        for group in groups:
+            for index, rank in enumerate(group):
+                sent[rank] += stage_cost.sent[index]
     outer = max(outers, key=lambda cost: cost.step_time)
     memory = dict(inner.memory)
     host = dict(inner.host)
+    # The outer strategy's own state lives where the shards do.
     state = host if layout.default.cpu_offload else memory
     for category in outer.memory:
         if category not in ("parameters", "gradients", "optimizer", "activations"):
             state[category] = state.get(category, 0) + max(cost.memory.get(category, 0) for cost in outers)
     return replace(
         inner,
-        compute=inner.compute + outer.compute - inner.step_time,
+        compute=inner.compute + outer.compute - inner.step_time,  # the outer compute includes the whole inner step
         codec=outer.codec,
         wait=outer.wait,
         exposed_communication=inner.exposed_communication + outer.exposed_communication,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any
 
@@ -48,8 +49,15 @@ from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 
 _DTYPES = {1: torch.uint8, 2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
-_ProcessGroupKey = tuple[MeshAxes, tuple[int, ...], bool]
-"""Identifies a process group by its mesh axes, pipeline stages and whether its collectives are asynchronous."""
+
+
+@dataclass(frozen=True)
+class _ProcessGroupKey:
+    """Identifies a process group. Asynchronous collectives get their own, because a background task issues them."""
+
+    axes: MeshAxes
+    stages: tuple[int, ...]
+    is_async: bool
 
 
 class StepGraphReplayWorker(Worker):
@@ -72,15 +80,17 @@ class StepGraphReplayWorker(Worker):
         self._ctx = ctx
         self._stage = layout.index(ctx.rank, ("pp",))
         self._pipeline = layout.group(ctx.rank, ("pp",))
-        created = [(key, ctx.group(ranks)) for key, ranks in _process_groups(self.local_model)]
-        self._groups = {key: group for key, group in created if group is not None}
-        self._streams = {
-            axes: BackgroundCollectives(ctx, group, lambda _: None, "+".join(axes))
-            for (axes, _, is_async), group in self._groups.items()
-            if is_async
-        }
+        self._groups: dict[_ProcessGroupKey, dist.ProcessGroup] = {}
+        for key, ranks in _process_groups(self.local_model):
+            group = ctx.group(ranks)
+            if group is not None:
+                self._groups[key] = group
+        self._streams: dict[MeshAxes, BackgroundCollectives] = {}
+        for key, group in self._groups.items():
+            if key.is_async:
+                self._streams[key.axes] = BackgroundCollectives(ctx, group, lambda _: None, "+".join(key.axes))
         self._host_streams = dict[str, CpuOffloadStream]()
-        self._events: dict[Hashable, Callable[[], None]] = {None: lambda: None}
+        self._events: dict[Hashable, Callable[[], None]] = {None: lambda: None}  # each function waits for its event
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
@@ -99,7 +109,7 @@ class StepGraphReplayWorker(Worker):
             if isinstance(node, OpCostSequence):
                 add_simulated_op_times(node)
             elif isinstance(node, MeshCollective):
-                self._run_collective(node, self._groups[node.axes, node.stages, False])
+                self._run_collective(node, self._groups[_ProcessGroupKey(node.axes, node.stages, is_async=False)])
             elif isinstance(node, AsyncCollective):
                 self._start_async_collective(node)
             elif isinstance(node, AsyncHostOp):
@@ -116,9 +126,8 @@ class StepGraphReplayWorker(Worker):
             stream.wait()
 
     def _run_collective(self, collective: MeshCollective, group: dist.ProcessGroup) -> None:
-        _issue_collective(
-            deduplicate_moe_dispatch_tokens(collective, self.local_model.layout, self._stage, self._ctx.nodes), group
-        )
+        call = deduplicate_moe_dispatch_tokens(collective, self.local_model.layout, self._stage, self._ctx.nodes)
+        _issue_collective(call, group)
 
     def _start_async_collective(self, node: AsyncCollective) -> None:
         wait_for_input = self._events[node.after]
@@ -185,37 +194,48 @@ class _ShardedReplicaTimingTask(TimingOnlyTask):
 @lru_cache(maxsize=128)
 def _stage_nodes_to_replay(model: PartitionedModel, stage: int, samples: int) -> list[GraphNode | OpCostSequence]:
     """Return the compute and communication ops of a pipeline stage's step, with consecutive compute ops merged."""
-    program = list[GraphNode | OpCostSequence]()
-    pending = list[OpCost]()
-    sequences = dict[Hashable, OpCostSequence]()
-    for node in (*build_step_graph(model, stage, samples).nodes, WaitEvent(None)):
+    program: list[GraphNode | OpCostSequence] = []
+    pending: list[OpCost] = []
+    sequences: dict[Hashable, OpCostSequence] = {}
+    final_wait = WaitEvent(None)  # flushes the last operators
+    for node in (*build_step_graph(model, stage, samples).nodes, final_wait):
+        if isinstance(node, Allocate):
+            continue
         if isinstance(node, OpCost):
             pending.append(node)
-        elif not isinstance(node, Allocate):
-            if isinstance(node, MeshCollective) and not node.stages:
-                pending.append(COLLECTIVE_LAUNCH)
-            if pending:
-                program.append(sequences.setdefault(tuple(map(id, pending)), OpCostSequence(tuple(pending))))
-            program.append(node)
-            pending = [HOST_SYNC] if isinstance(node, WaitEvent) and node.blocks_host else []
+            continue
+        if isinstance(node, MeshCollective) and not node.stages:
+            pending.append(COLLECTIVE_LAUNCH)
+        if pending:
+            # Identical blocks share their operators, and so can share one sequence.
+            key = tuple(id(op) for op in pending)
+            program.append(sequences.setdefault(key, OpCostSequence(tuple(pending))))
+        program.append(node)
+        pending = []
+        if isinstance(node, WaitEvent) and node.blocks_host:
+            pending.append(HOST_SYNC)
     return program
 
 
 @lru_cache(maxsize=4)
 def _process_groups(model: PartitionedModel) -> list[tuple[_ProcessGroupKey, list[int]]]:
-    """Return the process groups of all stages, since every rank must take part in creating each."""
+    """Return the process groups of all stages with their ranks, since every rank must take part in creating each."""
     layout = model.layout
-    spans = dict[tuple[_ProcessGroupKey, tuple[int, ...]], None]()
+    seen = set()
+    groups = []
     for stage in range(layout.pp):
         for node in _stage_nodes_to_replay(model, stage, layout.num_microbatches):
             call = node.collective if isinstance(node, AsyncCollective) else node
-            if isinstance(call, MeshCollective):
-                spans[(call.axes, call.stages, call is not node), call.stages or (stage,)] = None
-    return [
-        (key, sorted(ranks))
-        for key, stages in spans
-        for ranks in pipeline_stage_rank_groups(layout, key[0], stages).tolist()
-    ]
+            if not isinstance(call, MeshCollective):
+                continue
+            key = _ProcessGroupKey(call.axes, call.stages, is_async=isinstance(node, AsyncCollective))
+            stages = call.stages or (stage,)
+            if (key, stages) in seen:
+                continue
+            seen.add((key, stages))
+            for ranks in pipeline_stage_rank_groups(layout, call.axes, stages).tolist():
+                groups.append((key, sorted(ranks)))
+    return groups
 
 
 @lru_cache(maxsize=1024)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from functools import cache, partial
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,9 +14,11 @@ from geartrain.perf.cluster.batch_split import even_split_size, split_proportion
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.host_work import host_resources_per_rank
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
+from geartrain.perf.graph.block_passes import BlockSharding
 from geartrain.perf.graph.builder import StepGraph, build_step_graph
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.graph.mesh_comm_cost import MeshCommCostModel
+from geartrain.perf.graph.model_structure import block_index_by_module
 from geartrain.perf.graph.partitioned_model import PartitionedModel, partition_workload
 from geartrain.perf.graph.pipeline_comm_cost import (
     PipelineCommCostModel,
@@ -32,14 +34,37 @@ from geartrain.perf.workload.spec import Workload
 _MEMORY_CATEGORIES = ("parameters", "gradients", "optimizer", "activations")
 
 
-class _StepCostEstimate(NamedTuple):
-    """A scheduled training step's time breakdown, bytes and messages sent per rank, and peak bytes per category."""
+@dataclass(frozen=True)
+class _StepEstimate:
+    """The result of scheduling one training step.
+
+    Attributes:
+        seconds: Compute, pipeline bubble, exposed communication and hidden communication.
+        sent: Bytes and messages that each rank sends, shaped `(world_size, 2)`.
+        memory_by_stage: Bytes per category at the peak of each pipeline stage.
+        host_memory, cached_memory: See `Cost`.
+    """
 
     seconds: NDArray[np.float64]
     sent: NDArray[np.float64]
     memory_by_stage: list[dict[str, int]]
     host_memory: Mapping[str, int]
     cached_memory: int
+
+
+@dataclass(frozen=True)
+class _RankWork:
+    """A rank's step graph, and the device that runs it."""
+
+    graph: StepGraph
+    timer: OpTimeEstimator
+
+    def compute_seconds(self) -> float:
+        return self.timer(self.graph.nodes).seconds_if_device_idle
+
+
+_ScheduleStep = Callable[[NDArray[np.int64], int], _StepEstimate]
+"""Schedules a step, given each rank's local batch size and the number of micro-batches."""
 
 
 def layout_cost(
@@ -70,57 +95,67 @@ def layout_cost(
     local_batches = _local_batch_sizes(layout, placement, batch)
     network = MeshCommCostModel(layout, placement)
     timers = _op_time_estimators_by_rank(placement, compute_model)
-    totals = _extrapolate_over_microbatches(
-        partial(_simulate_step_graphs, model, placement, network, timers), layout, local_batches
-    )
-    compute, bubble, exposed, hidden = totals.seconds.tolist()
-    peak = max(totals.memory_by_stage, key=total_bytes)
-    traffic = cache(lambda nbytes, messages: Traffic(nbytes=nbytes, messages=messages))
+    schedule_step = partial(_simulate_step_graphs, model, placement, network, timers)
+    estimate = _extrapolate_over_microbatches(schedule_step, layout, local_batches)
+
+    compute, bubble, exposed, hidden = estimate.seconds.tolist()
+    memory = dict.fromkeys(_MEMORY_CATEGORIES, 0)
+    for category, nbytes in max(estimate.memory_by_stage, key=total_bytes).items():
+        if nbytes:
+            memory[category] = nbytes
     return Cost(
         compute=compute,
         bubble=bubble,
         exposed_communication=exposed,
         hidden_communication=hidden,
-        sent=tuple(map(traffic, *totals.sent.T.tolist())),
-        memory=dict.fromkeys(_MEMORY_CATEGORIES, 0) | {category: nbytes for category, nbytes in peak.items() if nbytes},
-        cached_memory=totals.cached_memory,
+        sent=_traffic_by_rank(estimate.sent),
+        memory=memory,
+        cached_memory=estimate.cached_memory,
         num_process_groups=len(layout.axes),
-        host=dict(totals.host_memory),
+        host=dict(estimate.host_memory),
         notes=tuple(_describe_layout(model, placement, int(local_batches.max()), framework)),
     )
 
 
+def _traffic_by_rank(sent: NDArray[np.float64]) -> tuple[Traffic, ...]:
+    # Thousands of ranks send the same, so they share one object.
+    rows = [(nbytes, messages) for nbytes, messages in sent.tolist()]
+    shared = {(nbytes, messages): Traffic(nbytes=nbytes, messages=messages) for nbytes, messages in set(rows)}
+    return tuple(shared[row] for row in rows)
+
+
 def _extrapolate_over_microbatches(
-    schedule_step: Callable[[NDArray[np.int64], int], _StepCostEstimate],
-    layout: ParallelLayout,
-    local_batches: NDArray[np.int64],
-) -> _StepCostEstimate:
+    schedule_step: _ScheduleStep, layout: ParallelLayout, local_batches: NDArray[np.int64]
+) -> _StepEstimate:
     """Predict a pipeline step's cost, extrapolating from two shorter steps if it has many equal micro-batches.
 
     Once a pipeline is full, each further `pp` micro-batches add the same time, traffic and memory.
     """
-    if layout.delayed_update:  # further micro-batches add no time while the update takes longer
-        return schedule_step(local_batches, layout.num_microbatches)
-    if layout.pipeline_rounds > 1:
-        return _extrapolate_over_pipeline_runs(schedule_step, layout, local_batches)
     count = layout.num_microbatches
+    if layout.delayed_update:  # further micro-batches add no time while the update takes longer
+        return schedule_step(local_batches, count)
+    if layout.pipeline_rounds > 1:
+        return _extrapolate_over_pipeline_rounds(schedule_step, layout, local_batches)
+    if layout.schedule == "gpipe" or (local_batches % count).any():
+        return schedule_step(local_batches, count)
+
     period = layout.pp
-    is_periodic = layout.schedule != "gpipe" and not (local_batches % count).any()
+    microbatch_sizes = local_batches // count
     short_count = 3 * period + count % period
-    while is_periodic and 2 * (short_count + period) < count:
-        short = schedule_step(local_batches // count * short_count, short_count)
-        longer = schedule_step(local_batches // count * (short_count + period), short_count + period)
-        if totals := _extrapolate_pipeline_steady_state(short, longer, (count - short_count) // period):
-            return totals
-        short_count += 2 * (short_count - count % period)
+    while 2 * (short_count + period) < count:  # otherwise the two short steps take longer than the whole one
+        longer_count = short_count + period
+        short = schedule_step(microbatch_sizes * short_count, short_count)
+        longer = schedule_step(microbatch_sizes * longer_count, longer_count)
+        estimate = _extrapolate_steady_state(short, longer, periods=(count - short_count) // period)
+        if estimate is not None:
+            return estimate
+        short_count += 2 * (short_count - count % period)  # three times as many whole periods
     return schedule_step(local_batches, count)
 
 
-def _extrapolate_over_pipeline_runs(
-    schedule_step: Callable[[NDArray[np.int64], int], _StepCostEstimate],
-    layout: ParallelLayout,
-    local_batches: NDArray[np.int64],
-) -> _StepCostEstimate:
+def _extrapolate_over_pipeline_rounds(
+    schedule_step: _ScheduleStep, layout: ParallelLayout, local_batches: NDArray[np.int64]
+) -> _StepEstimate:
     """Predict the cost of a step that runs the pipeline schedule several times, extrapolating from two runs."""
     rounds = layout.pipeline_rounds
     per_round = layout.microbatches_per_round
@@ -129,29 +164,26 @@ def _extrapolate_over_pipeline_runs(
     one = schedule_step(local_batches // rounds, per_round)
     two = schedule_step(local_batches // rounds * 2, per_round * 2)
     seconds = two.seconds + (rounds - 2) * (two.seconds - one.seconds)
-    return two._replace(seconds=seconds.clip(0), sent=two.sent + (rounds - 2) * (two.sent - one.sent))
+    sent = two.sent + (rounds - 2) * (two.sent - one.sent)
+    return replace(two, seconds=seconds.clip(0), sent=sent)
 
 
-def _extrapolate_pipeline_steady_state(
-    short: _StepCostEstimate, longer: _StepCostEstimate, periods: int
-) -> _StepCostEstimate | None:
+def _extrapolate_steady_state(short: _StepEstimate, longer: _StepEstimate, periods: int) -> _StepEstimate | None:
     """Extrapolate a pipeline step's cost from two with fewer micro-batches, or return None without a steady state."""
     seconds = short.seconds + periods * (longer.seconds - short.seconds)
-    memory = [
-        {kind: before.get(kind, 0) + periods * (after.get(kind, 0) - before.get(kind, 0)) for kind in before | after}
-        for before, after in zip(short.memory_by_stage, longer.memory_by_stage, strict=True)
-    ]
-    # Stalls that shrink, or a memory peak that moves to another moment, mean that there is no steady state yet.
-    stalls_shrink = (seconds < short.seconds - 0.002 * seconds.sum()).any()
-    if stalls_shrink or any(nbytes < 0 for peak in memory for nbytes in peak.values()):
-        return None
-    return _StepCostEstimate(
-        seconds.clip(0),
-        short.sent + periods * (longer.sent - short.sent),
-        memory,
-        short.host_memory,
-        short.cached_memory,
-    )
+    if (seconds < short.seconds - 0.002 * seconds.sum()).any():
+        return None  # stalls that shrink come from a pipeline that is still filling
+    memory_by_stage = []
+    for before, after in zip(short.memory_by_stage, longer.memory_by_stage, strict=True):
+        peak = {}
+        for category in before | after:
+            growth = after.get(category, 0) - before.get(category, 0)
+            peak[category] = before.get(category, 0) + periods * growth
+        if any(nbytes < 0 for nbytes in peak.values()):
+            return None  # the peak has moved to another moment of the step
+        memory_by_stage.append(peak)
+    sent = short.sent + periods * (longer.sent - short.sent)
+    return replace(short, seconds=seconds.clip(0), sent=sent, memory_by_stage=memory_by_stage)
 
 
 def _simulate_step_graphs(
@@ -161,90 +193,109 @@ def _simulate_step_graphs(
     timers: Sequence[OpTimeEstimator],
     local_batches: NDArray[np.int64],
     num_microbatches: int,
-) -> _StepCostEstimate:
+) -> _StepEstimate:
     """Build and schedule the graphs of all pipeline stages, given each rank's device timer and local batch size."""
     layout = model.layout
     staging_copy = bool(placement.cluster.collectives.staging_copy)
     sent = np.zeros((layout.world_size, 2))
-    slowest = list[tuple[StepGraph, OpTimeEstimator]]()
-    peak_memory_graphs = list[StepGraph]()
-    work_by_rank = dict[int, tuple[StepGraph, OpTimeEstimator]]()
+    work_by_rank: dict[int, _RankWork] = {}
+    slowest_by_stage = []
+    largest_by_stage = []
     for stage, ranks in enumerate(layout.group_array(("pp",)).T):
-        candidates = list[tuple[StepGraph, OpTimeEstimator]]()
+        distinct_work: list[_RankWork] = []
         for samples in sorted(set(local_batches[ranks].tolist())):
             graph = build_step_graph(model, stage, samples, staging_copy, num_microbatches)
             members = ranks[local_batches[ranks] == samples]
             sent[members] = network.traffic(graph.nodes.comm_call_counts, stage)[members]
-            work_by_rank |= {rank: (graph, timers[rank]) for rank in members.tolist()}
-            candidates += [(graph, timer) for timer in dict.fromkeys(timers[rank] for rank in members.tolist())]
-        slowest.append(max(candidates, key=_stage_compute_seconds))
-        peak_memory_graphs.append(candidates[-1][0])
+            work_by_timer: dict[OpTimeEstimator, _RankWork] = {}
+            for rank in members.tolist():
+                timer = timers[rank]
+                if timer not in work_by_timer:
+                    work_by_timer[timer] = _RankWork(graph, timer)
+                work_by_rank[rank] = work_by_timer[timer]
+            distinct_work.extend(work_by_timer.values())
+        slowest_by_stage.append(max(distinct_work, key=_RankWork.compute_seconds))
+        largest_by_stage.append(distinct_work[-1].graph)  # that of the largest local batch
     if has_heterogeneous_replicas(layout, placement):
-        slowest, network = _find_slowest_pipeline_replica(layout, placement, work_by_rank)
-    return _StepCostEstimate(
-        seconds=np.array(_time_breakdown(slowest, network)),
+        slowest_by_stage, network = _find_slowest_pipeline_replica(layout, placement, work_by_rank)
+
+    largest = max(largest_by_stage, key=lambda graph: total_bytes(graph.nodes.memory.peak)).nodes
+    return _StepEstimate(
+        seconds=_time_breakdown(slowest_by_stage, network),
         sent=sent,
-        memory_by_stage=[graph.nodes.memory.peak for graph in peak_memory_graphs],
-        host_memory=max((graph.host_memory for graph in peak_memory_graphs), key=total_bytes),
-        cached_memory=_allocator_cache_bytes(
-            max(peak_memory_graphs, key=lambda graph: total_bytes(graph.nodes.memory.peak))
-        ),
+        memory_by_stage=[graph.nodes.memory.peak for graph in largest_by_stage],
+        host_memory=max((graph.host_memory for graph in largest_by_stage), key=total_bytes),
+        cached_memory=allocator_cache_bytes(largest.peak_bytes_by_category, largest.memory.peak),
     )
-
-
-def _allocator_cache_bytes(graph: StepGraph) -> int:
-    return allocator_cache_bytes(graph.nodes.peak_bytes_by_category, graph.nodes.memory.peak)
-
-
-def _stage_compute_seconds(work: tuple[StepGraph, OpTimeEstimator]) -> float:
-    graph, timer = work
-    return timer(graph.nodes).seconds_if_device_idle
 
 
 def _find_slowest_pipeline_replica(
-    layout: ParallelLayout, placement: Placement, work_by_rank: dict[int, tuple[StepGraph, OpTimeEstimator]]
-) -> tuple[list[tuple[StepGraph, OpTimeEstimator]], MeshCommCostModel]:
+    layout: ParallelLayout, placement: Placement, work_by_rank: Mapping[int, _RankWork]
+) -> tuple[list[_RankWork], MeshCommCostModel]:
     """Time each distinct data-parallel replica of a pipeline, and return the slowest one's stages and network."""
-    seen = set[Hashable]()
-    scheduled = []
+    seen: set[Hashable] = set()
+    slowest = None
+    slowest_seconds = -1.0
     for ranks in ranks_by_replica_and_stage(layout):
         network = PipelineCommCostModel(layout, placement, ranks)
-        stages = [max((work_by_rank[rank] for rank in row), key=_stage_compute_seconds) for row in ranks.tolist()]
-        graphs = [graph.nodes for graph, _ in stages]
-        timers = [timer for _, timer in stages]
-        times = [network.seconds(node, stage) for stage, graph in enumerate(graphs) for node in graph.comm_call_counts]
-        if (signature := (*graphs, *timers, *times)) not in seen:
-            seen.add(signature)
-            scheduled.append((simulate_step_time(graphs, timers, network), stages, network))
-    return max(scheduled, key=lambda entry: entry[0])[1:]
+        stages = []
+        comm_seconds: list[float] = []
+        for stage, stage_ranks in enumerate(ranks.tolist()):
+            work = max((work_by_rank[rank] for rank in stage_ranks), key=_RankWork.compute_seconds)
+            stages.append(work)
+            comm_seconds.extend(network.seconds(call, stage) for call in work.graph.nodes.comm_call_counts)
+        graphs = [work.graph.nodes for work in stages]
+        timers = [work.timer for work in stages]
+        signature = (*graphs, *timers, *comm_seconds)
+        if signature in seen:
+            continue
+        seen.add(signature)
+        seconds = simulate_step_time(graphs, timers, network)
+        if seconds > slowest_seconds:
+            slowest = (stages, network)
+            slowest_seconds = seconds
+    assert slowest is not None, "a layout has at least one replica"
+    return slowest
 
 
-def _time_breakdown(
-    stages: Sequence[tuple[StepGraph, OpTimeEstimator]], network: MeshCommCostModel
-) -> tuple[float, ...]:
-    """Return the seconds of compute, pipeline bubble, exposed communication and hidden communication."""
-    graphs = [graph.nodes for graph, _ in stages]
-    timers = [timer for _, timer in stages]
-    compute, busiest = max((timers[stage](graph).seconds_if_device_idle, stage) for stage, graph in enumerate(graphs))
-    if len(stages) == 1 and stages[0][0].host_memory:  # waiting for the host is not the network's fault
+def _time_breakdown(stages: Sequence[_RankWork], network: MeshCommCostModel) -> NDArray[np.float64]:
+    """Return the seconds of compute, pipeline bubble, exposed communication and hidden communication.
+
+    Compute is that of the busiest stage. The bubble is what a step adds to it if communication is free, and exposed
+    communication is what the network adds to both.
+    """
+    graphs = [work.graph.nodes for work in stages]
+    timers = [work.timer for work in stages]
+    compute, busiest = max((work.compute_seconds(), stage) for stage, work in enumerate(stages))
+    bubble = 0.0
+    if len(stages) > 1:
+        bubble = max(0.0, simulate_step_time(graphs, timers, None) - compute)
+    elif stages[0].graph.host_memory:  # waiting for the host is not the network's fault
         compute = simulate_step_time(graphs, timers, None)
-    bubble = max(0.0, simulate_step_time(graphs, timers, None) - compute) if len(stages) > 1 else 0.0
-    communication = max(
-        sum(count * network.seconds(node, stage) for node, count in graph.comm_call_counts.items())
-        for stage, graph in enumerate(graphs)
-    )
+
+    communication = 0.0
+    for stage, graph in enumerate(graphs):
+        seconds = sum(count * network.seconds(call, stage) for call, count in graph.comm_call_counts.items())
+        communication = max(communication, seconds)
     communication /= timers[busiest].timing.collective_efficiency
-    exposed = max(0.0, simulate_step_time(graphs, timers, network) - compute - bubble) if communication else 0.0
-    return compute, bubble, exposed, max(0.0, communication - exposed)
+    exposed = 0.0
+    if communication:
+        exposed = max(0.0, simulate_step_time(graphs, timers, network) - compute - bubble)
+    return np.array([compute, bubble, exposed, max(0.0, communication - exposed)])
 
 
 def _op_time_estimators_by_rank(placement: Placement, compute_model: ComputeModel) -> list[OpTimeEstimator]:
     """Return an operator-time estimator for each worker. Workers with the same device and speed share one."""
     if len(placement.cluster.nodes) == 1 and not placement.cluster.overrides.nodes:
         return [OpTimeEstimator(placement, 0, compute_model)] * placement.num_workers
-    keys = [(id(placement.device(rank)), placement.speed(rank)) for rank in range(placement.num_workers)]
-    timers = {key: OpTimeEstimator(placement, keys.index(key), compute_model) for key in set(keys)}
-    return [timers[key] for key in keys]
+    shared: dict[Hashable, OpTimeEstimator] = {}
+    timers = []
+    for rank in range(placement.num_workers):
+        key = (id(placement.device(rank)), placement.speed(rank))
+        if key not in shared:
+            shared[key] = OpTimeEstimator(placement, rank, compute_model)
+        timers.append(shared[key])
+    return timers
 
 
 def _local_batch_sizes(layout: ParallelLayout, placement: Placement, batch: int) -> NDArray[np.int64]:
@@ -256,7 +307,9 @@ def _local_batch_sizes(layout: ParallelLayout, placement: Placement, batch: int)
     if placement.speeds is None:
         sizes = [even_split_size(batch, groups.shape[1], index) for index in range(groups.shape[1])]
     else:
-        sizes = split_proportionally(batch, np.take(placement.speeds, placement.nodes)[groups].min(axis=0).tolist())
+        # The ranks that load the same samples advance at the pace of the slowest of them.
+        speed_by_rank = np.take(placement.speeds, placement.nodes)
+        sizes = split_proportionally(batch, speed_by_rank[groups].min(axis=0).tolist())
     if min(sizes) < count:
         raise StrategyError(
             f"num_microbatches={count}: a batch of {batch} gives a worker {min(sizes)} sample(s), too few for "
@@ -272,16 +325,18 @@ def _check_layout_applies_to_model(model: PartitionedModel) -> None:
     plans = model.layout.plans
     splits = set(model.block_shardings)
     name = model.workload.name
-    parameters = [parameter.name for block in model.blocks for parameter in block.unsharded.parameters]
-    model.layout.check_overrides([module for block in model.workload.blocks for module in block.modules], parameters)
+    parameter_names: list[str] = []
+    for block in model.blocks:
+        parameter_names.extend(parameter.name for parameter in block.unsharded.parameters)
+    model.layout.check_overrides(list(block_index_by_module(model.workload.blocks)), parameter_names)
+
     if any(plan.sequence_parallel for plan in plans) and not any(split.plan.sequence_parallel for split in splits):
         raise StrategyError(
             f"sequence_parallel=true: {name} has no transformer blocks whose linear layers can all be split evenly; "
             "give another tp, or sequence_parallel=false"
         )
-    if any(plan.activation_offload for plan in plans) and not any(
-        split.offloads_checkpointed_input for split in splits
-    ):
+    offloads_inputs = any(split.offloads_checkpointed_input for split in splits)
+    if any(plan.activation_offload for plan in plans) and not offloads_inputs:
         raise StrategyError(
             f"{name} has no checkpointed layers whose inputs could be offloaded; leave out activation_offload"
         )
@@ -289,37 +344,41 @@ def _check_layout_applies_to_model(model: PartitionedModel) -> None:
         raise StrategyError(
             f"context parallelism needs fused attention, which {name} lacks; give attention=fused or cp=1"
         )
-    dispatches = (split.is_expert_parallel(item) for split in splits for item in split.template.layers)
-    if any(plan.expert for plan in plans) and not any(dispatches):
+    if any(plan.expert for plan in plans) and not any(_has_expert_parallel_layer(split) for split in splits):
         raise StrategyError(f"{name} has no experts or embedding tables that ep divides evenly; give another ep")
     for split in splits:
-        if split.template.seq_len % (parts := split.cp * (split.tp if split.plan.sequence_parallel else 1)):
+        parts = split.cp * split.tp if split.plan.sequence_parallel else split.cp
+        if split.template.seq_len % parts:
             raise StrategyError(
                 f"{name} has sequences of {split.template.seq_len} positions, which {parts} ranks cannot split evenly; "
                 "give another seq_len, tp or cp"
             )
 
 
+def _has_expert_parallel_layer(split: BlockSharding) -> bool:
+    return any(split.is_expert_parallel(item) for item in split.template.layers)
+
+
 def _describe_layout(model: PartitionedModel, placement: Placement, local_batch: int, framework: str) -> Iterator[str]:
     layout = model.layout
-    count = model.layout.num_microbatches
-    mesh = " x ".join(f"{axis}={layout.size((axis,))}" for axis in layout.axes) or "one rank"
-    chunks = f"; {'+'.join(str(len(chunk.blocks)) for chunk in model.chunks)} blocks" if layout.pp > 1 else ""
-    yield f"{mesh}{chunks}; {count} micro-batch(es) of {-(-local_batch // count)} sample(s)"
-    rows = [
-        s.is_tensor_parallel(x)
-        for s in model.block_shardings
-        if s.tp > 1
-        for x in s.template.layers
-        if x.role == "rows"
-    ]
-    if any(plan.tensor for plan in layout.plans) and not (rows and all(rows)):
-        yield f"only {sum(rows)} of {len(rows)} pair(s) of linear layers are split; TP ranks repeat the rest"
+    parts = [" x ".join(f"{axis}={layout.size((axis,))}" for axis in layout.axes) or "one rank"]
+    if layout.pp > 1:
+        parts.append("+".join(str(len(chunk.blocks)) for chunk in model.chunks) + " blocks")
+    microbatch_size = -(-local_batch // layout.num_microbatches)
+    parts.append(f"{layout.num_microbatches} micro-batch(es) of {microbatch_size} sample(s)")
+    yield "; ".join(parts)
+
+    if any(plan.tensor for plan in layout.plans):
+        num_split, num_pairs = _count_tensor_parallel_pairs(model)
+        if num_pairs == 0 or num_split < num_pairs:
+            yield f"only {num_split} of {num_pairs} pair(s) of linear layers are split; TP ranks repeat the rest"
     if any(plan.expert for plan in layout.plans):
         yield "every rank is assumed to receive the same number of tokens in all-to-alls"
     if any(plan.cpu_offload for plan in layout.plans):
-        assumed = "" if placement.host(0) else "; the cluster file does not describe `host`, so usual rates are assumed"
-        yield f"the host stores and updates the shards; waiting for it counts as compute{assumed}"
+        note = "the host stores and updates the shards; waiting for it counts as compute"
+        if not placement.host(0):
+            note += "; the cluster file does not describe `host`, so usual rates are assumed"
+        yield note
     if layout.nvme_path:
         rate = host_resources_per_rank(placement, 0).storage_bandwidth / 1e9
         yield f"every step reads and writes all optimizer state on disk, at {rate:.2g} GB/s (storage_bandwidth)"
@@ -327,3 +386,16 @@ def _describe_layout(model: PartitionedModel, placement: Placement, local_batch:
         yield f"layers are predicted for eager PyTorch: the fusions of {framework} cover only 16-bit transformers"
     elif model.framework.name != "eager":
         yield f"predicted for {model.framework.source}; give framework=eager for geartrain's own worker"
+
+
+def _count_tensor_parallel_pairs(model: PartitionedModel) -> tuple[int, int]:
+    """Return how many pairs of linear layers are split, and how many there are in blocks with tensor parallelism."""
+    num_split = 0
+    num_pairs = 0
+    for split in model.block_shardings:
+        for item in split.template.layers:
+            if split.tp > 1 and item.role == "rows":
+                num_pairs += 1
+                if split.is_tensor_parallel(item):
+                    num_split += 1
+    return num_split, num_pairs

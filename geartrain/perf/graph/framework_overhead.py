@@ -56,7 +56,9 @@ class FrameworkComputeModel(ComputeModel):
         return clocks.device
 
     def launches(self, op_cost: OpCost, device: Device) -> tuple[KernelLaunch, ...]:
-        key = IdentityKey(op_cost.kernels) if op_cost.kernels else op_cost, IdentityKey(device)
+        # Identical layers share their tuple of kernels, whose identity is much cheaper to hash than its content.
+        op_key = IdentityKey(op_cost.kernels) if op_cost.kernels else op_cost
+        key = (op_key, IdentityKey(device))
         return self._launch_cache.get_or_compute(key, lambda: self._kernel_launch_times(op_cost, device))
 
     def _kernel_launch_times(self, op_cost: OpCost, device: Device) -> tuple[KernelLaunch, ...]:
@@ -64,13 +66,11 @@ class FrameworkComputeModel(ComputeModel):
         # A host that never waits makes up in backward for what it loses in forward, so only the mean matters there.
         if self.synchronizes_microbatches and not op_cost.name.endswith("forward"):
             host_time *= _BACKWARD_HOST_FRACTION
-        return tuple(
-            KernelLaunch(
-                host_time * kernel.num_kernels,
-                self.kernel_times.seconds(kernel, device) / self._kernel_efficiency(kernel, device),
-            )
-            for kernel in op_cost.kernels or (op_cost,)
-        )
+        launches = []
+        for kernel in op_cost.kernels or (op_cost,):
+            seconds = self.kernel_times.seconds(kernel, device) / self._kernel_efficiency(kernel, device)
+            launches.append(KernelLaunch(host_time * kernel.num_kernels, seconds))
+        return tuple(launches)
 
     def _kernel_efficiency(self, kernel: OpCost, device: Device) -> float:
         kind = kernel_class(kernel.name)
@@ -81,7 +81,9 @@ class FrameworkComputeModel(ComputeModel):
         efficiency = self.timing.attention_efficiency
         if self.attention_kernel != "fastest" and device.flops.get("bf16", 0.0) >= _MIN_HOPPER_BF16_FLOPS:
             efficiency /= _FLASH2_SLOWDOWN_SINCE_HOPPER
-        return efficiency / _FLASH1_SLOWDOWN if self.attention_kernel == "flash1" else efficiency
+        if self.attention_kernel == "flash1":
+            efficiency /= _FLASH1_SLOWDOWN
+        return efficiency
 
 
 # Step times are cached per compute model object.
@@ -108,4 +110,6 @@ def with_eager_timing(compute_model: ComputeModel, cluster: Cluster) -> ComputeM
 
 def framework_comm_overheads(compute_model: ComputeModel | None) -> FrameworkTiming:
     """Return the training framework's communication overheads, or no overhead if `compute_model` has no framework."""
-    return compute_model.timing if isinstance(compute_model, FrameworkComputeModel) else _NO_OVERHEAD
+    if isinstance(compute_model, FrameworkComputeModel):
+        return compute_model.timing
+    return _NO_OVERHEAD

@@ -189,15 +189,16 @@ def load_framework(text: str) -> FrameworkProfile:
         True
     """
     name, _, options = text.partition(":")
-    data = (
-        _read_profile_file(Path(name))
-        if name.endswith(".toml")
-        else _read_builtin_profile(resolve_framework_name(name))
-    )
+    if name.endswith(".toml"):
+        data = _read_profile_file(Path(name))
+    else:
+        data = _read_builtin_profile(resolve_framework_name(name))
     for key, value in parse_key_values(options.replace(":", ","), text, ConfigurationError).items():
         data = _override_profile_field(data, key, value)
     profile = validate_data(FrameworkProfile, data, repr(text), "framework profile", ConfigurationError)
-    return replace(profile, fused=profile.fused | _FUSED_BY_COMPILE) if profile.compile else profile
+    if profile.compile:
+        profile = replace(profile, fused=profile.fused | _FUSED_BY_COMPILE)
+    return profile
 
 
 def with_framework_options(text: str, **options: object) -> str:
@@ -215,7 +216,9 @@ def load_framework_for_workload(text: str, workload: Workload) -> FrameworkProfi
     profile = load_framework(text)
     if workload.compute_element_size != 2 or not workload.tp_pairs:
         profile = replace(profile, fused=profile.fused & {"optimizer"})
-    return profile if workload.has_master_weights else replace(profile, flat_buffers=False, reduce_dtype=None)
+    if not workload.has_master_weights:
+        profile = replace(profile, flat_buffers=False, reduce_dtype=None)
+    return profile
 
 
 def _strip_punctuation(name: str) -> str:
@@ -236,10 +239,12 @@ def _read_profile_file(path: Path) -> dict[str, Any]:
     inherited = _read_builtin_profile(base) if base else {}
     if "validation" not in data and isinstance(data.get("timing"), dict):  # fitted timing starts from the defaults
         data["timing"] = inherited.get("timing", {}) | data["timing"]
+    # A profile inherits neither the names of its base nor the accuracy that was measured for it.
     return {**inherited, "name": path.stem, "aliases": [], "validation": {}, **data}
 
 
 def _override_profile_field(data: dict[str, Any], key: str, text: str) -> dict[str, Any]:
+    """Return a copy of `data` with one field changed. The original may be a cached built-in profile."""
     timing_keys = [item.name for item in fields(FrameworkTiming)]
     profile_keys = [item.name for item in fields(FrameworkProfile)]
     if key == "fused":
@@ -252,7 +257,10 @@ def _override_profile_field(data: dict[str, Any], key: str, text: str) -> dict[s
 
 
 def _parse_option_value(text: str) -> object:
+    constants = {"true": True, "false": False, "none": None}
+    if text.lower() in constants:
+        return constants[text.lower()]
     try:
         return int(text) if text.isdigit() else parse_float(text)
     except ValueError:
-        return {"true": True, "false": False, "none": None}.get(text.lower(), text)
+        return text

@@ -24,17 +24,21 @@ def fsdp_unit_modules(blocks: Sequence[Block], shapes: Mapping[str, Shape], layo
         blocks: Blocks of the model.
         shapes: Unsharded shapes of all parameters, including frozen ones, by name.
     """
-    modules = {module: block for block in blocks for module in block.modules}
+    block_by_module = {}
+    for block in blocks:
+        for module in block.modules:
+            block_by_module[module] = block
     numels = Counter[str]()
     for name, shape in shapes.items():
-        numels[enclosing_module(name, modules)] += prod(shape)
+        numels[enclosing_module(name, block_by_module)] += prod(shape)
     min_numel = numels.total() / max(512, 4 * len(numels))
-    return [
-        module
-        for module, block in modules.items()
-        if numels[module] and not block.tied_parameters
-        if numels[module] >= min_numel or layout.plan_for(module) != layout.default
-    ]
+    units = []
+    for module, block in block_by_module.items():
+        if not numels[module] or block.tied_parameters:
+            continue
+        if numels[module] >= min_numel or layout.plan_for(module) != layout.default:
+            units.append(module)
+    return units
 
 
 def enclosing_module(name: str, modules: Collection[str]) -> str:
@@ -47,9 +51,11 @@ def enclosing_module(name: str, modules: Collection[str]) -> str:
 
 def padded_shard_numel(shape: Shape, world_size: int) -> int:
     """Return the number of elements each rank contributes to a parameter's all-gather."""
-    return -(-shape[0] // world_size) * prod(shape[1:])
+    rows_per_rank = -(-shape[0] // world_size)
+    return rows_per_rank * prod(shape[1:])
 
 
 def has_no_empty_shard(rows: int, num_shards: int) -> bool:
     """Return whether every rank gets a row if a tensor is split along dim 0 as by `torch.chunk`."""
-    return (num_shards - 1) * -(-rows // num_shards) < rows
+    rows_per_rank = -(-rows // num_shards)
+    return (num_shards - 1) * rows_per_rank < rows

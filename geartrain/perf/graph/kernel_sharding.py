@@ -9,16 +9,19 @@ weights                1/n of the rows of an embedding table, or of the experts
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from math import prod
 from typing import Literal
 
 from geartrain.perf.compute.matmul_dims import op_base_name
-from geartrain.perf.workload.spec import BatchDependentDim, Kernel, Layer, LinearInBatchSize, ParameterSpec, PeakMemory
+from geartrain.perf.workload.spec import BatchDependentDim, Kernel, Layer, ParameterSpec, PeakMemory
 from geartrain.perf.workload.transforms import with_kernels
 
 ShardStyle = Literal["columns", "between", "rows", "sequence", "weights"]
+
+_Shape = tuple[BatchDependentDim, ...]
+_SHARDED_WEIGHT_DIMS: dict[ShardStyle, int] = {"columns": 0, "weights": 0, "rows": 1}
 
 
 def is_matmul(kernel: Kernel) -> bool:
@@ -28,7 +31,10 @@ def is_matmul(kernel: Kernel) -> bool:
 
 def find_matmul(layer: Layer) -> Kernel | None:
     """Return the first matmul of a layer's forward pass. Its last three tensors are input, weight and output."""
-    return next(filter(is_matmul, layer.forward_kernels), None)
+    for kernel in layer.forward_kernels:
+        if is_matmul(kernel):
+            return kernel
+    return None
 
 
 def numel_per_sample(shape: Sequence[BatchDependentDim]) -> int:
@@ -43,11 +49,11 @@ def has_batch_dim(shape: Sequence[BatchDependentDim]) -> bool:
 
 def shard_parameter(parameter: ParameterSpec, style: ShardStyle, degree: float) -> ParameterSpec:
     """Return one rank's shard of an `(out, in)` weight or a bias. Row-parallel biases stay unsharded."""
-    dim = {"columns": 0, "weights": 0, "rows": 1}.get(style)
-    shape = tuple(
-        _sharded_dim_size(size, degree) if index == dim else size for index, size in enumerate(parameter.shape)
-    )
-    return ParameterSpec(parameter.name, shape, parameter.index, parameter.element_size)
+    shape = list(parameter.shape)
+    dim = _SHARDED_WEIGHT_DIMS.get(style)
+    if dim is not None and dim < len(shape):
+        shape[dim] = _sharded_dim_size(shape[dim], degree)
+    return ParameterSpec(parameter.name, tuple(shape), parameter.index, parameter.element_size)
 
 
 def shard_layer(layer: Layer, style: ShardStyle, degree: float, seq_len: int = 0) -> Layer:
@@ -59,76 +65,107 @@ def shard_layer(layer: Layer, style: ShardStyle, degree: float, seq_len: int = 0
         return layer
     forward = [_shard_kernel(kernel, style, degree, False, seq_len) for kernel in layer.forward_kernels]
     backward = [_shard_kernel(kernel, style, degree, True, seq_len) for kernel in layer.backward_kernels]
-    scale = 1 if style == "sequence" else 1 / degree, _activation_fraction_per_rank(layer, style, degree)
+    sharded = with_kernels(layer, forward, backward) if forward or backward else layer
+    weight_fraction = 1 if style == "sequence" else 1 / degree
+    activation_fraction = _activation_fraction_per_rank(layer, style, degree)
+    saves_replicated_input = style in ("columns", "weights")
+    activation = layer.activation if saves_replicated_input else layer.activation / degree
     return replace(
-        with_kernels(layer, forward, backward) if forward or backward else layer,
+        sharded,
         parameters=tuple(shard_parameter(parameter, style, degree) for parameter in layer.parameters),
-        activation=layer.activation / (1 if style in ("columns", "weights") else degree),
-        fixed_activation=layer.fixed_activation * scale[0],
-        forward_held=_scale_peak_memory(layer.forward_held, scale),
-        backward_held=_scale_peak_memory(layer.backward_held, scale),
+        activation=activation,
+        fixed_activation=layer.fixed_activation * weight_fraction,
+        forward_held=_scale_peak_memory(layer.forward_held, weight_fraction, activation_fraction),
+        backward_held=_scale_peak_memory(layer.backward_held, weight_fraction, activation_fraction),
     )
 
 
-def _scale_peak_memory(peak: PeakMemory, factors: LinearInBatchSize) -> PeakMemory:
-    return tuple((fixed * factors[0], per_sample * factors[1]) for fixed, per_sample in peak)
+def _scale_peak_memory(peak: PeakMemory, fixed_factor: float, per_sample_factor: float) -> PeakMemory:
+    return tuple((fixed * fixed_factor, per_sample * per_sample_factor) for fixed, per_sample in peak)
 
 
 def _activation_fraction_per_rank(layer: Layer, style: ShardStyle, degree: float) -> float:
     """Return the fraction of a layer's inputs and outputs that one rank holds."""
+    if style == "weights":
+        return 1.0
     matmul = find_matmul(layer)
     if style not in ("columns", "rows") or matmul is None:
-        return 1.0 if style == "weights" else 1 / degree
+        return 1 / degree
     inputs = numel_per_sample(matmul.shapes[-3])
     outputs = numel_per_sample(matmul.shapes[-1])
-    return (outputs / degree + inputs if style == "columns" else outputs + inputs / degree) / (outputs + inputs)
+    if style == "columns":
+        return (outputs / degree + inputs) / (outputs + inputs)
+    return (outputs + inputs / degree) / (outputs + inputs)
 
 
 def _sharded_dim_size(size: int, degree: float) -> int:
-    return size and max(1, round(size / degree))
+    if size == 0:  # the unused half of a `BatchDependentDim`
+        return 0
+    return max(1, round(size / degree))
+
+
+def _shard_shape(shape: _Shape, dim: int | None, degree: float) -> _Shape:
+    if dim is None or not 0 <= dim < len(shape):
+        return shape
+    fixed, per_sample = shape[dim]
+    sharded = (_sharded_dim_size(fixed, degree), _sharded_dim_size(per_sample, degree))
+    return (*shape[:dim], sharded, *shape[dim + 1 :])
+
+
+def _total_numel(shapes: Sequence[_Shape], *, batched: bool) -> int:
+    return sum(numel_per_sample(shape) for shape in shapes if has_batch_dim(shape) == batched)
 
 
 def _shard_kernel(kernel: Kernel, style: ShardStyle, degree: float, backward: bool, seq_len: int) -> Kernel:
-    shapes = tuple(
-        tuple(
-            (_sharded_dim_size(a, degree), _sharded_dim_size(b, degree)) if index == dim else (a, b)
-            for index, (a, b) in enumerate(shape)
-        )
-        for shape, dim in zip(kernel.shapes, _shard_dims(kernel, style, backward, seq_len), strict=True)
-    )
-    fixed, per_sample = (
-        sum(numel_per_sample(shape) for shape in shapes if has_batch_dim(shape) == batched)
-        / max(1, sum(numel_per_sample(shape) for shape in kernel.shapes if has_batch_dim(shape) == batched))
-        for batched in (False, True)
-    )
-    flop = 1 / degree if is_matmul(kernel) or style == "sequence" else per_sample
+    dims = _shard_dims(kernel, style, backward, seq_len)
+    shapes = tuple(_shard_shape(shape, dim, degree) for shape, dim in zip(kernel.shapes, dims, strict=True))
+    # Memory traffic shrinks like the tensors: the fixed part like the weights, and the rest like the activations.
+    weight_fraction = _total_numel(shapes, batched=False) / max(1, _total_numel(kernel.shapes, batched=False))
+    activation_fraction = _total_numel(shapes, batched=True) / max(1, _total_numel(kernel.shapes, batched=True))
+    flop_fraction = activation_fraction
+    if is_matmul(kernel) or style == "sequence":
+        flop_fraction = 1 / degree
     return replace(
         kernel,
         shapes=shapes,
-        flop=(kernel.flop[0] * flop, kernel.flop[1] * flop),
-        nbytes=(kernel.nbytes[0] * fixed, kernel.nbytes[1] * per_sample),
+        flop=(kernel.flop[0] * flop_fraction, kernel.flop[1] * flop_fraction),
+        nbytes=(kernel.nbytes[0] * weight_fraction, kernel.nbytes[1] * activation_fraction),
     )
 
 
-def _shard_dims(kernel: Kernel, style: ShardStyle, backward: bool, seq_len: int) -> Iterator[int | None]:
-    """Yield the sharded dimension of each of the kernel's tensors, or None if it is replicated."""
+def _shard_dims(kernel: Kernel, style: ShardStyle, backward: bool, seq_len: int) -> list[int | None]:
+    """Return the sharded dimension of each of the kernel's tensors, or None if it is replicated."""
     if style == "sequence":
-        keys_and_values = (1 + backward, 2 + backward) if "attention" in kernel.op else ()
-        for index, shape in enumerate(kernel.shapes):
-            yield None if index in keys_and_values else _sequence_dim(shape, seq_len)
-    elif style == "weights":
-        yield from (None if has_batch_dim(shape) else 0 for shape in kernel.shapes)
-    elif style == "between":
-        yield from map(_feature_dim, kernel.shapes)
-    elif is_matmul(kernel):
-        yield from (0 if style == "columns" else None for _ in kernel.shapes[:-3])  # the bias
-        if backward and not has_batch_dim(kernel.shapes[-1]):  # the weight gradient
-            yield from (0, None, 0) if style == "columns" else (None, 1, 1)
-        else:
-            yield from (1, 0, None) if (style == "rows") != backward else (None, 1, 1)
-    else:  # bias reductions, output gradients and accumulated input gradients
-        replicated = style == "rows" or kernel.op.startswith("aten.add")
-        yield from (None if replicated else len(shape) - 1 for shape in kernel.shapes)
+        dims = [_sequence_dim(shape, seq_len) for shape in kernel.shapes]
+        if "attention" in kernel.op:  # every rank attends to all keys and values
+            keys = 2 if backward else 1  # backward has the output gradient before the queries
+            for index in range(keys, min(keys + 2, len(dims))):
+                dims[index] = None
+        return dims
+    if style == "weights":
+        return [None if has_batch_dim(shape) else 0 for shape in kernel.shapes]
+    if style == "between":
+        return [_feature_dim(shape) for shape in kernel.shapes]
+    if is_matmul(kernel):
+        bias_dim = 0 if style == "columns" else None
+        num_biases = len(kernel.shapes) - 3
+        return [bias_dim] * num_biases + _matmul_shard_dims(kernel, style, backward)
+    # What remains are bias reductions, output gradients and accumulated input gradients.
+    if style == "rows" or kernel.op.startswith("aten.add"):
+        return [None] * len(kernel.shapes)
+    return [len(shape) - 1 for shape in kernel.shapes]
+
+
+def _matmul_shard_dims(kernel: Kernel, style: ShardStyle, backward: bool) -> list[int | None]:
+    """Return the sharded dimensions of A, B and C in a linear layer's `C = A B`."""
+    splits_rows: list[int | None] = [0, None, 0]
+    splits_columns: list[int | None] = [None, 1, 1]
+    splits_inner: list[int | None] = [1, 0, None]
+    if not backward:  # y = x W
+        return splits_columns if style == "columns" else splits_inner
+    if has_batch_dim(kernel.shapes[-1]):  # dx = dy W^T
+        return splits_inner if style == "columns" else splits_columns
+    return splits_rows if style == "columns" else splits_columns  # dW^T = dy^T x
 
 
 def _feature_dim(shape: Sequence[BatchDependentDim]) -> int | None:
@@ -140,12 +177,18 @@ def _feature_dim(shape: Sequence[BatchDependentDim]) -> int | None:
         return None
     if len(shape) >= 4:
         return 1 if shape[1][0] > 1 else 2
-    return 0 if len(shape) == 3 and shape[0][1] > 1 else len(shape) - 1
+    if len(shape) == 3 and shape[0][1] > 1:
+        return 0
+    return len(shape) - 1
 
 
 def _sequence_dim(shape: Sequence[BatchDependentDim], seq_len: int) -> int | None:
     """Return the sequence dimension, which may be merged with the batch dimension."""
     if not has_batch_dim(shape):
         return None
-    merged = (dim for dim, (_, per_sample) in enumerate(shape) if per_sample > 1)
-    return next(merged, shape.index((seq_len, 0)) if (seq_len, 0) in shape else None)
+    for dim, (_, per_sample) in enumerate(shape):
+        if per_sample > 1:
+            return dim
+    if (seq_len, 0) in shape:
+        return shape.index((seq_len, 0))
+    return None

@@ -27,6 +27,7 @@ from geartrain.perf.layout import MeshAxes, ParallelLayout, exclude_axes
 
 _Ranks = NDArray[np.int64]
 _CommCost = tuple[float, NDArray[np.float64]]
+"""The seconds of a call, and the bytes and messages that each of its ranks sends."""
 
 
 def pipeline_stage_rank_groups(layout: ParallelLayout, axes: MeshAxes, stages: Sequence[int]) -> _Ranks:
@@ -48,6 +49,7 @@ def deduplicate_moe_dispatch_tokens(
     groups = pipeline_stage_rank_groups(layout, collective.axes, (stage,)).tolist()
     num_nodes = max(len({node_by_rank[rank] for rank in group}) for group in groups)
     destinations = num_nodes if num_nodes > 1 else len(groups[0])
+    # The expected number of distinct values among `copies` uniform draws.
     distinct_copies = destinations * (1 - (1 - 1 / destinations) ** copies)
     numel = round(collective.nbytes / collective.element_size * distinct_copies / copies)
     return collective._replace(nbytes=numel * collective.element_size, copies_per_token=1)
@@ -69,9 +71,7 @@ class MeshCommCostModel:
         return self._seconds[node, stage]
 
     def traffic(self, counts: Counter[MeshCollective | StageSend], stage: int) -> NDArray[np.float64]:
-        """Return the bytes and messages sent per rank, shaped `(world_size, 2)`. Only rows of pipeline `stage` are
-        valid.
-        """
+        """Return the bytes and messages sent per rank, shaped `(world_size, 2)`. Only the stage's rows are valid."""
         sent = np.zeros((self._layout.world_size, 2))
         for node, count in counts.items():
             for ranks, (_, traffic) in self._group_comm_costs(node, stage):
@@ -80,7 +80,7 @@ class MeshCommCostModel:
 
     def _group_comm_costs(self, node: MeshCollective | StageSend, stage: int) -> Iterator[tuple[_Ranks, _CommCost]]:
         if isinstance(node, StageSend):
-            key = (MeshAxes(), tuple([stage, node.stage]))
+            key: tuple[MeshAxes, tuple[int, ...]] = ((), (stage, node.stage))
             call = ("send", node.nbytes, 1, 0)
         else:
             node = deduplicate_moe_dispatch_tokens(node, self._layout, stage, self._placement.nodes)
@@ -105,12 +105,11 @@ class MeshCommCostModel:
         if len(groups) == 1 and not root:
             seconds, sent = native_collective_cost(placement, kind, nbytes, element_size, groups[0])
             return seconds, np.array([(traffic.nbytes, traffic.messages) for traffic in sent], dtype=float)
-        placed = [
-            route_collective(placement, kind, group, nbytes, element_size=element_size, root=root) for group in groups
-        ]
-        return time_with_link_contention(placement, placed), np.array(
-            [item.traffic_per_rank for item in placed], dtype=float
-        )
+        routed = []
+        for group in groups:
+            routed.append(route_collective(placement, kind, group, nbytes, element_size=element_size, root=root))
+        seconds = time_with_link_contention(placement, routed)
+        return seconds, np.array([collective.traffic_per_rank for collective in routed], dtype=float)
 
     @cached_property
     def _node_by_rank(self) -> _Ranks:
@@ -129,18 +128,24 @@ class MeshCommCostModel:
         uniform = isinstance(topology, SwitchedTopology) and len(cluster.nodes) == 1 and not cluster.overrides.links
         if not uniform or (nodes != groups // per_node).any():
             return everything
+
+        # Groups compete only within a domain: a node, or a leaf switch if they cross its oversubscribed uplink.
         leaves = np.zeros_like(nodes)
         domains = nodes
         if isinstance(topology, TwoLevelTopology) and topology.nodes_per_switch:
             leaves = nodes // topology.nodes_per_switch
             if topology.oversubscription > 1 and np.ptp(leaves, axis=1).any():
                 domains = leaves
+
+        # A set is the groups with the same first domain. Sets must not share a domain, and must be equally large.
         labels = domains.min(axis=1, keepdims=True)
         owner = np.zeros(domains.max() + 1, dtype=np.int64)
         owner[domains] = labels
         sizes = np.unique(labels, return_counts=True)[1]
         if (owner[domains] != labels).any() or np.ptp(sizes):
             return everything
+
+        # Sets have the same traffic pattern if their ranks and leaves are equal up to a shift.
         order = np.argsort(labels.ravel(), kind="stable").reshape(len(sizes), -1)
         ranks = groups[order]
         nodes = nodes[order]

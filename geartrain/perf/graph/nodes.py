@@ -107,7 +107,10 @@ class Subgraph:
     def __iter__(self) -> Iterator[GraphNode]:
         """Yield all nodes in order, expanding nested subgraphs."""
         for node in self.nodes:
-            yield from node if isinstance(node, Subgraph) else (node,)
+            if isinstance(node, Subgraph):
+                yield from node
+            else:
+                yield node
 
     @cached_property
     def memory(self) -> MemoryUse:
@@ -120,12 +123,16 @@ class Subgraph:
             if isinstance(node, Subgraph):
                 highest, end = node.memory
             elif isinstance(node, Allocate):
-                highest = end = {node.category: node.nbytes}
+                highest = {node.category: node.nbytes}
+                end = highest
             else:
                 continue
-            if (candidate := total + sum(highest.values())) > peak_total:
-                peak = live | {category: live.get(category, 0) + nbytes for category, nbytes in highest.items()}
-                peak_total = candidate
+            highest_total = total + sum(highest.values())
+            if highest_total > peak_total:
+                peak_total = highest_total
+                peak = dict(live)
+                for category, nbytes in highest.items():
+                    peak[category] = peak.get(category, 0) + nbytes
             for category, nbytes in end.items():
                 live[category] = live.get(category, 0) + nbytes
                 total += nbytes
@@ -161,7 +168,8 @@ class Subgraph:
             elif isinstance(node, StageSend):
                 counts[StageSend(node.stage, node.nbytes, 0)] += 1
         for subgraph, repeats in nested.items():
-            counts.update({node: repeats * count for node, count in subgraph.comm_call_counts.items()})
+            for call, count in subgraph.comm_call_counts.items():
+                counts[call] += repeats * count
         return counts
 
 

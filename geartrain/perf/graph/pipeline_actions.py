@@ -38,12 +38,13 @@ def actions_by_stage(
             table = interleaved_1f1b_schedule(stages, num_chunks // stages, num_microbatches)
         case _:
             table = one_f_one_b_schedule(stages, num_microbatches)
-    actions = [[PipelineAction(*op) for op in row] for row in table.ops_by_stage]
-    return (
-        [list(_split_backward(row, stage)) for stage, row in enumerate(actions)]
-        if schedule == "zero_bubble"
-        else actions
-    )
+    rows = []
+    for stage, ops in enumerate(table.ops_by_stage):
+        actions = [PipelineAction(*op) for op in ops]
+        if schedule == "zero_bubble":
+            actions = list(_split_backward(actions, delay=stage))
+        rows.append(actions)
+    return rows
 
 
 def _split_backward(row: Sequence[PipelineAction], delay: int) -> Iterator[PipelineAction]:
@@ -76,9 +77,10 @@ def choose_num_microbatches(schedule: PipelineScheduleName, stages: int, samples
         if schedule_accepts_microbatches(schedule, stages, count) and all(size % count == 0 for size in samples):
             return count
     multiple = f"a multiple of {stages}" if schedule == "interleaved" else f"{stages} or more"
+    batch_sizes = " and ".join(str(size) for size in sorted(set(samples)))
     raise StrategyError(
         f"pipeline: {schedule} with {stages} stages needs {multiple} equal micro-batches, "
         f"up to num_microbatches={max_count}; "
-        f"pipelines have {' and '.join(map(str, sorted(set(samples))))} sample(s).\n"
+        f"pipelines have {batch_sizes} sample(s).\n"
         "  give another batch, more num_microbatches, fewer stages, or schedule=gpipe"
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Mapping
+from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,8 +30,19 @@ def is_heterogeneous_cluster(cluster: Cluster) -> bool:
 
 def ranks_by_replica_and_stage(layout: ParallelLayout) -> NDArray[np.int64]:
     """Return the ranks of each pipeline replica, shaped `(replicas, stages, ranks that work in lockstep)`."""
-    coupled = {axis for plan in layout.plans for axis in (*plan.tensor, *plan.context, *plan.expert)}
+    coupled: set[str] = set()
+    for plan in layout.plans:
+        coupled.update(plan.tensor, plan.context, plan.expert)
     return np.stack([layout.group_array(coupled, stage) for stage in range(layout.pp)], axis=1)
+
+
+@dataclass(frozen=True)
+class _Transfer:
+    """A collective or send, with the ranks that wait for it."""
+
+    ranks: list[int]
+    fixed_seconds: float
+    bytes_per_link: Mapping[int, int]
 
 
 class PipelineCommCostModel(MeshCommCostModel):
@@ -43,7 +55,7 @@ class PipelineCommCostModel(MeshCommCostModel):
     def __init__(self, layout: ParallelLayout, placement: Placement, ranks: NDArray[np.int64]) -> None:
         super().__init__(layout, placement)
         self._ranks = ranks
-        key = "seconds by rank", layout.mesh, layout.rank_order
+        key = ("seconds by rank", layout.mesh, layout.rank_order)  # shared by all replicas
         self._seconds_by_rank: dict[Hashable, NDArray[np.float64]] = placement.cache.setdefault(key, {})
 
     def seconds(self, node: MeshCollective | StageSend, stage: int) -> float:
@@ -51,7 +63,9 @@ class PipelineCommCostModel(MeshCommCostModel):
         if isinstance(node, MeshCollective) and node.stages:
             return super().seconds(node, stage)
         if (node, stage) not in self._seconds:
-            call = StageSend(node.stage - stage, node.nbytes, 0) if isinstance(node, StageSend) else node
+            call = node
+            if isinstance(node, StageSend):
+                call = StageSend(node.stage - stage, node.nbytes, 0)
             if call not in self._seconds_by_rank:
                 self._seconds_by_rank[call] = self._time_on_all_ranks(call)
             self._seconds[node, stage] = float(self._seconds_by_rank[call][self._ranks[stage]].max())
@@ -64,20 +78,24 @@ class PipelineCommCostModel(MeshCommCostModel):
         """
         layout = self._layout
         placement = self._placement
-        transfers = list[tuple[list[int], float, Mapping[int, int]]]()  # ranks, fixed seconds, bytes per link
+        transfers = []
         if isinstance(call, StageSend):
-            for row in layout.groups(("pp",)):
-                for stage in range(max(0, -call.stage), min(layout.pp, layout.pp - call.stage)):
-                    route = placement.route(row[stage], row[stage + call.stage])
-                    transfers.append(([row[stage]], route.delay, dict.fromkeys(route.links, call.nbytes)))
+            senders = [stage for stage in range(layout.pp) if 0 <= stage + call.stage < layout.pp]
+            for pipeline in layout.groups(("pp",)):
+                for stage in senders:
+                    route = placement.route(pipeline[stage], pipeline[stage + call.stage])
+                    transfers.append(_Transfer([pipeline[stage]], route.delay, dict.fromkeys(route.links, call.nbytes)))
         else:
             for group in layout.groups(call.axes):
-                placed = route_collective(placement, call.kind, group, call.nbytes, element_size=call.element_size)
-                transfers.append((list(group), placed.overhead_seconds, placed.bytes_per_link))
+                routed = route_collective(placement, call.kind, group, call.nbytes, element_size=call.element_size)
+                transfers.append(_Transfer(list(group), routed.overhead_seconds, routed.bytes_per_link))
+
+        # A transfer ends when the busiest of its links has carried the bytes of all transfers.
         loads = Counter[int]()
-        for _, _, bytes_per_link in transfers:
-            loads.update(bytes_per_link)
+        for transfer in transfers:
+            loads.update(transfer.bytes_per_link)
         seconds = np.zeros(layout.world_size)
-        for ranks, fixed, links in transfers:
-            seconds[ranks] = fixed + max((loads[link] / placement.links[link].capacity for link in links), default=0.0)
+        for transfer in transfers:
+            link_seconds = [loads[link] / placement.links[link].capacity for link in transfer.bytes_per_link]
+            seconds[transfer.ranks] = transfer.fixed_seconds + max(link_seconds, default=0.0)
         return seconds

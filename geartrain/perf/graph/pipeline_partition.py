@@ -31,10 +31,15 @@ def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
     if count > len(work):
         raise StrategyError(f"cannot split a model of {len(work)} block(s) into {count} chunks")
     prefix = np.array([0.0, *accumulate(work)])
-    spans = np.where(np.tri(len(prefix), dtype=bool), np.inf, prefix - prefix[:, None])  # [start, stop]
+    # spans[start, stop] is the work of the blocks from `start` up to `stop`, or infinite if there are none.
+    spans = np.where(np.tri(len(prefix), dtype=bool), np.inf, prefix - prefix[:, None])
+
+    # largest[stop] is the least possible work of the costliest chunk, with one more chunk in each iteration.
     largest = spans[0]
     for _ in range(count - 1):
         largest = np.maximum(largest[:, None], spans).min(axis=0)
+
+    # Among the partitions that stay within that bound, the most even one has the least sum of squares.
     squares = np.where(spans <= largest[-1] * (1 + 1e-9), spans**2, np.inf)
     best = squares[0]
     starts = []
@@ -42,6 +47,7 @@ def balance_chunks(work: Sequence[float], count: int) -> tuple[int, ...]:
         totals = best[:, None] + squares
         best = totals.min(axis=0)
         starts.append((totals <= best * (1 + 1e-9)).argmax(axis=0))
+
     bounds = [len(work)]
     for start in reversed(starts):
         bounds.append(start[bounds[-1]])
@@ -54,13 +60,16 @@ def _split_into_chunks_greedily(work: Sequence[float], count: int) -> tuple[int,
     bounds = [0]
     for chunk in range(1, count):
         end = int(np.searchsorted(cumulative, cumulative[-1] * chunk / count, side="right")) + 1
-        bounds.append(min(max(end, bounds[-1] + 1), len(work) - (count - chunk)))
+        # This chunk, and each of the later ones, needs at least one block.
+        end = max(end, bounds[-1] + 1)
+        bounds.append(min(end, len(work) - (count - chunk)))
     return tuple(np.diff([*bounds, len(work)]).tolist())
 
 
 def _balance_weight_by_layer_count(split: BlockSharding) -> float:
     """Return a block's weight for balancing pipeline stages: 1 for a transformer layer, almost 0 for others."""
-    return 1.0 if any(item.role in ("columns", "experts") for item in split.template.layers) else 0.01
+    is_transformer_layer = any(item.role in ("columns", "experts") for item in split.template.layers)
+    return 1.0 if is_transformer_layer else 0.01
 
 
 def _balance_weight_by_linear_params(split: BlockSharding) -> float:
@@ -83,7 +92,7 @@ def balanced_split_points(
     """
     blocks = workload.blocks
     model = partition_workload(workload, layout, framework)
-    starts = [index for index in range(len(blocks)) if not index or blocks[index - 1].has_single_output]
+    starts = [index for index in range(len(blocks)) if index == 0 or blocks[index - 1].has_single_output]
     if num_chunks == 1:
         return ()
     if len(starts) < num_chunks:
@@ -103,9 +112,13 @@ def balanced_split_points(
         "modules": lambda _: 1.0,
         "weights": _balance_weight_by_linear_params,
     }
-    work = np.add.reduceat(list(map(cache(measures[policy]), model.block_shardings)), starts).tolist()
+    measure = cache(measures[policy])  # identical blocks share their sharding
+    block_work = [measure(split) for split in model.block_shardings]
+    work = np.add.reduceat(block_work, starts).tolist()  # of the runs of blocks that cannot be separated
     if policy == "modules":
         sizes = tuple(even_split_size(len(work), num_chunks, index) for index in range(num_chunks))
+    elif policy == "weights":
+        sizes = _split_into_chunks_greedily(work, num_chunks)
     else:
-        sizes = (_split_into_chunks_greedily if policy == "weights" else balance_chunks)(work, num_chunks)
+        sizes = balance_chunks(work, num_chunks)
     return tuple(blocks[starts[index]].modules[0] for index in accumulate(sizes[:-1]))

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
@@ -70,19 +71,22 @@ class PipelineScheduleTable:
         """
         rows = []
         for row in self.ops_by_stage:
-            runs = [(kind, len(list(same))) for kind, same in itertools.groupby(op.kind for op in row)]
-            rows.append("".join(f"{kind}{count if count > 1 else ''}" for kind, count in runs))
+            text = ""
+            for kind, run in itertools.groupby(op.kind for op in row):
+                count = len(list(run))
+                text += kind if count == 1 else f"{kind}{count}"
+            rows.append(text)
         return "/".join(rows)
 
     def check(self) -> None:
         """Raise `StrategyError` if an op is missing, repeated or misplaced, or if the order deadlocks."""
         stages = len(self.ops_by_stage)
         for stage, row in enumerate(self.ops_by_stage):
-            chunks = range(stage, self.num_chunks, stages)
-            expected = {
-                ScheduleOp(kind, p, m) for kind in _OP_KINDS for p in chunks for m in range(self.num_microbatches)
-            }
-            if wrong := sorted(expected.symmetric_difference(row)):
+            expected: set[ScheduleOp] = set()
+            for chunk in range(stage, self.num_chunks, stages):
+                expected.update(_passes("F", chunk, self.num_microbatches), _passes("B", chunk, self.num_microbatches))
+            wrong = sorted(expected.symmetric_difference(row))
+            if wrong:
                 raise StrategyError(
                     f"stage {stage} must run each of its forward and backward passes once; check {_format_ops(wrong)}"
                 )
@@ -93,27 +97,21 @@ class PipelineScheduleTable:
     def _check_no_deadlock(self) -> None:
         """Dry-run the pipeline schedule, and raise `StrategyError` if stages would wait for each other forever."""
         done: set[ScheduleOp] = set()
-        cursors = [0] * len(self.ops_by_stage)
+        remaining = [deque(row) for row in self.ops_by_stage]
         progressed = True
         while progressed:
             progressed = False
-            for stage, row in enumerate(self.ops_by_stage):
-                while cursors[stage] < len(row) and done.issuperset(
-                    op_dependencies(row[cursors[stage]], self.num_chunks)
-                ):
-                    done.add(row[cursors[stage]])
-                    cursors[stage] += 1
+            for ops in remaining:
+                while ops and not unmet_dependencies(ops[0], self.num_chunks, done):
+                    done.add(ops.popleft())
                     progressed = True
-        if stuck := [
-            f"stage {stage} at {row[cursor]}, "
-            f"which needs {_format_ops(unmet_dependencies(row[cursor], self.num_chunks, done))}"
-            for stage, (row, cursor) in enumerate(zip(self.ops_by_stage, cursors, strict=True))
-            if cursor < len(row)
-        ]:
+        stuck = []
+        for stage, ops in enumerate(remaining):
+            if ops:
+                needed = _format_ops(unmet_dependencies(ops[0], self.num_chunks, done))
+                stuck.append(f"stage {stage} at {ops[0]}, which needs {needed}")
+        if stuck:
             raise StrategyError("this pipeline schedule deadlocks: " + "; ".join(stuck))
-
-
-_OP_KINDS: tuple[Literal["F", "B"], ...] = ("F", "B")
 
 
 def parse_schedule(text: str, num_microbatches: int) -> PipelineScheduleTable:
@@ -129,9 +127,13 @@ def parse_schedule(text: str, num_microbatches: int) -> PipelineScheduleTable:
     for stage, word in enumerate(words):
         if not re.fullmatch(r"(?:[FB][0-9]*)+", word):
             raise StrategyError(f"{word!r} is not a valid schedule order; expected F and B with counts, like F2BFB")
-        kinds = "".join(kind * int(count or 1) for kind, count in re.findall(r"([FB])([0-9]*)", word))
-        counts = {"F": itertools.count(), "B": itertools.count()}
-        rows.append(tuple(ScheduleOp("F" if kind == "F" else "B", stage, next(counts[kind])) for kind in kinds))
+        row = []
+        next_microbatch = {"F": 0, "B": 0}
+        for kind, count in re.findall(r"([FB])([0-9]*)", word):
+            for _ in range(int(count or 1)):
+                row.append(ScheduleOp(kind, stage, next_microbatch[kind]))
+                next_microbatch[kind] += 1
+        rows.append(tuple(row))
     table = PipelineScheduleTable(tuple(rows), len(words), num_microbatches)
     table.check()
     return table
@@ -155,24 +157,28 @@ def unmet_dependencies(op: ScheduleOp, num_chunks: int, done: set[ScheduleOp]) -
 
 
 def _format_ops(ops: Sequence[ScheduleOp]) -> str:
-    return " ".join(map(str, ops[:4])) + (" ..." if len(ops) > 4 else "")
+    text = " ".join(str(op) for op in ops[:4])
+    return f"{text} ..." if len(ops) > 4 else text
+
+
+def _passes(kind: Literal["F", "B"], chunk: int, num_microbatches: int) -> list[ScheduleOp]:
+    return [ScheduleOp(kind, chunk, microbatch) for microbatch in range(num_microbatches)]
 
 
 def gpipe_schedule(num_stages: int, num_microbatches: int) -> PipelineScheduleTable:
     """Return the GPipe schedule: all forward passes, then all backward passes."""
-    rows = tuple(
-        tuple(ScheduleOp(kind, stage, m) for kind in _OP_KINDS for m in range(num_microbatches))
-        for stage in range(num_stages)
-    )
-    return PipelineScheduleTable(rows, num_stages, num_microbatches)
+    rows = []
+    for stage in range(num_stages):
+        rows.append((*_passes("F", stage, num_microbatches), *_passes("B", stage, num_microbatches)))
+    return PipelineScheduleTable(tuple(rows), num_stages, num_microbatches)
 
 
 def one_f_one_b_schedule(num_stages: int, num_microbatches: int) -> PipelineScheduleTable:
     """Return the 1F1B schedule, in which stage `s` keeps `num_stages - s` micro-batches in flight."""
     rows = []
     for stage in range(num_stages):
-        forward = [ScheduleOp("F", stage, m) for m in range(num_microbatches)]
-        backward = [ScheduleOp("B", stage, m) for m in range(num_microbatches)]
+        forward = _passes("F", stage, num_microbatches)
+        backward = _passes("B", stage, num_microbatches)
         rows.append(_one_f_one_b_order(forward, backward, num_stages - stage - 1))
     return PipelineScheduleTable(tuple(rows), num_stages, num_microbatches)
 
@@ -199,7 +205,8 @@ def interleaved_1f1b_schedule(num_stages: int, chunks: int, num_microbatches: in
         units = [_interleaved_chunk_and_microbatch(k, num_stages, chunks) for k in range(num_microbatches * chunks)]
         forward = [ScheduleOp("F", chunk * num_stages + stage, m) for chunk, m in units]
         backward = [ScheduleOp("B", (chunks - 1 - chunk) * num_stages + stage, m) for chunk, m in units]
-        rows.append(_one_f_one_b_order(forward, backward, 2 * (num_stages - stage - 1) + (chunks - 1) * num_stages))
+        num_warmup = 2 * (num_stages - stage - 1) + (chunks - 1) * num_stages
+        rows.append(_one_f_one_b_order(forward, backward, num_warmup))
     return PipelineScheduleTable(tuple(rows), num_stages * chunks, num_microbatches)
 
 

@@ -45,6 +45,7 @@ class StreamBusyTime(NamedTuple):
 
     def concatenate(self, other: StreamBusyTime) -> StreamBusyTime:
         """Return the combined host and device times of running these kernels and then those of `other`."""
+        # `other` starts once the device has finished these kernels and the host has launched them.
         from_idle = max(self.seconds_if_device_idle + other.device, self.host + other.seconds_if_device_idle)
         return StreamBusyTime(self.host + other.host, self.device + other.device, from_idle)
 
@@ -62,8 +63,10 @@ class OpTimeEstimator:
     def __call__(self, node: OpCost | Subgraph) -> StreamBusyTime:
         """Return the time of an operator, or of all operators of a subgraph."""
         time = self._cache.get(node)
-        if time is None:
-            time = self._cache[node] = self._time_op(node) if isinstance(node, OpCost) else self._time_subgraph(node)
+        if time is not None:
+            return time
+        time = self._time_op(node) if isinstance(node, OpCost) else self._time_subgraph(node)
+        self._cache[node] = time
         return time
 
     def _time_subgraph(self, graph: Subgraph) -> StreamBusyTime:
@@ -83,9 +86,8 @@ class OpTimeEstimator:
             launches = self._compute_model.launches(op, device)
             for launch in launches:
                 clocks.advance_by_kernel(launch)
-            return StreamBusyTime(
-                clocks.host / speed, sum(item.device for item in launches) / speed, clocks.device / speed
-            )
+            device_seconds = sum(launch.device for launch in launches)
+            return StreamBusyTime(clocks.host / speed, device_seconds / speed, clocks.device / speed)
         else:
             seconds = self._compute_model.seconds(op, device) / speed
         return StreamBusyTime(0.0, seconds, seconds)
@@ -133,7 +135,8 @@ def _simulate_all_stages(
     """Advance all pipeline stages to the end of the step, and return that time in seconds."""
     running = [stage.run(graph) for stage, graph in zip(stages, graphs, strict=True)]
     while running:
-        before = len(posted), len(running)
+        before = (len(posted), len(running))
+        # Each stage runs until it has to wait for another one. It drops out when it has finished.
         running = [program for program in running if next(program, False)]
         assert (len(posted), len(running)) != before, "the step graph deadlocks"
     return max(stage.now for stage in stages)
@@ -152,17 +155,16 @@ class _PipelineStageSimulator:
         self._timer = timer
         self._network = network
         self._posted = posted
-        self.now = self._host = 0.0
-        self._streams = defaultdict[Hashable, float](float)
+        self.now = 0.0  # when the compute stream is free
+        self._host = 0.0  # when the host has launched everything so far
+        self._stream_free = defaultdict[Hashable, float](float)
         self._events: dict[Hashable, float] = {None: 0.0}
-        self._receives = dict[Hashable, tuple[StageRecv, float]]()
-        self._rounds = defaultdict[Hashable, int](int)
-        self._compiled = dict[Subgraph, list[_StreamOperation]]()
+        self._receives: dict[Hashable, tuple[StageRecv, float]] = {}
+        self._num_cross_stage_calls = defaultdict[Hashable, int](int)
+        self._flattened: dict[Subgraph, list[_StreamOperation]] = {}
 
     def run(self, graph: Subgraph) -> Iterator[bool]:
-        """Advance the clocks through a step's operations, yielding True whenever another pipeline stage must go
-        first.
-        """
+        """Advance the clocks through a step's operations, yielding True whenever another stage must go first."""
         for node in self._iter_operations(graph):
             if isinstance(node, StreamBusyTime):
                 self.now = max(self.now + node.device, self._host + node.seconds_if_device_idle)
@@ -174,44 +176,48 @@ class _PipelineStageSimulator:
                 if node.blocks_host:
                     self._host = max(self._host, self.now)
             elif isinstance(node, AsyncCollective):
-                axes = node.collective.axes
-                start = max(self.now, self._streams[axes], self._events[node.after])
-                self._events[node.event] = self._streams[axes] = start + self._comm_seconds(
-                    node.collective, self._stage
-                )
+                self._enqueue(node, node.collective.axes, self._comm_seconds(node.collective, self._stage))
             elif isinstance(node, AsyncHostOp):
-                start = max(self.now, self._streams[node.stream], self._events[node.after])
-                self._events[node.event] = self._streams[node.stream] = start + self._timer(node.op).device
+                self._enqueue(node, node.stream, self._timer(node.op).device)
             elif isinstance(node, StageSend):
                 self._posted[node.tag] = self.now
             elif isinstance(node, StageRecv):
-                self._receives[node.tag] = node, self.now
+                self._receives[node.tag] = (node, self.now)
             else:
                 yield from self._run_cross_stage_collective(node)
 
     def _iter_operations(self, graph: Subgraph) -> Iterator[_StreamOperation]:
         return iter(self._flatten_subgraph(graph))
 
+    def _enqueue(self, node: AsyncCollective | AsyncHostOp, stream: Hashable, seconds: float) -> None:
+        end = max(self.now, self._stream_free[stream], self._events[node.after]) + seconds
+        self._stream_free[stream] = end
+        self._events[node.event] = end
+
     def _comm_seconds(self, node: MeshCollective | StageSend, stage: int) -> float:
-        return self._network.seconds(node, stage) / self._timer.timing.collective_efficiency if self._network else 0.0
+        if self._network is None:
+            return 0.0
+        return self._network.seconds(node, stage) / self._timer.timing.collective_efficiency
 
     def _simulate_recv(self, node: StageRecv, posted: float) -> Iterator[bool]:
         while node.tag not in self._posted:
             yield True
-        start = max(posted, self._posted[node.tag], self._streams[node.stage])
-        seconds, latency = (
-            self._comm_seconds(StageSend(self._stage, size, 0), node.stage) for size in (node.nbytes, 1)
-        )
+        start = max(posted, self._posted[node.tag], self._stream_free[node.stage])
+        seconds = self._comm_seconds(StageSend(self._stage, node.nbytes, 0), node.stage)
+        latency = self._comm_seconds(StageSend(self._stage, 1, 0), node.stage)
         self._events[node.tag] = start + seconds
-        self._streams[node.stage] = start + seconds - latency
+        # The sender's next message can start while the last bytes of this one are still in flight.
+        self._stream_free[node.stage] = start + seconds - latency
 
     def _run_cross_stage_collective(self, node: MeshCollective) -> Iterator[bool]:
-        self._rounds[node.stages] += 1
-        keys = {stage: (node.stages, self._rounds[node.stages], stage) for stage in node.stages}
-        self._posted[keys[self._stage]] = self.now
-        while not all(key in self._posted for key in keys.values()):
+        """Wait until all stages of the collective have reached it. Calls are matched by their order."""
+        self._num_cross_stage_calls[node.stages] += 1
+        call = (node.stages, self._num_cross_stage_calls[node.stages])
+        self._posted[call, self._stage] = self.now
+        while not all((call, stage) in self._posted for stage in node.stages):
             yield True
-        self.now = max(self._posted[key] for key in keys.values()) + self._comm_seconds(node, self._stage)
+        last_arrival = max(self._posted[call, stage] for stage in node.stages)
+        self.now = last_arrival + self._comm_seconds(node, self._stage)
 
     def _time_overlapped_op(self, node: OverlappedOp) -> StreamBusyTime:
         """Return the time of an operator that overlaps with collectives: the longer of compute and communication."""
@@ -219,18 +225,18 @@ class _PipelineStageSimulator:
         if self._network is None:
             return compute
         seconds = sum(count * self._comm_seconds(call, self._stage) for call, count in node.comm_call_counts.items())
-        host = self._timer.timing.host_time * node.comm_call_counts.total()
+        launch_seconds = self._timer.timing.host_time * node.comm_call_counts.total()
         return StreamBusyTime(
-            host + compute.host, max(seconds, compute.device), host + max(seconds, compute.seconds_if_device_idle)
+            host=launch_seconds + compute.host,
+            device=max(seconds, compute.device),
+            seconds_if_device_idle=launch_seconds + max(seconds, compute.seconds_if_device_idle),
         )
 
     def _flatten_subgraph(self, graph: Subgraph) -> list[_StreamOperation]:
-        """Flatten nested operations into a list, merging consecutive kernels and blocking collectives into one
-        duration.
-        """
-        if graph in self._compiled:
-            return self._compiled[graph]
-        program = self._compiled[graph] = list[_StreamOperation]()
+        """Flatten nested operations, merging consecutive kernels and blocking collectives into one duration."""
+        if graph in self._flattened:
+            return self._flattened[graph]
+        program: list[_StreamOperation] = []
         for node in graph.nodes:
             if isinstance(node, Allocate):
                 continue
@@ -239,16 +245,22 @@ class _PipelineStageSimulator:
                 part = [self._time_overlapped_op(node)]
             elif isinstance(node, Subgraph):
                 part = self._flatten_subgraph(node)
+            elif isinstance(node, OpCost):
+                part = [self._timer(node)]
             elif isinstance(node, MeshCollective) and not node.stages:
+                if self._network is None:
+                    continue
                 seconds = self._comm_seconds(node, self._stage)
-                host = self._timer.timing.host_time
-                part = [StreamBusyTime(host, seconds, host + seconds)] if self._network else []
+                launch_seconds = self._timer.timing.host_time
+                part = [StreamBusyTime(launch_seconds, seconds, launch_seconds + seconds)]
             else:
-                part = [self._timer(node) if isinstance(node, OpCost) else node]
+                part = [node]
             if program and part and isinstance(program[-1], StreamBusyTime) and isinstance(part[0], StreamBusyTime):
-                program[-1:] = [program[-1].concatenate(part[0]), *part[1:]]
+                program[-1] = program[-1].concatenate(part[0])
+                program.extend(part[1:])
             else:
-                program += part
+                program.extend(part)
+        self._flattened[graph] = program
         return program
 
 
@@ -256,22 +268,18 @@ class _TimelineRecordingSimulator(_PipelineStageSimulator):
     """A pipeline stage's clock that also records, in `spans`, what the stage does at which time."""
 
     def _iter_operations(self, graph: Subgraph) -> Iterator[_StreamOperation]:
-        self.spans = list[StageTimelineSpan]()
+        self.spans: list[StageTimelineSpan] = []
         in_flight = []
         for node in super()._iter_operations(graph):
             start = self.now
             awaits_stage = isinstance(node, WaitEvent) and node.event in self._receives
             yield node  # resumes once the clock has run it
             if isinstance(node, AsyncCollective):
-                end = self._events[node.event]
-                collective = node.collective
-                name = f"{collective.kind} over {'+'.join(collective.axes)}"
-                in_flight.append(
-                    StageTimelineSpan("in_flight", name, end - self._comm_seconds(collective, self._stage), end)
-                )
+                name = f"{node.collective.kind} over {'+'.join(node.collective.axes)}"
+                seconds = self._comm_seconds(node.collective, self._stage)
+                in_flight.append(self._in_flight_span(name, node.event, seconds))
             elif isinstance(node, AsyncHostOp):
-                end = self._events[node.event]
-                in_flight.append(StageTimelineSpan("in_flight", node.stream, end - self._timer(node.op).device, end))
+                in_flight.append(self._in_flight_span(node.stream, node.event, self._timer(node.op).device))
             elif isinstance(node, StreamBusyTime):
                 self._record_timeline_span("compute", "kernels", start)
             elif awaits_stage or isinstance(node, MeshCollective):
@@ -280,9 +288,14 @@ class _TimelineRecordingSimulator(_PipelineStageSimulator):
                 self._record_timeline_span("exposed", "waiting for a transfer", start)
         self.spans += in_flight
 
+    def _in_flight_span(self, name: str, event: Hashable, seconds: float) -> StageTimelineSpan:
+        end = self._events[event]
+        return StageTimelineSpan("in_flight", name, end - seconds, end)
+
     def _record_timeline_span(self, kind: str, name: str, start: float) -> None:
         """Record an activity that lasted from `start` until now, merged with the previous one if of the same kind."""
-        if self.now > start:
-            if self.spans and self.spans[-1].kind == kind:
-                start = self.spans.pop().start
-            self.spans.append(StageTimelineSpan(kind, name, start, self.now))
+        if self.now <= start:
+            return
+        if self.spans and self.spans[-1].kind == kind:
+            start = self.spans.pop().start
+        self.spans.append(StageTimelineSpan(kind, name, start, self.now))

@@ -38,11 +38,11 @@ def has_parameter_heavy_head(workload: Workload) -> bool:
 def separate_classifier_head_costs(workload: Workload, head: ShardedHead) -> tuple[Workload, tuple[Layer, ...]]:
     """Return the model's costs with those of the classifier head and later layers zeroed, and the original layers."""
     start = [layer.name for layer in workload.layers].index(head.layers[0])
-    free_layers = [
-        Layer(name=layer.name, parameters=layer.parameters, num_kernels=0, num_backward_kernels=0)
-        for layer in workload.layers[start:]
-    ]
-    return replace(workload, layers=(*workload.layers[:start], *free_layers)), workload.layers[start:]
+    head_layers = workload.layers[start:]
+    layers = list(workload.layers[:start])
+    for layer in head_layers:  # their parameters stay, for the memory and the optimizer step
+        layers.append(Layer(name=layer.name, parameters=layer.parameters, num_kernels=0, num_backward_kernels=0))
+    return replace(workload, layers=tuple(layers)), head_layers
 
 
 class ShardedClassifierGraphBuilder:
@@ -58,15 +58,19 @@ class ShardedClassifierGraphBuilder:
         self._head = layout.head
         self._axes = layout.axes
         self._num_ranks = layout.world_size
-        linear = [layer for layer in layers if layer.name in self._head.layers]
-        self._matmuls = {layer.name: next(filter(is_matmul, layer.forward_kernels)) for layer in linear}
-        self._layers = [
-            shard_layer(layer, "columns", self._num_ranks) if layer.name in self._matmuls else layer for layer in layers
-        ]
-        self._shard_numel = sum(parameter.numel for layer in self._layers for parameter in layer.parameters)
-        self._input_requires_grad = any(
-            is_matmul(kernel) and has_batch_dim(kernel.shapes[-1]) for kernel in layers[0].backward_kernels
-        )
+        self._matmuls: dict[str, Kernel] = {}  # of the sharded layers, with their unsharded shapes
+        self._layers = []
+        self._shard_numel = 0
+        for layer in layers:
+            local = layer
+            matmul = find_matmul(layer)
+            if matmul and layer.name in self._head.layers:
+                self._matmuls[layer.name] = matmul
+                local = shard_layer(layer, "columns", self._num_ranks)
+            self._layers.append(local)
+            self._shard_numel += sum(parameter.numel for parameter in local.parameters)
+        first_backward = [kernel for kernel in layers[0].backward_kernels if is_matmul(kernel)]
+        self._input_requires_grad = any(has_batch_dim(kernel.shapes[-1]) for kernel in first_backward)
 
     def build(self, local_batch: int) -> Iterator[GraphNode]:
         """Yield the sharded classifier head's operations. Each sub-batch overlaps with its neighbors' transfers."""
@@ -75,9 +79,10 @@ class ShardedClassifierGraphBuilder:
         rounds = self._head.rank_batch_sizes_by_round(local_batches)
         exchanges = [self._input_collective(index, max(samples)) for index, samples in enumerate(rounds)]
         gradient_bytes = self._shard_numel * self._workload.element_size
-        buffer_bytes = exchanges[0].nbytes * min(3, len(rounds))
+        buffer_bytes = exchanges[0].nbytes * min(3, len(rounds))  # this round's, the next, and a gradient in flight
         yield MeshCollective("all_gather", self._axes, 16 * self._num_ranks, 8)  # batch sizes and the dropout seed
-        yield from (Allocate("gradients", gradient_bytes), Allocate("activations", buffer_bytes))
+        yield Allocate("gradients", gradient_bytes)
+        yield Allocate("activations", buffer_bytes)
         yield AsyncCollective(exchanges[0], ("head input", 0))
         for index, samples in enumerate(rounds):
             yield WaitEvent(("head input", index))
@@ -85,12 +90,14 @@ class ShardedClassifierGraphBuilder:
                 yield AsyncCollective(exchanges[index + 1], ("head input", index + 1))
             yield from self._forward_backward_nodes(sum(samples))
             if self._input_requires_grad:
-                yield from [WaitEvent("head gradient")] if index else ()
+                if index > 0:
+                    yield WaitEvent("head gradient")
                 yield AsyncCollective(_backward_collective(exchanges[index]), "head gradient")
             yield from self._optimizer_or_grad_accumulation_nodes(index, len(rounds))
         if self._input_requires_grad:
             yield WaitEvent("head gradient")
-        yield from (Allocate("gradients", -gradient_bytes), Allocate("activations", -buffer_bytes))
+        yield Allocate("gradients", -gradient_bytes)
+        yield Allocate("activations", -buffer_bytes)
 
     def _input_collective(self, round_index: int, samples_per_sender: int) -> MeshCollective:
         matmul = self._matmuls[self._head.layers[0]]
@@ -110,11 +117,11 @@ class ShardedClassifierGraphBuilder:
         yield Allocate("activations", saved_bytes)
         for layer in self._layers:
             yield forward_op_cost(self._workload, layer, samples)
-            if matmul := self._matmuls.get(layer.name):
-                yield self._output_all_gather(matmul, samples)
+            if layer.name in self._matmuls:
+                yield self._output_all_gather(self._matmuls[layer.name], samples)
         for layer in reversed(self._layers):
-            if matmul := self._matmuls.get(layer.name):
-                yield _backward_collective(self._output_all_gather(matmul, samples))
+            if layer.name in self._matmuls:
+                yield _backward_collective(self._output_all_gather(self._matmuls[layer.name], samples))
             yield backward_op_cost(self._workload, layer, samples)
         yield Allocate("activations", -saved_bytes)
 
@@ -131,4 +138,6 @@ class ShardedClassifierGraphBuilder:
 
 def _backward_collective(forward: MeshCollective) -> MeshCollective:
     """Return the collective that sums the gradients of a broadcast or an all-gather."""
-    return forward._replace(kind="reduce" if forward.kind == "broadcast" else "reduce_scatter")
+    if forward.kind == "broadcast":
+        return forward._replace(kind="reduce")
+    return forward._replace(kind="reduce_scatter")

@@ -46,11 +46,12 @@ def expand_two_level_collective(node: AsyncCollective, layout: ParallelLayout) -
         return
     phases = two_level_phases(call.kind, call.axes)
     for phase, (kind, axes) in enumerate(phases):
-        num_shards = layout.size(axes if axes == call.axes[:1] else call.axes)
+        # Across groups, only the shards of the ranks along that axis travel. Within a group, all of them do.
+        is_across = axes == call.axes[:1]
+        num_shards = layout.size(axes) if is_across else layout.size(call.axes)
         for chunk, numel in enumerate(chunks):
+            # A chunk waits only for its own previous phase, so the two levels overlap.
+            after = (node.event, phase - 1, chunk) if phase else node.after
             is_last = phase == len(phases) - 1 and chunk == len(chunks) - 1
-            yield AsyncCollective(
-                MeshCollective(kind, axes, numel * num_shards * size, size),
-                event=node.event if is_last else (node.event, phase, chunk),
-                after=(node.event, phase - 1, chunk) if phase else node.after,
-            )
+            event = node.event if is_last else (node.event, phase, chunk)
+            yield AsyncCollective(MeshCollective(kind, axes, numel * num_shards * size, size), event, after)

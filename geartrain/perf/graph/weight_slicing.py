@@ -23,7 +23,10 @@ class WeightSlicing:
 
     def find_sliced_weight(self, layer: Layer) -> ParameterSpec | None:
         """Return the unsharded weight of `layer` if it is sliced."""
-        return next((weight for weight in self.weights if weight.name == f"{layer.name}.weight"), None)
+        for weight in self.weights:
+            if weight.name == f"{layer.name}.weight":
+                return weight
+        return None
 
     def layer_cost_with_sliced_weight(self, layer: Layer, weight: ParameterSpec, element_size: int) -> Layer:
         """Return a linear layer's costs with one matmul per slice, and the memory of one unsharded slice."""
@@ -32,16 +35,20 @@ class WeightSlicing:
         backward = [self._repeat_matmul_per_slice(kernel) for kernel in one_slice.backward_kernels]
         slice_numel = weight.numel / self.num_slices
         gradient_bytes = 2 * slice_numel * max(4, element_size)  # the slice, and the input of its reduce-scatter
-        shard = shard_parameter(weight, "weights", self.num_shards)
+        parameters = list(layer.parameters)
+        if weight in parameters:  # a frozen weight is not listed
+            parameters[parameters.index(weight)] = shard_parameter(weight, "weights", self.num_shards)
         return replace(
             with_kernels(layer, forward, backward),
-            parameters=tuple(shard if parameter == weight else parameter for parameter in layer.parameters),
+            parameters=tuple(parameters),
             forward_held=tuple((slice_numel * element_size, per_sample) for _, per_sample in layer.forward_held),
             backward_held=tuple((gradient_bytes, per_sample) for _, per_sample in layer.backward_held),
         )
 
     def _repeat_matmul_per_slice(self, kernel: Kernel) -> Kernel:
-        return replace(kernel, count=kernel.count * self.num_slices) if is_matmul(kernel) else kernel
+        if is_matmul(kernel):
+            return replace(kernel, count=kernel.count * self.num_slices)
+        return kernel
 
     def collectives(self, kind: CollectiveKind, weight: ParameterSpec, element_size: int) -> list[MeshCollective]:
         """Return one collective for each slice of `weight`."""

@@ -29,14 +29,41 @@ _OPTIONS_BY_ZERO_STAGE: Mapping[int, Mapping[str, Any]] = {
     2: {"dp_shard": 0, "param_shard": "off"},
     3: {"dp_shard": 0},
 }
+_DEEPSPEED_MODEL_PARALLEL_SETTINGS = (
+    "tensor_parallel.autotp_size",
+    "tensor_parallel.tp.tp_size",
+    "sequence_parallel_size",
+    "pipeline.stages",
+)
 _FSDP1_STRATEGIES = ("FULL_SHARD", "SHARD_GRAD_OP", "NO_SHARD", "HYBRID_SHARD", "HYBRID_SHARD_ZERO2")
 
 _SETTINGS_WITHOUT_COST = (
-    *("compute_environment", "machine_rank", "main_*", "rdzv_backend", "same_network", "gpu_ids", "tpu_*"),
-    *("*.deepspeed_multinode_launcher", "*.deepspeed_hostfile", "*.zero3_init_flag", "*.zero3_save_16bit_model"),
-    *("*.fsdp_state_dict_type", "*.fsdp_cpu_ram_efficient_loading", "*.fsdp_sync_module_states", "*.fsdp_version"),
-    *("*.fsdp_use_orig_params", "*.fsdp_transformer_layer_cls_to_wrap", "*_on_model_save", "*gradient_clipping"),
-    *("steps_per_print", "scheduler.*", "optimizer.params.*", "fp16.*", "tensorboard.*", "wandb.*", "csv_monitor.*"),
+    "compute_environment",
+    "machine_rank",
+    "main_*",
+    "rdzv_backend",
+    "same_network",
+    "gpu_ids",
+    "tpu_*",
+    "*.deepspeed_multinode_launcher",
+    "*.deepspeed_hostfile",
+    "*.zero3_init_flag",
+    "*.zero3_save_16bit_model",
+    "*.fsdp_state_dict_type",
+    "*.fsdp_cpu_ram_efficient_loading",
+    "*.fsdp_sync_module_states",
+    "*.fsdp_version",
+    "*.fsdp_use_orig_params",
+    "*.fsdp_transformer_layer_cls_to_wrap",
+    "*_on_model_save",
+    "*gradient_clipping",
+    "steps_per_print",
+    "scheduler.*",
+    "optimizer.params.*",
+    "fp16.*",
+    "tensorboard.*",
+    "wandb.*",
+    "csv_monitor.*",
 )
 """Patterns of settings for launching, logging, saving and hyperparameters, which leave step time and memory alone."""
 
@@ -85,7 +112,10 @@ def read_framework_config(path: Path) -> ParsedFrameworkConfig:
     """Read a DeepSpeed or Accelerate config. Raises `StrategyError` if it is invalid or cannot be modeled."""
     settings = _FlattenedConfig(path)
     config = ParsedFrameworkConfig()
-    (_read_accelerate if "distributed_type" in settings.unread else _read_deepspeed)(settings, config)
+    if "distributed_type" in settings.unread:
+        _read_accelerate(settings, config)
+    else:
+        _read_deepspeed(settings, config)
     return config
 
 
@@ -94,7 +124,7 @@ class _FlattenedConfig:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        content = read_json(path, "config file", StrategyError) if path.suffix == ".json" else _read_yaml(path)
+        content = _read_config_file(path)
         if not isinstance(content, dict):
             raise StrategyError(f"{path} is not a DeepSpeed or Accelerate config: it holds no mapping of settings")
         record_input_file(path)
@@ -112,7 +142,7 @@ class _FlattenedConfig:
         """Return the value at `key`, which must be one of `choices`. The first is the default."""
         value: _ValueT = self.unread.pop(key, choices[0])
         if value not in choices:
-            supported = ", ".join(map(str, filter(lambda choice: choice is not None, choices)))
+            supported = ", ".join(str(choice) for choice in choices if choice is not None)
             raise StrategyError(f"{self.path}: {key}={value} is not modeled; supported values: {supported}")
         return value
 
@@ -124,7 +154,9 @@ class _FlattenedConfig:
                 yield f"{key}={value}"
 
 
-def _read_yaml(path: Path) -> Any:
+def _read_config_file(path: Path) -> Any:
+    if path.suffix == ".json":
+        return read_json(path, "config file", StrategyError)
     text = read_text(path, "config file", StrategyError)
     try:
         if any(isinstance(token, yaml.AliasToken) for token in yaml.scan(text)):  # they can expand exponentially
@@ -149,18 +181,14 @@ def _read_deepspeed(settings: _FlattenedConfig, config: ParsedFrameworkConfig) -
             f"{settings.path} is not a DeepSpeed or Accelerate config: it has no zero_optimization, batch size or "
             "distributed_type"
         )
-    for key in (
-        "tensor_parallel.autotp_size",
-        "tensor_parallel.tp.tp_size",
-        "sequence_parallel_size",
-        "pipeline.stages",
-    ):
-        settings.pop_choice(key, 1, 0)
+    for key in _DEEPSPEED_MODEL_PARALLEL_SETTINGS:
+        settings.pop_choice(key, 1, 0)  # raises unless it is off
     _read_zero_stage(settings, config, "zero_optimization.stage", "zero_optimization.offload_{}.device", 0)
     for dtype in ("bf16", "fp16"):
         if settings.pop_choice(f"{dtype}.enabled", False, True):
             config.options["param_dtype"] = dtype
-    if reduce_dtype := settings.pop_choice("communication_data_type", None, "fp32", "bf16", "fp16"):
+    reduce_dtype = settings.pop_choice("communication_data_type", None, "fp32", "bf16", "fp16")
+    if reduce_dtype:
         config.options["reduce_dtype"] = reduce_dtype
     _read_deepspeed_batch(settings, config)
     config.unmodeled += settings.list_ignored_settings()
@@ -190,7 +218,8 @@ def _read_zero_stage(
     settings: _FlattenedConfig, config: ParsedFrameworkConfig, stage_key: str, offload_key: str, default_stage: int
 ) -> None:
     """Read the ZeRO stage and offloading. `offload_key` has a placeholder for "optimizer" or "param"."""
-    stage = settings.pop_choice(stage_key, *dict.fromkeys((default_stage, *_OPTIONS_BY_ZERO_STAGE)))
+    other_stages = [stage for stage in _OPTIONS_BY_ZERO_STAGE if stage != default_stage]
+    stage = settings.pop_choice(stage_key, default_stage, *other_stages)
     optimizer = settings.pop_choice(offload_key.format("optimizer"), "none", "cpu")
     parameters = settings.pop_choice(offload_key.format("param"), "none", "cpu")
     config.options |= {**_OPTIONS_BY_ZERO_STAGE[stage], "framework": "deepspeed", "cpu_offload": optimizer == "cpu"}
@@ -199,9 +228,8 @@ def _read_zero_stage(
 
 
 def _read_accelerate(settings: _FlattenedConfig, config: ParsedFrameworkConfig) -> None:
-    kind = settings.pop_choice(
-        "distributed_type", "NO", False, "MULTI_GPU", "FSDP", "DEEPSPEED"
-    )  # YAML reads NO as False
+    # YAML reads an unquoted NO as False.
+    kind = settings.pop_choice("distributed_type", "NO", False, "MULTI_GPU", "FSDP", "DEEPSPEED")
     config.options["framework"] = "transformers"
     config.ranks = settings.pop_positive_int("num_processes")
     num_nodes = settings.pop_positive_int("num_machines") or 1
@@ -216,7 +244,7 @@ def _read_accelerate(settings: _FlattenedConfig, config: ParsedFrameworkConfig) 
         _read_accelerate_deepspeed(settings, config)
     elif kind == "FSDP":
         _read_accelerate_fsdp(settings, config, num_nodes)
-    if settings.sections & {"parallelism_config"}:
+    if "parallelism_config" in settings.sections:
         _read_accelerate_mesh(settings, config)
     if settings.pop_choice("dynamo_config.dynamo_backend", "NO", False, "INDUCTOR") == "INDUCTOR":
         config.options["framework"] += ":compile=true"
@@ -224,11 +252,15 @@ def _read_accelerate(settings: _FlattenedConfig, config: ParsedFrameworkConfig) 
 
 
 def _read_accelerate_deepspeed(settings: _FlattenedConfig, config: ParsedFrameworkConfig) -> None:
-    if steps := settings.pop_positive_int("deepspeed_config.gradient_accumulation_steps"):
+    steps = settings.pop_positive_int("deepspeed_config.gradient_accumulation_steps")
+    if steps:
         config.options["num_microbatches"] = steps
-    if name := settings.unread.pop("deepspeed_config.deepspeed_config_file", None):
+    name = settings.unread.pop("deepspeed_config.deepspeed_config_file", None)
+    if name:
         path = Path(str(name))  # Accelerate looks in the working directory
-        _read_deepspeed(_FlattenedConfig(path if path.exists() else settings.path.parent / path), config)
+        if not path.exists():
+            path = settings.path.parent / path
+        _read_deepspeed(_FlattenedConfig(path), config)
     else:
         _read_zero_stage(settings, config, "deepspeed_config.zero_stage", "deepspeed_config.offload_{}_device", 2)
 
@@ -237,6 +269,7 @@ def _read_accelerate_fsdp(settings: _FlattenedConfig, config: ParsedFrameworkCon
     strategy = settings.pop_choice("fsdp_config.fsdp_sharding_strategy", *_FSDP1_STRATEGIES, 1, 2, 3, 4, 5)
     if isinstance(strategy, int):
         strategy = _FSDP1_STRATEGIES[strategy - 1]
+    # Newer configs use this key, which holds a boolean for FSDP2 and the name of a strategy for FSDP1.
     reshard = settings.pop_choice("fsdp_config.fsdp_reshard_after_forward", strategy, True, False, *_FSDP1_STRATEGIES)
     dp_shard = 1 if reshard == "NO_SHARD" else 0
     if str(reshard).startswith("HYBRID"):
@@ -256,5 +289,6 @@ def _read_accelerate_mesh(settings: _FlattenedConfig, config: ParsedFrameworkCon
     key = "parallelism_config.parallelism_config_{}_size"
     settings.pop_choice(key.format("sp"), 1)
     for axis in ("dp_replicate", "dp_shard", "tp", "cp"):
-        if degree := settings.pop_positive_int(key.format(axis)):
+        degree = settings.pop_positive_int(key.format(axis))
+        if degree:
             config.options[axis] = degree

@@ -17,7 +17,9 @@ def format_option_value(value: Any) -> str:
     """Format an option value for a strategy string: sequences as `a+b`, or "off" if empty; booleans in lowercase."""
     if isinstance(value, list | tuple | range):
         return "+".join(map(str, value)) or "off"
-    return str(value).lower() if isinstance(value, bool) else str(value)
+    if isinstance(value, bool):
+        return str(value).lower()
+    return str(value)
 
 
 def parse_mesh_axes(text: str) -> MeshAxes:
@@ -25,8 +27,12 @@ def parse_mesh_axes(text: str) -> MeshAxes:
 
     "dp_shard" also selects "ep", because the expert-parallel axis is split off from the sharded data-parallel one.
     """
-    axes = () if text == "off" else tuple(text.split("+"))
-    return (*axes, "ep") if "dp_shard" in axes else axes
+    if text == "off":
+        return ()
+    axes = text.split("+")
+    if "dp_shard" in axes:
+        axes.append("ep")
+    return tuple(axes)
 
 
 def factorize_mesh_axis(axis: str, size: int) -> dict[str, int]:
@@ -36,24 +42,25 @@ def factorize_mesh_axis(axis: str, size: int) -> dict[str, int]:
         >>> factorize_mesh_axis("tp", 12)
         {'tp.0': 3, 'tp.1': 2, 'tp.2': 2}
     """
-    factors = list[int]()
-    while size > 1:
-        factors.insert(0, next(factor for factor in range(2, size + 1) if size % factor == 0))
-        size //= factors[0]
-    return {f"{axis}.{index}": factor for index, factor in enumerate(factors)}
+    primes = []
+    for factor in range(2, size + 1):
+        while size % factor == 0:
+            primes.append(factor)
+            size //= factor
+    return {f"{axis}.{index}": prime for index, prime in enumerate(reversed(primes))}
 
 
 def expand_mesh_sub_axes(plan: BlockPlan, mesh: Mapping[str, int]) -> BlockPlan:
     """Return `plan` with each axis that `mesh` has split, such as "tp", replaced by its sub-axes "tp.0", "tp.1", ..."""
-
-    def expand(axis: str) -> list[str]:
-        return [name for name in mesh if name.startswith(f"{axis}.")] or [axis]
-
-    changes: dict[str, Any] = {
-        field: tuple(name for axis in axes for name in expand(axis))
-        for field, axes in vars(plan).items()
-        if isinstance(axes, tuple)
-    }
+    changes: dict[str, Any] = {}
+    for field, axes in vars(plan).items():
+        if not isinstance(axes, tuple):
+            continue
+        expanded = []
+        for axis in axes:
+            sub_axes = [name for name in mesh if name.startswith(f"{axis}.")]
+            expanded.extend(sub_axes or [axis])
+        changes[field] = tuple(expanded)
     return replace(plan, **changes)
 
 
@@ -74,7 +81,8 @@ def format_block_overrides(overrides: Mapping[str, Any]) -> str:
         if not isinstance(plan, BlockPlan | Mapping):
             raise StrategyError(f"the override of {pattern!r} is {plan!r}; give a dict like {{'param_shard': 'off'}}")
         changes = vars(plan) if isinstance(plan, BlockPlan) else plan
-        items.append(":".join([pattern, *(f"{key}={format_option_value(value)}" for key, value in changes.items())]))
+        assignments = [f"{key}={format_option_value(value)}" for key, value in changes.items()]
+        items.append(":".join([pattern, *assignments]))
     return "/".join(items)
 
 
@@ -89,11 +97,12 @@ def parse_block_overrides(text: str, default: BlockPlan) -> tuple[tuple[str, Blo
         changes = parse_key_values(rest.replace(":", ","), item, StrategyError)
         if not changes:
             raise StrategyError(f"the override {item!r} changes nothing; write it like layers.0:param_shard=off")
-        if axes := changes.pop("shard", None):
-            changes = dict.fromkeys(_SHARD_FIELDS, axes) | changes
-        overrides.append(
-            (pattern, replace(default, **{key: _parse_block_override_value(key, raw) for key, raw in changes.items()}))
-        )
+        shard_axes = changes.pop("shard", None)
+        if shard_axes:
+            for field in _SHARD_FIELDS:
+                changes.setdefault(field, shard_axes)
+        values = {key: _parse_block_override_value(key, raw) for key, raw in changes.items()}
+        overrides.append((pattern, replace(default, **values)))
     return tuple(overrides)
 
 
@@ -103,7 +112,7 @@ def _parse_block_override_value(key: str, text: str) -> Any:
         raise UnknownNameError("override field", key, defaults)
     if isinstance(defaults[key], tuple):
         return parse_mesh_axes(text)
-    if type(defaults[key]) is int:
+    if type(defaults[key]) is int:  # `isinstance` would match booleans too
         if not text.isdecimal() or int(text) < 1:
             raise StrategyError(f"an override has {key}={text}; give 1 or more")
         return int(text)

@@ -70,7 +70,8 @@ class PaRO(CheckpointOptions, LayoutSearch):
     def build_sharding_layout(self, sharding: PaROSharding, group_size: int, num_groups: int) -> Parallel:
         """Return the layout for one choice of parameter, gradient and optimizer sharding, with flat collectives."""
         intra_group = Parallel.param_shard if group_size > 1 else "off"
-        axes = {"N": "off", "I": intra_group, "G": "dp_replicate+dp_shard" if num_groups > 1 else intra_group}
+        all_ranks = "dp_replicate+dp_shard" if num_groups > 1 else intra_group
+        axes = {"N": "off", "I": intra_group, "G": all_ranks}
         return self.base_layout(
             dp_shard=group_size,
             param_shard=axes[sharding[0]],
@@ -83,15 +84,18 @@ class PaRO(CheckpointOptions, LayoutSearch):
         workers = evaluator.placement.num_workers
         group_size = self.group_size or math.gcd(*evaluator.placement.workers_per_node.values())
         counts = self.candidate_microbatch_counts(evaluator.batch // workers)
-        for sharding in [self.sharding] if self.sharding else get_args(PaROSharding):
+        shardings = (self.sharding,) if self.sharding else get_args(PaROSharding)
+        chunk_counts = list(_CHUNKS_BY_COLLECTIVE.values())
+        if self.collectives:
+            chunk_counts = [_CHUNKS_BY_COLLECTIVE[self.collectives]]
+        for sharding in shardings:
+            # With the optimizer state sharded within groups, and in IIG, every collective already has a single level.
             has_global_collectives = 1 < group_size < workers and sharding[2] != "I" and sharding != "IIG"
-            allowed = [chunks for name, chunks in _CHUNKS_BY_COLLECTIVE.items() if self.collectives in (None, name)]
-            first, *others = allowed if has_global_collectives else [0]
-            layout = replace(
-                self.build_sharding_layout(sharding, group_size, workers // group_size), two_level_chunks=first
-            )
-            if fitting := evaluator.fit_with_fewest_microbatches(layout, counts):
-                for chunks in others:
+            candidates = chunk_counts if has_global_collectives else [0]
+            layout = self.build_sharding_layout(sharding, group_size, workers // group_size)
+            fitting = evaluator.fit_with_fewest_microbatches(replace(layout, two_level_chunks=candidates[0]), counts)
+            if fitting:
+                for chunks in candidates[1:]:
                     evaluator.evaluate(replace(fitting, two_level_chunks=chunks))
 
     def equivalences(self) -> Sequence[Equivalence]:

@@ -14,6 +14,7 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.fsdp import FSDP
 from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.preset import ShardedPreset
 from geartrain.strategies.model_parallel.zero import ZeRO1, ZeRO2
 from geartrain.training.core.strategy import Strategy
 
@@ -68,18 +69,25 @@ class CandidateLayout:
 
     def to_parallel_strategy(self) -> Parallel:
         """Return the `Parallel` strategy that trains with this layout."""
+        dp_shard = self.dp_shard
+        if 1 < dp_shard == self.dp:
+            dp_shard = 0  # means the same, and also suits other world sizes
+        param_shard = "off" if self.sharding in ("zero1", "zero2") else Parallel.param_shard
+        grad_shard = "off" if self.sharding == "zero1" else Parallel.grad_shard
+        is_one_pass = self.num_microbatches == 1 and self.pp == 1  # the default, which is left unstated
+        num_microbatches = None if is_one_pass else self.num_microbatches
         return Parallel(
-            dp_shard=0 if 1 < self.dp_shard == self.dp else self.dp_shard,  # 0 also suits other world sizes
+            dp_shard=dp_shard,
             tp=self.tp,
             cp=self.cp,
             pp=self.pp,
             ep=self.ep,
-            param_shard="off" if self.sharding in ("zero1", "zero2") else Parallel.param_shard,
-            grad_shard="off" if self.sharding == "zero1" else Parallel.grad_shard,
+            param_shard=param_shard,
+            grad_shard=grad_shard,
             reshard_after_forward=self.sharding != "zero3_no_reshard",
             sequence_parallel=self.sequence_parallel,
             vocab_parallel=self.sequence_parallel,
-            num_microbatches=self.num_microbatches if self.num_microbatches * self.pp > 1 else None,
+            num_microbatches=num_microbatches,
             activation_checkpoint=self.activation_checkpoint,
             schedule=self.schedule,
             pipeline_rounds=self.pipeline_rounds,
@@ -97,9 +105,15 @@ class CandidateLayout:
                 return parallel
             unsharded = DDP if self.ranks > 1 else Single
             return unsharded(num_microbatches=self.num_microbatches, activation_checkpoint=self.activation_checkpoint)
-        presets: dict[str, ZeRO1 | FSDP] = {"zero1": ZeRO1(), "zero2": ZeRO2()}
+        preset: ShardedPreset
+        if self.sharding == "zero1":
+            preset = ZeRO1()
+        elif self.sharding == "zero2":
+            preset = ZeRO2()
+        else:
+            preset = FSDP(reshard_after_forward=parallel.reshard_after_forward)
         return replace(
-            presets.get(self.sharding, FSDP(reshard_after_forward=parallel.reshard_after_forward)),
+            preset,
             dp_shard=parallel.dp_shard,
             num_microbatches=self.num_microbatches,
             activation_checkpoint=self.activation_checkpoint,
@@ -111,17 +125,24 @@ class CandidateLayout:
         sharded = {"zero1": "ZeRO-1 over", "zero2": "ZeRO-2 over"}.get(self.sharding, "FSDP")
         degrees = {"DP": self.dp_replicate, sharded: self.dp_shard, "TP": self.tp, "CP": self.cp, "PP": self.pp}
         mesh = " x ".join(f"{name} {degree}" for name, degree in degrees.items() if degree > 1)
-        return (mesh or "one device") + (f", EP {self.ep}" if self.ep > 1 else "")
+        text = mesh or "one device"
+        if self.ep > 1:
+            text += f", EP {self.ep}"
+        return text
 
     def describe_options(self) -> Iterator[str]:
         """Yield phrases for the pipeline schedule and the options that trade time for memory."""
         if self.pp > 1:
-            chunks = f" with {self.virtual_stages} chunks per stage" if self.virtual_stages > 1 else ""
-            rounds = f" in {self.pipeline_rounds} rounds" if self.pipeline_rounds > 1 else ""
-            yield f"{self.schedule} schedule{chunks}{rounds}"
+            schedule = f"{self.schedule} schedule"
+            if self.virtual_stages > 1:
+                schedule += f" with {self.virtual_stages} chunks per stage"
+            if self.pipeline_rounds > 1:
+                schedule += f" in {self.pipeline_rounds} rounds"
+            yield schedule
         if self.sharding == "zero3_no_reshard":
             yield "no resharding after forward"
-        yield f"{'no' if self.activation_checkpoint == 'none' else self.activation_checkpoint} activation checkpointing"
+        mode = "no" if self.activation_checkpoint == "none" else self.activation_checkpoint
+        yield f"{mode} activation checkpointing"
         if self.cpu_offload:
             yield "CPU offload"
 
@@ -156,6 +177,7 @@ _MEGATRON_LAYOUTS = LayoutSearchSpace(
     uneven_batches=False,
     supports=lambda layout: layout.dp_replicate == 1 and not layout.cpu_offload,
 )
+_TENSOR_AND_PIPELINE_LAYOUTS = replace(_MEGATRON_LAYOUTS, axes=("tp", "pp"), schedules=("1f1b",))
 _FSDP_LAYOUTS = LayoutSearchSpace(
     axes=(),
     shardings=("zero3", "zero3_no_reshard"),
@@ -164,12 +186,14 @@ _FSDP_LAYOUTS = LayoutSearchSpace(
     supports=lambda layout: layout.dp_shard > 1 or not layout.cpu_offload,
 )
 LAYOUTS_BY_FRAMEWORK: Mapping[str, LayoutSearchSpace] = {
-    **dict.fromkeys(("megatron", "nemo"), _MEGATRON_LAYOUTS),
-    **dict.fromkeys(
-        ("megatron-deepspeed", "nanotron", "aa-scaling"),
-        replace(_MEGATRON_LAYOUTS, axes=("tp", "pp"), schedules=("1f1b",)),
-    ),
-    **dict.fromkeys(("transformers", "composer", "torchtune"), _FSDP_LAYOUTS),
+    "megatron": _MEGATRON_LAYOUTS,
+    "nemo": _MEGATRON_LAYOUTS,
+    "megatron-deepspeed": _TENSOR_AND_PIPELINE_LAYOUTS,
+    "nanotron": _TENSOR_AND_PIPELINE_LAYOUTS,
+    "aa-scaling": _TENSOR_AND_PIPELINE_LAYOUTS,
+    "transformers": _FSDP_LAYOUTS,
+    "composer": _FSDP_LAYOUTS,
+    "torchtune": _FSDP_LAYOUTS,
     "deepspeed": replace(
         _FSDP_LAYOUTS,
         shardings=("zero3", "zero2", "zero1"),
@@ -190,8 +214,10 @@ def list_hybrid_sharding_variants(strategy: Strategy, ranks: int, devices_per_no
 
     They come in order of increasing group size. Yields nothing if `strategy` does not support sharded parameters.
     """
-    for dp_shard in divisors(ranks, ranks // 2):
-        if dp_shard >= max(2, min(devices_per_node, ranks // 2)):
+    largest = ranks // 2  # `strategy` needs at least two replicas
+    smallest = max(2, min(devices_per_node, largest))
+    for dp_shard in divisors(ranks, largest):
+        if dp_shard >= smallest:
             with suppress(StrategyError):
                 yield Parallel(dp_shard=dp_shard, replicate=strategy)
 
@@ -206,6 +232,5 @@ def candidate_accumulation_rounds(num_microbatches: int, stages: int) -> list[in
 
 def divisors(number: int, limit: int | None = None) -> list[int]:
     """Return the divisors of `number` up to `limit`, in increasing order."""
-    return [
-        divisor for divisor in range(1, (number if limit is None else min(number, limit)) + 1) if number % divisor == 0
-    ]
+    largest = number if limit is None else min(number, limit)
+    return [divisor for divisor in range(1, largest + 1) if number % divisor == 0]

@@ -130,6 +130,22 @@ def test_graph_has_the_collectives_that_pytorch_issues(model, ranks, options):
     assert routed[1] == pytest.approx(routed[0], rel=0.2)
 
 
+def test_unsharded_layout_sends_the_buckets_of_ddp(monkeypatch):
+    bucket_size = 40_000
+    monkeypatch.setattr("geartrain.perf.graph.bucketed_sync.DEFAULT_BUCKET_SIZE", bucket_size)
+    monkeypatch.setattr("geartrain.distributed.parallel.layout.bucketed_reducer.DEFAULT_BUCKET_SIZE", bucket_size)
+    # No other test uses this length, so none shares the cached graph.
+    strategy, task, workload, _ = prepare("tied", 2, "dp_replicate=2", seq_len=6)
+
+    def bucket_bytes(strategy, task):
+        return [op.nbytes for op in communication(strategy, task, 2)[0] if op.nbytes > 1000]  # without the scalars
+
+    expected = bucket_bytes(parse(f"ddp:bucket_size={bucket_size}B"), task)
+    assert len(expected) > 4
+    assert bucket_bytes(strategy, task) == expected
+    assert bucket_bytes(strategy, TimingOnlyTask(workload)) == expected
+
+
 class LiveStorages(DispatchMode):
     """Measures the peak size of a worker's state and all storages that operators touch. FSDP resizes them in place."""
 

@@ -69,11 +69,9 @@ def test_pipeline_bubbles_match_formulas():
 
 def test_missing_or_misplaced_op_raises():
     rows = gpipe_schedule(2, 2).ops_by_stage
-    with pytest.raises(
-        StrategyError, match=r"stage 1 must run each of its forward and backward passes once; check B1\.1"
-    ):
+    with pytest.raises(StrategyError, match=r"stage 1\b.*B1\.1"):
         PipelineScheduleTable((rows[0], rows[1][:-1]), 2, 2).check()
-    with pytest.raises(StrategyError, match="stage 0 runs a pass twice"):
+    with pytest.raises(StrategyError, match="stage 0.*twice"):
         PipelineScheduleTable((rows[0] + rows[0][:1], rows[1]), 2, 2).check()
     with pytest.raises(StrategyError, match=r"check F1\.0"):
         PipelineScheduleTable(((*rows[0], ScheduleOp("F", 1, 0)), rows[1]), 2, 2).check()
@@ -90,7 +88,7 @@ def test_deadlocking_schedule_raises():
 
 
 def test_interleaved_requires_microbatches_divisible_by_stages():
-    with pytest.raises(StrategyError, match="give num_microbatches=6"):
+    with pytest.raises(StrategyError, match="num_microbatches=6"):
         interleaved_1f1b_schedule(3, 2, 4)
 
 
@@ -98,5 +96,5 @@ def test_interleaved_requires_microbatches_divisible_by_stages():
 def test_compact_string_round_trips(stages):
     table = build_greedy_list_schedule(uniform_times(stages), 5).schedule_table
     assert parse_schedule(table.run_length_notation, 5) == table
-    with pytest.raises(StrategyError, match="is not a valid schedule order"):
+    with pytest.raises(StrategyError, match="F2BFB"):
         parse_schedule("F2X", 2)

@@ -171,11 +171,11 @@ def test_profile_that_does_not_cover_the_workload_says_so():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"default": BlockPlan(context=DP)}, "needs fused attention"),
-        ({"default": BlockPlan(expert=DP)}, "no experts or embedding tables"),
-        ({"default": BlockPlan(tensor=DP, sequence_parallel=True)}, "no transformer blocks"),
-        ({"num_microbatches": 3}, "give a batch of 6 or more"),
-        ({"split_points": ("b9",)}, "split_points must name 1 block"),
+        ({"default": BlockPlan(context=DP)}, "attention=fused"),
+        ({"default": BlockPlan(expert=DP)}, r"\bep\b"),
+        ({"default": BlockPlan(tensor=DP, sequence_parallel=True)}, "sequence_parallel=true"),
+        ({"num_microbatches": 3}, r"num_microbatches=3.*\b6\b"),
+        ({"split_points": ("b9",)}, "split_points.*b9"),
     ],
 )
 def test_layout_that_does_not_suit_the_workload_raises(options, message):

@@ -105,9 +105,9 @@ def test_backend_staging_copy_adds_one_block_of_memory():
 
 
 def test_invalid_sharding_raises():
-    with pytest.raises(StrategyError, match="dp_shard=1 shards nothing"):
+    with pytest.raises(StrategyError, match="dp_shard=1.*ddp"):
         parse("fsdp:dp_shard=1")
-    with pytest.raises(StrategyError, match=r"dp_shard=4 needs 4 worker.*there are 6"):
+    with pytest.raises(StrategyError, match=r"dp_shard=4\b.*\b6"):
         parse("fsdp:dp_shard=4").roles(6)
-    with pytest.raises(StrategyError, match="nothing is left to shard; use tensor_parallel"):
+    with pytest.raises(StrategyError, match="tensor_parallel"):
         parse("fsdp:tp=4").roles(4)

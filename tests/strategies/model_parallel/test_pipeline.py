@@ -138,11 +138,11 @@ def test_nonfinite_loss_stops_all_stages():
 
 
 def test_invalid_layout_raises():
-    with pytest.raises(StrategyError, match=r"pp=4 needs 4 worker.*there are 6"):
+    with pytest.raises(StrategyError, match=r"pp=4\b.*\b6"):
         parse("pipeline:pp=4").roles(6)
-    with pytest.raises(StrategyError, match="virtual_stages=2 does not fit schedule=1f1b"):
+    with pytest.raises(StrategyError, match="virtual_stages=2.*schedule=1f1b"):
         parse("pipeline:virtual_stages=2")
-    with pytest.raises(StrategyError, match=r"t5-small has 3 block\(s\) that pass a single tensor"):
+    with pytest.raises(StrategyError, match=r"t5-small.*\b3 block"):
         Run(workload="t5-small", cluster="ethernet-10g", workers=16, strategy="pipeline:pp=16").predict()
-    with pytest.raises(StrategyError, match=r"needs a multiple of 4 equal micro-batches"):
+    with pytest.raises(StrategyError, match=r"multiple of 4"):
         choose_num_microbatches("interleaved", 4, [6], 8)
