@@ -198,7 +198,7 @@ class DistributedOptimizerSyncModel(ParameterSyncModel):
 
     def _placeholder_gradient_numel(self) -> int:
         # A matmul that accumulates its weight gradient in place hands autograd a placeholder, cached for each shape.
-        splits = set()
+        splits: set[BlockSharding] = set()
         for chunk in self._model.stage_chunks(self._stage):
             splits.update(block.sharding for block in chunk.blocks)
         weight_shapes = set()

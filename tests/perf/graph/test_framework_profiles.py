@@ -85,7 +85,7 @@ def test_extrapolation_over_microbatches_matches_the_full_schedule(framework, op
     count = 72 if "zero_bubble" in options else 70
     strategy = f"parallel:dp_shard=2,num_microbatches={count},{options}"
     extrapolated = predict(strategy, framework, batch=8 * count)
-    monkeypatch.setattr(cost, "_extrapolate_pipeline_steady_state", lambda *_: None)
+    monkeypatch.setattr(cost, "_extrapolate_steady_state", lambda *_: None)
     full = predict(strategy, framework, batch=8 * count)
     assert extrapolated.step_time == pytest.approx(full.step_time, rel=0.005)
     assert extrapolated.bytes_per_rank == pytest.approx(full.bytes_per_rank)
@@ -97,7 +97,7 @@ def test_extrapolation_over_pipeline_rounds_matches_the_full_schedule(schedule, 
     strategy = f"parallel:pp=2,dp_shard=2,num_microbatches=20,pipeline_rounds=5,schedule={schedule}"
     extrapolated = predict(strategy, None, batch=160)
     monkeypatch.setattr(
-        cost, "_extrapolate_over_pipeline_runs", lambda schedule_step, _, batches: schedule_step(batches, 20)
+        cost, "_extrapolate_over_pipeline_rounds", lambda schedule_step, _, batches: schedule_step(batches, 20)
     )
     full = predict(strategy, None, batch=160)
     assert extrapolated.step_time == pytest.approx(full.step_time, rel=0.005)

@@ -71,7 +71,7 @@ def test_missing_or_misplaced_op_raises():
     rows = gpipe_schedule(2, 2).ops_by_stage
     with pytest.raises(StrategyError, match=r"stage 1\b.*B1\.1"):
         PipelineScheduleTable((rows[0], rows[1][:-1]), 2, 2).check()
-    with pytest.raises(StrategyError, match="stage 0.*twice"):
+    with pytest.raises(StrategyError, match=r"stage 0.*twice"):
         PipelineScheduleTable((rows[0] + rows[0][:1], rows[1]), 2, 2).check()
     with pytest.raises(StrategyError, match=r"check F1\.0"):
         PipelineScheduleTable(((*rows[0], ScheduleOp("F", 1, 0)), rows[1]), 2, 2).check()

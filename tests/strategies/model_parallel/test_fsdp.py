@@ -105,7 +105,7 @@ def test_backend_staging_copy_adds_one_block_of_memory():
 
 
 def test_invalid_sharding_raises():
-    with pytest.raises(StrategyError, match="dp_shard=1.*ddp"):
+    with pytest.raises(StrategyError, match=r"dp_shard=1.*ddp"):
         parse("fsdp:dp_shard=1")
     with pytest.raises(StrategyError, match=r"dp_shard=4\b.*\b6"):
         parse("fsdp:dp_shard=4").roles(6)

@@ -140,7 +140,7 @@ def test_nonfinite_loss_stops_all_stages():
 def test_invalid_layout_raises():
     with pytest.raises(StrategyError, match=r"pp=4\b.*\b6"):
         parse("pipeline:pp=4").roles(6)
-    with pytest.raises(StrategyError, match="virtual_stages=2.*schedule=1f1b"):
+    with pytest.raises(StrategyError, match=r"virtual_stages=2.*schedule=1f1b"):
         parse("pipeline:virtual_stages=2")
     with pytest.raises(StrategyError, match=r"t5-small.*\b3 block"):
         Run(workload="t5-small", cluster="ethernet-10g", workers=16, strategy="pipeline:pp=16").predict()

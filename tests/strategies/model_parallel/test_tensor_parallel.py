@@ -166,7 +166,7 @@ def test_nonfinite_loss_stops_all_groups():
 
 
 def test_invalid_tp_size_raises():
-    with pytest.raises(StrategyError, match="tp=1.*ddp"):
+    with pytest.raises(StrategyError, match=r"tp=1.*ddp"):
         parse("tensor_parallel:tp=1")
     with pytest.raises(StrategyError, match=r"tp=4\b.*\b6"):
         parse("tensor_parallel:tp=4").roles(6)
