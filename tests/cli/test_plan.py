@@ -37,7 +37,7 @@ def test_saved_plan_runs_unchanged(tmp_path, capsys):
     code, output = run([*shlex.split(command)[1:], "--steps", "3", "--json"], capsys)
     assert code == 0
     (ran,) = json.loads(output.out)["runs"]
-    assert (ran["strategy"], ran["ranks"], ran["steps"]) == (found["strategy"], found["ranks"], 3)
+    assert (ran["strategy"], ran["workers"], ran["steps"]) == (found["strategy"], found["ranks"], 3)
     assert ran["final_loss"] > 0
 
     plan = tmp_path / "plan" / "plan.toml"
