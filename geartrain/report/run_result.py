@@ -47,7 +47,7 @@ class LossPoint:
     loss: float
 
 
-class TrainedModel(Protocol):
+class ModelSource(Protocol):
     """Gives a result access to the weights of its run, which are too large to be part of it."""
 
     def load(self) -> nn.Module:
@@ -236,7 +236,7 @@ class RunResult(RunSetup):
     efficiency: NonNegative | None = Field(default=None, exclude=True)
     from_cache: bool = Field(default=False, exclude=True)
 
-    _trained_model: TrainedModel | None = PrivateAttr(default=None)
+    _trained_model: ModelSource | None = PrivateAttr(default=None)
 
     # --- building ---
 
@@ -257,7 +257,7 @@ class RunResult(RunSetup):
         """Return a copy with other values in the given fields."""
         return self.model_copy(update=values)
 
-    def with_model(self, model: TrainedModel) -> Self:
+    def with_model(self, model: ModelSource) -> Self:
         """Return a copy whose `model` is the given one."""
         result = self.model_copy()
         result._trained_model = model
@@ -364,7 +364,7 @@ class RunResult(RunSetup):
         self._require_model().save(Path(folder))
         return Path(folder)
 
-    def _require_model(self) -> TrainedModel:
+    def _require_model(self) -> ModelSource:
         if self._trained_model is None:
             raise ConfigurationError(
                 "only a result that geartrain.train returned holds its model\n"

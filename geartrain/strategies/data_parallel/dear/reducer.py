@@ -73,7 +73,7 @@ def _ring_all_gather(flat: Tensor, group: dist.ProcessGroup) -> None:
 
 
 @dataclass(frozen=True, eq=False)
-class _GradientBucket:
+class _DecoupledBucket:
     """A bucket of parameters whose gradients are communicated and applied together.
 
     `shard` is this rank's reduce-scatter output. It is None with ring collectives, which work in place on `flat`.
@@ -126,7 +126,7 @@ class DeARReducer(DeferredUpdateReducer):
         self._last_step_time: float | None = None
         self._groups = self._build_buckets()
 
-    def _build_buckets(self) -> list[_GradientBucket]:
+    def _build_buckets(self) -> list[_DecoupledBucket]:
         """Allocate the gradient buckets and their reduce-scatter outputs, in forward order."""
         if self._modules_per_bucket is not None:
             bucket_size = None
@@ -141,7 +141,7 @@ class DeARReducer(DeferredUpdateReducer):
             shard = None
             if self._uses_native_collectives([parameter for parameter, _ in gradients]):
                 shard = flat.new_empty(flat.numel() // self._ctx.num_workers)
-            groups.append(_GradientBucket(flat, shard))
+            groups.append(_DecoupledBucket(flat, shard))
         return groups
 
     def _uses_native_collectives(self, parameters: Sequence[nn.Parameter]) -> bool:
