@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from markupsafe import Markup
 
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.output_files import check_output_files, write_files_atomically
 from geartrain.report.rendering import render_template
@@ -20,7 +19,6 @@ _CONTENT_MARKER = "<!-- content -->"
 """Encloses the content of every page; see `base.html.jinja`."""
 
 
-@use_argument_names_in_errors()
 def combine_reports(
     results: Mapping[str, Result], file: str | Path, *, title: str = "Results", overwrite: bool = False
 ) -> Path:

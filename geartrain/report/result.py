@@ -6,18 +6,13 @@ import csv
 import io
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 from rich.table import Table
 
-from geartrain.common.cli_flags_in_errors import (
-    cli_flags_to_python_names,
-    cli_options_to_python_arguments,
-    use_argument_names_in_errors,
-)
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.output_files import (
     check_output_files,
@@ -114,7 +109,7 @@ class Result(ABC):
         """
         path = Path(folder)
         files = self.files()
-        with use_argument_names_in_errors(), output_folder(path, files, overwrite=overwrite):
+        with output_folder(path, files, overwrite=overwrite):
             write_files_into_folder(path, files)
         return path
 
@@ -123,8 +118,7 @@ class Result(ABC):
         path = Path(file)
         if path.is_dir():
             raise TaskError(f"report({str(file)!r}): this is a folder; give a file, like {str(path / 'report.html')!r}")
-        with use_argument_names_in_errors():
-            check_output_files([path], overwrite)
+        check_output_files([path], overwrite)
         write_files_atomically({path: self.to_html().encode()})
         return path
 
@@ -149,17 +143,9 @@ def as_text(parts: Iterable[DisplayItem]) -> str:
     file = io.StringIO()
     print_display_items(
         Console(file=file, force_jupyter=False, color_system=None, emoji=False, highlight=False),
-        map(_cli_flags_to_argument_names, parts),
+        parts,
     )
     return file.getvalue().rstrip("\n")
-
-
-def _cli_flags_to_argument_names(part: DisplayItem) -> DisplayItem:
-    """Reword a message for Python users by replacing CLI flags with arguments. Tables and commands are kept."""
-    if isinstance(part, Table):
-        return part
-    rewrite = cli_options_to_python_arguments if part.style == "code" else cli_flags_to_python_names
-    return replace(part, text=rewrite(part.text))
 
 
 def as_html(parts: Iterable[DisplayItem]) -> str:
@@ -184,7 +170,6 @@ def as_csv(records: Iterable[Mapping[str, Any]]) -> bytes:
 
 def _template_values(part: DisplayItem) -> dict[str, Any]:
     """Convert a table or paragraph to plain values for the result template."""
-    part = _cli_flags_to_argument_names(part)
     if not isinstance(part, Table):
         return {"style": part.style, "text": part.text, "label": part.label}
     rows = zip(*(map(str, column.cells) for column in part.columns), strict=True)

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.perf.cluster import typical_cluster
@@ -72,23 +71,22 @@ def predict(
         >>> two.verdict, four.efficiency < two.efficiency
         ('fits', True)
     """
-    with use_argument_names_in_errors():
-        specs = build_prediction_specs(
-            workload=workload,
-            task=task,
-            cluster=cluster,
-            gpu=gpu,
-            strategies=strategies,
-            workers=workers,
-            batch=batch,
-            batch_per_worker=batch_per_worker,
-            compute=compute,
-            batch_split=batch_split,
-            framework=framework,
-        )
-        scaled = rescale_to_measurement(specs, measured_step_time)
-        with make_progress(progress, len(scaled)) as reporter:
-            return predict_all(scaled, simulated=simulate, progress=reporter)
+    specs = build_prediction_specs(
+        workload=workload,
+        task=task,
+        cluster=cluster,
+        gpu=gpu,
+        strategies=strategies,
+        workers=workers,
+        batch=batch,
+        batch_per_worker=batch_per_worker,
+        compute=compute,
+        batch_split=batch_split,
+        framework=framework,
+    )
+    scaled = rescale_to_measurement(specs, measured_step_time)
+    with make_progress(progress, len(scaled)) as reporter:
+        return predict_all(scaled, simulated=simulate, progress=reporter)
 
 
 def build_prediction_specs(

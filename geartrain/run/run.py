@@ -9,7 +9,6 @@ from itertools import product
 from typing import TYPE_CHECKING, Literal, get_args
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.perf.cluster import Cluster
@@ -71,7 +70,6 @@ class Run:
     compute: str | ComputeModel | None
     framework: str | None
 
-    @use_argument_names_in_errors()
     @accepts_ranks
     def __init__(
         self,
@@ -213,8 +211,7 @@ class Run:
         """
         from geartrain.run.predict.prediction_list import predict_one, with_explanation  # slow to import
 
-        with use_argument_names_in_errors():
-            return with_explanation(predict_one(self.to_spec(), simulated=simulate))
+        return with_explanation(predict_one(self.to_spec(), simulated=simulate))
 
 
 def unchecked_copy(run: Run, **changes: object) -> Run:

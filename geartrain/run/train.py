@@ -10,7 +10,6 @@ from pathlib import Path
 import torch
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.output_files import output_folder
@@ -39,7 +38,6 @@ It is long because ranks may have to wait for a download or a slow disk.
 """
 
 
-@use_argument_names_in_errors()
 @accepts_ranks
 def train(
     task: TaskLike,

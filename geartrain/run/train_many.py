@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
@@ -78,7 +77,6 @@ class TrainManyResult:
         return wrap_text("\n".join(lines))
 
 
-@use_argument_names_in_errors()
 @accepts_ranks
 def train_many(
     tasks: Mapping[str, TaskLike],

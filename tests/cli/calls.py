@@ -24,3 +24,13 @@ def rejection(*args):
 
 def named_options(error):
     return [option.name for option in error.options]
+
+
+def assert_rejected(args, error_type, named):
+    """Assert the type of a command's error, and what it names: a list of options, or a piece of its text."""
+    error = rejection(*args)
+    assert type(error) is error_type, error
+    if isinstance(named, str):
+        assert named in str(error)
+    else:
+        assert list(dict.fromkeys(named_options(error))) == named

@@ -10,6 +10,12 @@ from pathlib import Path
 import pytest
 
 from geartrain.cli.main import main
+from geartrain.common.errors import (
+    ConfigurationError,
+    StrategyError,
+    TaskError,
+)
+from tests.cli.calls import assert_rejected
 
 DIGITS = ["compare", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--steps", "2"]
 ONE = [*DIGITS, "--strategies", "ddp"]
@@ -18,36 +24,30 @@ PREDICT = ["predict", "--workload", "alexnet", "--cluster", "ethernet-1g"]
 
 
 def run_cli(capsys, *args):
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as system_exit:
         main(args)
     out, err = capsys.readouterr()
-    return left.value.code or 0, out, " ".join(err.split())
+    return system_exit.value.code or 0, out, " ".join(err.split())
 
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("args", "words"),
+    ("args", "error_type", "named"),
     [
-        ([*ONE, "--seeds", "-1"], "--seeds -1: give an integer from 0 to 4,294,967,295"),
-        ([*ONE, "--seeds", "9" * 30], "--seeds 999"),
-        ([*ONE, "--steps", "9" * 30], "--steps 999"),
-        ([*ONE, "--batch", "9" * 30], "999"),
-        ([*ONE, "--workers", "9" * 30], "is not a list of integers"),
-        ([*ONE, "--workers", "1000000"], "--workers 1000000: give an integer from 1 to 131,072"),
-        ([*ONE, "--out", ""], "--out is empty: is a shell variable not set?"),
-        ([*ONE, "--out=  "], "--out is empty: is a shell variable not set?"),
-        (["report", ""], "is empty: is a shell variable not set?"),
-        (["compare", "--task", "digits:hidden_size=1000000000000"], "hidden_size 1000000000000: give an integer"),
-        (
-            ["compare", "--task", "digits:hidden_size=1000000000"],
-            "models of task 'digits' with gradients need at least",
-        ),
-        (["predict", "--workload", "gpt2:seq_len=99999999999"], "is too large"),
-        (["predict", "--workload", "gpt2:seq_len=999999999"], "is too large to allocate"),
-        (
-            ["predict", "--workload", "alexnet", "--vary", "workers=1..100000000"],
-            "--vary ranks: 100000000: give an integer",
-        ),
+        ([*ONE, "--seeds", "-1"], ConfigurationError, ["seeds"]),
+        ([*ONE, "--seeds", "9" * 30], ConfigurationError, ["seeds"]),
+        ([*ONE, "--steps", "9" * 30], ConfigurationError, ["steps"]),
+        ([*ONE, "--batch", "9" * 30], ConfigurationError, ["batch"]),
+        ([*ONE, "--workers", "9" * 30], ConfigurationError, ["workers"]),
+        ([*ONE, "--workers", "1000000"], ConfigurationError, "131,072"),
+        ([*ONE, "--out", ""], ConfigurationError, "--out is empty"),
+        ([*ONE, "--out=  "], ConfigurationError, "--out is empty"),
+        (["report", ""], ConfigurationError, "FOLDERS is empty"),
+        (["compare", "--task", "digits:hidden_size=1000000000000"], ConfigurationError, "hidden_size 1000000000000"),
+        (["compare", "--task", "digits:hidden_size=1000000000"], ConfigurationError, "TiB"),
+        (["predict", "--workload", "gpt2:seq_len=99999999999"], ConfigurationError, "seq_len=99999999999"),
+        (["predict", "--workload", "gpt2:seq_len=999999999"], TaskError, "seq_len=999999999"),
+        (["predict", "--workload", "alexnet", "--vary", "workers=1..100000000"], ConfigurationError, "131,072"),
         (
             [
                 "predict",
@@ -58,22 +58,22 @@ def run_cli(capsys, *args):
                 "--vary",
                 "links.bandwidth=1MB/s..9GB/s",
             ],
-            "999 values of links.latency and 25 values of links.bandwidth are 24,975 points",
+            ConfigurationError,
+            "24,975",
         ),
-        ([*PREDICT, "--strategies", "parameter_server:servers=1e20"], "servers='1e20' is invalid"),
-        ([*PREDICT, "--strategies", "parameter_server:servers=1000000000"], "servers=1000000000 is too large"),
-        ([*PREDICT, "--strategies", "adascale:scale=inf"], "scale='inf' is invalid; expected a number"),
-        ([*PREDICT, "--compute", "roofline:efficiency=nan"], "'roofline' accepts only 'efficiency=NUMBER'"),
-        (["simulate", "--workers", "100000", __file__], "100,000 ranks need 100,000 threads"),
-        (["run", "--workers", "100000", __file__], "100,000 ranks need 600,000 threads"),
-        ([*ONE, "--max-restarts", "2"], "--max-restarts 2 is for --engine real"),
-        ([*ONE, "--engine", "emulated", "--cluster", FAULTS], "which engine emulated does not support"),
-        (["run", "--cluster", FAULTS, "--workers", "2", __file__], "which engine emulated does not support"),
+        ([*PREDICT, "--strategies", "parameter_server:servers=1e20"], StrategyError, "'1e20'"),
+        ([*PREDICT, "--strategies", "parameter_server:servers=1000000000"], StrategyError, "131072"),
+        ([*PREDICT, "--strategies", "adascale:scale=inf"], StrategyError, "'inf'"),
+        ([*PREDICT, "--compute", "roofline:efficiency=nan"], ConfigurationError, "'efficiency=nan'"),
+        (["simulate", "--workers", "100000", __file__], ConfigurationError, "100,000 threads"),
+        (["run", "--workers", "100000", __file__], ConfigurationError, "600,000 threads"),
+        ([*ONE, "--max-restarts", "2"], ConfigurationError, ["max_restarts", "engine"]),
+        ([*ONE, "--engine", "emulated", "--cluster", FAULTS], ConfigurationError, "[[events]]"),
+        (["run", "--cluster", FAULTS, "--workers", "2", __file__], ConfigurationError, "[[events]]"),
     ],
 )
-def test_out_of_range_numbers_are_rejected_early(args, words, capsys, workdir):
-    code, out, err = run_cli(capsys, *args)
-    assert (code, out) == (2, "") and words in err and "Traceback" not in err
+def test_out_of_range_numbers_are_rejected_early(args, error_type, named, workdir):
+    assert_rejected(args, error_type, named)
     assert os.listdir(workdir) == []
 
 
@@ -199,9 +199,9 @@ def test_unencodable_character_is_escaped(workdir, monkeypatch):
     (workdir / "c.toml").write_text(CLUSTER.replace('"s"', '"é"'), encoding="utf-8")
     out = io.TextIOWrapper(io.BytesIO(), encoding="ascii")
     monkeypatch.setattr(sys, "stdout", out)
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as system_exit:
         main(["list", "clusters", "c.toml", "--details"])
-    assert not left.value.code and b"source: \\xe9" in out.buffer.getvalue()
+    assert not system_exit.value.code and b"source: \\xe9" in out.buffer.getvalue()
 
 
 @pytest.mark.multi

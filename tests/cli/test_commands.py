@@ -4,9 +4,16 @@ from importlib import resources
 import pytest
 
 from geartrain import __version__
-from geartrain.common.errors import DeadlockError
+from geartrain.common.errors import (
+    ClusterError,
+    ConfigurationError,
+    DeadlockError,
+    StrategyError,
+    TaskError,
+    UnknownNameError,
+)
 from geartrain.run.compare import compare
-from tests.cli.calls import run_cli
+from tests.cli.calls import assert_rejected, run_cli
 from tests.printed_text import unwrapped
 from tests.run.compare.fakes import FakeEngine, grid
 
@@ -19,44 +26,53 @@ def test_version(capsys):
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("args", "words"),
+    ("args", "error_type", "named"),
     [
-        (["compare"], "either --task or --workload"),
-        ([*BASE, "--workload", "resnet50"], "either --task or --workload"),
-        (["compare", "--task", "digitz"], "did you mean 'digits'?"),
-        (["compare", "--task", "resnet50"], "give --workload resnet50"),
-        (["compare", "--workload", "digits"], "unknown workload 'digits'"),
-        ([*BASE, "--strategies", "rink"], "unknown strategy 'rink'"),
-        ([*BASE, "--strategies", "peer_to_peer:sort=sharded"], "'sort'"),
-        ([*BASE, "--strategies", "ddp:bucket_size=25"], "unit"),
-        ([*BASE, "--cluster", "ethernet-9g"], "did you mean"),
-        ([*BASE, "--cluster", "none.toml"], "cannot read cluster file"),
-        ([*BASE, "--workers", "2,four"], "write it like --workers 2,4,8"),
-        ([*BASE, "--workers", "0"], "at least 1 worker"),
-        ([*BASE, "--engine", "reel"], "did you mean 'real'?"),
-        ([*BASE, "--engine", "real", "--cluster", "ethernet-1g"], "--engine real runs on this machine"),
-        ([*BASE, "--engine", "real", "--compute", "roofline"], "leave it out"),
-        (["compare", "--workload", "resnet50", "--engine", "real"], "shapes and no numbers"),
-        ([*BASE, "--batch", "3", "--workers", "4"], "each needs at least one sample"),
-        ([*BASE, "--steps", "0"], "--steps must be at least 1, got 0"),
-        ([*BASE, "--out", __file__], "cannot write to the output folder"),
-        ([*BASE, "--cluster", "ethernet-1g", "--compute", "guess"], "unknown compute model 'guess'"),
-        ([*BASE, "--batch", "5000"], "a global batch of 5000 cannot be split"),
-        ([*BASE, "--out", "/proc/none"], "cannot write to the output folder"),
-        ([*BASE, "--checkpoint-every", "5"], "needs a folder to write to"),
-        ([*BASE, "--evaluate-every", "-1"], "at least 1 step, got -1"),
-        ([*BASE, "--charge-evaluation"], "--charge-evaluation has no effect"),
-        ([*BASE, "--jobs", "0"], "--jobs 0: give at least 1"),
-        ([*BASE, "--engine", "real", "--jobs", "2"], "--jobs is for simulated runs"),
-        (["compare", "--workload", "resnet50", "--target-loss", "1"], "simulated for timing only"),
-        (["compare", "--resume", "none"], "there is no comparison to resume in 'none'"),
+        (["compare"], ConfigurationError, ["task", "workload"]),
+        ([*BASE, "--workload", "resnet50"], ConfigurationError, ["task", "workload"]),
+        (["compare", "--task", "digitz"], UnknownNameError, "'digitz'"),
+        (["compare", "--task", "resnet50"], ConfigurationError, ["workload", "task"]),
+        (["compare", "--workload", "digits"], UnknownNameError, "'digits'"),
+        ([*BASE, "--strategies", "rink"], UnknownNameError, "'rink'"),
+        ([*BASE, "--strategies", "peer_to_peer:sort=sharded"], UnknownNameError, "'sort'"),
+        ([*BASE, "--strategies", "ddp:bucket_size=25"], StrategyError, "'25'"),
+        ([*BASE, "--cluster", "ethernet-9g"], UnknownNameError, "'ethernet-9g'"),
+        ([*BASE, "--cluster", "none.toml"], ClusterError, "'none.toml'"),
+        ([*BASE, "--workers", "2,four"], ConfigurationError, ["workers"]),
+        ([*BASE, "--workers", "0"], ConfigurationError, ["workers"]),
+        ([*BASE, "--engine", "reel"], UnknownNameError, "'reel'"),
+        ([*BASE, "--engine", "real", "--cluster", "ethernet-1g"], ConfigurationError, ["engine", "cluster"]),
+        ([*BASE, "--engine", "real", "--compute", "roofline"], ConfigurationError, ["compute", "engine"]),
+        (["compare", "--workload", "resnet50", "--engine", "real"], ConfigurationError, ["workload", "engine", "task"]),
+        ([*BASE, "--batch", "3", "--workers", "4"], TaskError, "4 workers"),
+        ([*BASE, "--steps", "0"], ConfigurationError, ["steps"]),
+        ([*BASE, "--out", __file__], TaskError, ["out"]),
+        ([*BASE, "--cluster", "ethernet-1g", "--compute", "guess"], UnknownNameError, "'guess'"),
+        ([*BASE, "--batch", "5000"], TaskError, "5000"),
+        ([*BASE, "--out", "/proc/none"], TaskError, ["out"]),
+        ([*BASE, "--checkpoint-every", "5"], ConfigurationError, ["checkpoint_every", "out"]),
+        ([*BASE, "--evaluate-every", "-1"], ConfigurationError, ["evaluate_every"]),
+        ([*BASE, "--charge-evaluation"], ConfigurationError, ["charge_evaluation", "target_metric", "evaluate_every"]),
+        ([*BASE, "--jobs", "0"], ConfigurationError, ["jobs"]),
+        ([*BASE, "--engine", "real", "--jobs", "2"], ConfigurationError, ["jobs"]),
+        (
+            ["compare", "--workload", "resnet50", "--target-loss", "1"],
+            ConfigurationError,
+            ["checkpoint_every", "target_loss", "target_metric", "evaluate_every"],
+        ),
+        (["compare", "--resume", "none"], ConfigurationError, "grid.json"),
     ],
 )
-def test_user_error_prints_one_message(args, words, capsys):
-    code, out, err = run_cli(capsys, *args)
-    assert code == 2
-    assert words in " ".join(err.split())
-    assert "Traceback" not in err and out == ""
+def test_invalid_comparison_is_rejected(args, error_type, named):
+    assert_rejected(args, error_type, named)
+
+
+def test_user_error_prints_one_message_with_flags(capsys):
+    code, out, err = run_cli(capsys, *BASE, "--charge-evaluation")
+    assert (code, out) == (2, "")
+    assert unwrapped(err) == (
+        "ConfigurationError: --charge-evaluation has no effect without --target-metric or --evaluate-every"
+    )
 
 
 def test_too_few_devices_are_rejected(capsys, workdir):
@@ -68,8 +84,8 @@ def test_too_few_devices_are_rejected(capsys, workdir):
 
 @pytest.mark.parametrize(("args", "code"), [(["--nonsense"], 2), (["compare", "--nonsense"], 2), (["nonsense"], 2)])
 def test_unknown_commands_and_flags_are_rejected(args, code, capsys):
-    left, _, err = run_cli(capsys, *args)
-    assert left == code and "No such" in err
+    exit_code, _, err = run_cli(capsys, *args)
+    assert exit_code == code and "No such" in err
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ STRATEGIES = "parameter_server,peer_to_peer:kind=broadcast,ddp:exchange=ring"
 
 
 def run_compare_json(capsys, *args):
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as system_exit:
         main(["compare", "--json", *args])
     out = capsys.readouterr().out
-    assert not left.value.code
+    assert not system_exit.value.code
     return json.loads(out)["runs"]
 
 

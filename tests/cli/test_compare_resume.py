@@ -22,9 +22,9 @@ GRID += ["--checkpoint-every", "5", "--target-loss", "2.25", "--json"]
 
 
 def run_cli_json(capsys, *args, code=0):
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as system_exit:
         main(args)
-    assert (left.value.code or 0) == code
+    assert (system_exit.value.code or 0) == code
     found = json.loads(capsys.readouterr().out)["runs"]
     for row in found:
         row.pop("out")
@@ -103,10 +103,12 @@ def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
     assert run_cli_json(capsys, *again, "--json", "--workers", "2") == run_cli_json(
         capsys, *again, "--json", "--out", str(tmp_path)
     )
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as system_exit:
         main([*again, "--seeds", "3", "--batch", "6"])
     err = " ".join(capsys.readouterr().err.split())
-    assert left.value.code == 2 and "--seeds 0,1,2, there --seeds 0" in err and "--batch 6, there --batch 64" in err
+    assert (
+        system_exit.value.code == 2 and "--seeds 0,1,2, there --seeds 0" in err and "--batch 6, there --batch 64" in err
+    )
 
 
 def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp_path):
@@ -174,9 +176,9 @@ def test_user_task_runs_on_real_engine(capsys, workdir):
 
 def test_a_metric_target_needs_a_metric(capsys, workdir):
     (workdir / "own.py").write_text(USER_TASKS)
-    with pytest.raises(SystemExit) as left:
+    with pytest.raises(SystemExit) as system_exit:
         main(["compare", "--task", "own.py:Blind", "--target-metric", "0.5"])
-    assert left.value.code == 2 and "has no metric" in unwrapped(capsys.readouterr().err)
+    assert system_exit.value.code == 2 and "has no metric" in unwrapped(capsys.readouterr().err)
 
 
 @pytest.mark.extended

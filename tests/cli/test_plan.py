@@ -10,6 +10,11 @@ import tomllib
 import pytest
 
 from geartrain.cli.main import main
+from geartrain.common.errors import (
+    ConfigurationError,
+    UnknownNameError,
+)
+from tests.cli.calls import assert_rejected
 from tests.printed_text import unwrapped
 
 
@@ -71,24 +76,27 @@ def test_explanation_ends_with_the_command(capsys, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "error_type", "named"),
     [
-        (["--task", "digits", "--min-efficiency", "1.2"], "--min-efficiency 1.2 is out of range"),
-        (["--task", "digits", "--workers", "0"], "needs at least 1 worker"),
-        (["--task", "digits", "--workers", "8", "--batch", "4"], "leaves some of 8 workers without a sample"),
-        (["--task", "digits", "--tokens", "many"], "write it like 50M"),
-        (["--task", "digits", "--tokens", "1B"], "does not read tokens"),
-        (["--task", "digits", "--max-time", "1h"], "as --tokens"),
-        (["--task", "digits", "--gpu", "h100", "--cluster", "local"], "give one of them"),
-        (["--task", "digits", "--gpu", "h100,a100", "--price", "2"], "write it like h100=2"),
-        (["--task", "digits", "--gpu", "h100", "--price", "a100=2"], "add it to --gpu"),
-        (["--task", "digits", "--gpu", "h100", "--price", "nan"], "not a positive number"),
-        (["--task", "digits", "--emit", "deepsped"], "deepspeed"),
-        (["--workers", "2"], "give either --task or --workload"),
-        (["--task", "digits", "--statistics", "nowhere"], "there is no comparison to resume"),
+        (["--task", "digits", "--min-efficiency", "1.2"], ConfigurationError, ["min_efficiency"]),
+        (["--task", "digits", "--workers", "0"], ConfigurationError, ["workers"]),
+        (["--task", "digits", "--workers", "8", "--batch", "4"], ConfigurationError, ["batch"]),
+        (["--task", "digits", "--tokens", "many"], ConfigurationError, "many"),
+        (["--task", "digits", "--tokens", "1B"], ConfigurationError, ["tokens"]),
+        (["--task", "digits", "--max-time", "1h"], ConfigurationError, ["max_time", "tokens"]),
+        (["--task", "digits", "--gpu", "h100", "--cluster", "local"], ConfigurationError, ["gpu", "cluster"]),
+        (["--task", "digits", "--gpu", "h100,a100", "--price", "2"], ConfigurationError, "h100=2"),
+        (["--task", "digits", "--gpu", "h100", "--price", "a100=2"], ConfigurationError, ["price", "gpu"]),
+        (["--task", "digits", "--gpu", "h100", "--price", "nan"], ConfigurationError, "nan"),
+        (["--task", "digits", "--emit", "deepsped"], UnknownNameError, "'deepspeed'?"),
+        (["--workers", "2"], ConfigurationError, ["task", "workload"]),
+        (["--task", "digits", "--statistics", "nowhere"], ConfigurationError, "'nowhere'"),
     ],
 )
-def test_invalid_request_exits_with_code_2(words, message, capsys):
-    code, output = run(["plan", *words], capsys)
-    assert code == 2
-    assert message in unwrapped(output.err)
+def test_invalid_request_is_rejected(args, error_type, named):
+    assert_rejected(["plan", *args], error_type, named)
+
+
+def test_options_of_a_single_plan_are_rejected_for_several_workloads():
+    args = ["plan", "--workload", "gpt2", "--workload", "alexnet", "--price", "2", "--details"]
+    assert_rejected(args, ConfigurationError, ["price", "details"])

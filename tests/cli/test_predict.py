@@ -5,6 +5,12 @@ import json
 import pytest
 
 from geartrain.cli.main import main
+from geartrain.common.errors import (
+    ClusterError,
+    ConfigurationError,
+    UnitError,
+    UnknownNameError,
+)
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.parser import parse_compute
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
@@ -12,8 +18,7 @@ from geartrain.perf.workload.transforms import with_zipf_embedding_lookups
 from geartrain.run.predict.prediction_list import predict_one
 from geartrain.run.predict.run_spec import RunSpec
 from geartrain.strategies import parse
-from tests.cli.calls import named_options, rejection
-from tests.printed_text import unwrapped
+from tests.cli.calls import assert_rejected, named_options, rejection
 
 DIGITS = ("--task", "digits", "--cluster", "ethernet-10g")
 SMALL = """
@@ -111,23 +116,22 @@ def test_out_of_memory_prediction_exits_with_code_1(run, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "error_type", "named"),
     [
-        ((), "give either --task or --workload"),
-        (("--workload", "resnet5O"), "did you mean 'resnet50'"),
-        (("--task", "resnet50"), "--workload resnet50"),
-        ((*DIGITS, "--batch", "8", "--batch-per-worker", "4"), "give one of them"),
-        ((*DIGITS, "--batch", "0"), "at least 1 sample"),
-        ((*DIGITS, "--workers", "2,x"), "not a list of integers"),
-        ((*DIGITS, "--workers", "0"), "at least 1 worker"),
-        ((*DIGITS, "--compute", "magic"), "compute model"),
-        ((*DIGITS, "--strategies", "sync"), "strategy"),
-        (("--task", "digits", "--cluster", "ethernet-10"), "ethernet-10g"),
+        ((), ConfigurationError, ["task", "workload"]),
+        (("--workload", "resnet5O"), UnknownNameError, "'resnet50'?"),
+        (("--task", "resnet50"), ConfigurationError, ["workload", "task"]),
+        ((*DIGITS, "--batch", "8", "--batch-per-worker", "4"), ConfigurationError, ["batch", "batch_per_worker"]),
+        ((*DIGITS, "--batch", "0"), ConfigurationError, ["batch"]),
+        ((*DIGITS, "--workers", "2,x"), ConfigurationError, ["workers"]),
+        ((*DIGITS, "--workers", "0"), ConfigurationError, ["workers"]),
+        ((*DIGITS, "--compute", "magic"), UnknownNameError, "'magic'"),
+        ((*DIGITS, "--strategies", "sync"), UnknownNameError, "'sync'"),
+        (("--task", "digits", "--cluster", "ethernet-10"), UnknownNameError, "'ethernet-10g'?"),
     ],
 )
-def test_predict_rejects_invalid_options(run, words, message):
-    code, _, err = run("predict", *words)
-    assert (code, message in unwrapped(err)) == (2, True), err
+def test_predict_rejects_invalid_options(args, error_type, named):
+    assert_rejected(["predict", *args], error_type, named)
 
 
 def test_sweep_writes_files_and_prints_winner(run, tmp_path):
@@ -161,21 +165,24 @@ def test_sweep_fails_only_if_a_point_has_no_feasible_strategy(run):
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "error_type", "named"),
     [
-        (("--vary", "workers=2..4", "--vary", "ranks=8"), "each with another key"),
-        (("--vary", "workers=2..4", "--vary", "batch=8", "--vary", "links.bandwidth=1Gbit/s,2Gbit/s"), "once or twice"),
-        (("--vary", "batch=8..64", "--batch", "8"), "the batch is varied"),
-        (("--vary", "batch=8..64", "--vary", "batch_per_worker=1..2"), "vary one of them"),
-        (("--vary", "strategy.periods=1..4"), "has an option 'periods'"),
-        (("--vary", "intra_node.bandwidth=1Gbit/s,2Gbit/s"), "no links inside"),
-        (("--vary", "links.bandwidth=1..2"), "takes a rate with its unit"),
-        (("--vary", "workers=2..4", "--cluster", "ethernet-1g,ethernet-10g"), "takes one --cluster"),
+        (("--vary", "workers=2..4", "--vary", "ranks=8"), ConfigurationError, ["vary"]),
+        (
+            ("--vary", "workers=2..4", "--vary", "batch=8", "--vary", "links.bandwidth=1Gbit/s,2Gbit/s"),
+            ConfigurationError,
+            "batch, links.bandwidth",
+        ),
+        (("--vary", "batch=8..64", "--batch", "8"), ConfigurationError, ["batch", "batch_per_worker"]),
+        (("--vary", "batch=8..64", "--vary", "batch_per_worker=1..2"), ConfigurationError, "vary one of them"),
+        (("--vary", "strategy.periods=1..4"), ConfigurationError, "'periods'"),
+        (("--vary", "intra_node.bandwidth=1Gbit/s,2Gbit/s"), ClusterError, "intra_node.bandwidth"),
+        (("--vary", "links.bandwidth=1..2"), UnitError, ["vary"]),
+        (("--vary", "workers=2..4", "--cluster", "ethernet-1g,ethernet-10g"), ConfigurationError, ["cluster", "vary"]),
     ],
 )
-def test_sweep_rejects_invalid_options(run, words, message):
-    code, _, err = run("predict", *DIGITS, *words)
-    assert (code, message in unwrapped(err)) == (2, True), err
+def test_sweep_rejects_invalid_options(args, error_type, named):
+    assert_rejected(["predict", *DIGITS, *args], error_type, named)
 
 
 @pytest.mark.parametrize(

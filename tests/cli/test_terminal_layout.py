@@ -39,7 +39,7 @@ FIRST_LINES = {
     "list tasks": r"\d+ tasks",
     "list workloads": r"\d+ workloads",
     "predict --workload unknown": "UnknownNameError",
-    **{f"{name} {'missing-' * 6}": r"\w+Error" for name in ("simulate", "run", "report", "export --to csv:a")},
+    **{f"{name} {'missing-' * 6}": r"\w+Error" for name in ("simulate", "run", "report", "report --to csv:a")},
 }
 
 

@@ -65,22 +65,22 @@ def checkpoints(random, folder):
         (where / path).parent.mkdir(parents=True, exist_ok=True)
         (where / path).write_bytes(content)
     last = max(path.parent for path in where.rglob("checkpoint.json"))
-    told = read_checksummed_json(last / "checkpoint.json", "checkpoint")
+    manifest = read_checksummed_json(last / "checkpoint.json", "checkpoint")
     changed = where / random.choice(sorted(files))
     if changed.name == "checkpoint.json":
         with suppress(ValueError):
-            told = json.loads(mutations.data(random, told))
+            manifest = json.loads(mutations.data(random, manifest))
     else:
         changed.write_bytes(mutations.corrupt_bytes(random, changed.read_bytes()))
         checksum = hashlib.sha256(changed.read_bytes()).hexdigest()
         for names, name in (
-            (told["log_checksums"], changed.name),
-            (told["state_checksums"], str(changed).removeprefix(f"{last}/")),
+            (manifest["log_checksums"], changed.name),
+            (manifest["state_checksums"], str(changed).removeprefix(f"{last}/")),
         ):
             if name in names:
                 names[name] = checksum
-    if random.random() < 0.7 and isinstance(told, dict):
-        (last / "checkpoint.json").write_bytes(checksummed_json(told))
+    if random.random() < 0.7 and isinstance(manifest, dict):
+        (last / "checkpoint.json").write_bytes(checksummed_json(manifest))
     found, _ = find_last_valid_checkpoint(where)
     if found is not None:
         saved = read_checkpoint_metadata(found)

@@ -66,7 +66,7 @@ def _check_row_lengths(section: _ValidationSectionSchema) -> _ValidationSectionS
 
 
 class ValidationSchema(OpenSchema):
-    """Schema of validation.json, which holds the result tables of `geartrain validate`."""
+    """Schema of validation.json, which holds the result tables of `geartrain reproduce`."""
 
     format: Literal[1]
     missed: Count

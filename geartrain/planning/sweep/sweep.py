@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.perf.compute.models import ComputeModel
@@ -68,23 +67,22 @@ def sweep(
         >>> len(found.grid.points)
         2
     """
-    with use_argument_names_in_errors():
-        prepared_sweep = prepare_sweep(
-            _format_sweep_axes(vary),
-            workload=workload,
-            task=task,
-            cluster=cluster,
-            strategies=strategies,
-            workers=arguments.resolve_worker_count(workers),
-            batch=batch,
-            batch_per_worker=batch_per_worker,
-            compute=compute,
-            batch_split=batch_split,
-            framework=framework,
-            simulated=simulate,
-        )
-        with make_progress(progress, prepared_sweep.num_points) as bar:
-            return prepared_sweep.run(bar)
+    prepared_sweep = prepare_sweep(
+        _format_sweep_axes(vary),
+        workload=workload,
+        task=task,
+        cluster=cluster,
+        strategies=strategies,
+        workers=arguments.resolve_worker_count(workers),
+        batch=batch,
+        batch_per_worker=batch_per_worker,
+        compute=compute,
+        batch_split=batch_split,
+        framework=framework,
+        simulated=simulate,
+    )
+    with make_progress(progress, prepared_sweep.num_points) as bar:
+        return prepared_sweep.run(bar)
 
 
 @dataclass(frozen=True, kw_only=True)

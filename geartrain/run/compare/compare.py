@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.cli_flags_in_errors import use_argument_names_in_errors
 from geartrain.common.errors import ConfigurationError, RunError, TaskError
 from geartrain.common.input_files import track_input_files
 from geartrain.common.options import Option, on_command_line
@@ -62,7 +61,6 @@ MAX_NUM_SEEDS = 100
 """Largest count that `seeds` accepts. A larger number was probably meant as a seed."""
 
 
-@use_argument_names_in_errors()
 @accepts_ranks
 def compare(
     *,
