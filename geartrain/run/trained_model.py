@@ -16,7 +16,7 @@ from geartrain.training.task.definition import Task
 
 
 class SavedModel:
-    """A picklable handle to a run's final model. It implements `TrainedModel`.
+    """A picklable handle to a run's final model. It implements `ModelSource`.
 
     Args:
         folder: The weights, as the workers wrote them.
