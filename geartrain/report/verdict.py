@@ -159,8 +159,9 @@ def _rank_group(group: RunGroup) -> Verdict:
     ranked = tuple(trial.strategy for trial in answer.ranking)
     strategies = dict.fromkeys(trial.strategy for trial in trials)
     warnings = []
-    for trial, search in zip(trials, searches, strict=True):
-        warnings += _warnings(trial, search)
+    if finished:  # otherwise the headline says it all
+        for trial, search in zip(trials, searches, strict=True):
+            warnings += _warnings(trial, search)
     out_of_memory = []
     for trial in trials:
         if trial.runs[0].memory_shortage:
