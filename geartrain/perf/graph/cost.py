@@ -146,7 +146,8 @@ def _extrapolate_over_microbatches(
         longer_count = short_count + period
         short = schedule_step(microbatch_sizes * short_count, short_count)
         longer = schedule_step(microbatch_sizes * longer_count, longer_count)
-        estimate = _extrapolate_steady_state(short, longer, periods=(count - short_count) // period)
+        periods = (count - short_count) // period
+        estimate = _extrapolate_steady_state(short, longer, periods)
         if estimate is not None:
             return estimate
         short_count += 2 * (short_count - count % period)  # three times as many whole periods

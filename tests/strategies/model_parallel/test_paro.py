@@ -59,7 +59,7 @@ def test_combination_trains_like_a_plain_loop(sharding):
         ("GGG", 2, "zero3"),
         ("III", 2, "hsdp"),
         ("III", 4, "zero3"),
-        ("III", 1, "ddp"),
+        ("III", 1, "parallel"),
     ],
 )
 def test_special_cases_are_known_strategies(sharding, group_size, known):
