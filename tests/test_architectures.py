@@ -19,7 +19,9 @@ from tests.architectures import ARCHITECTURES
 from tests.plain_loop import grouped_adamw, train_plain, warmup_decay
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference/architectures.md"
-STEPS, BATCH, MAX_GRAD_NORM = 3, 4, 0.5
+STEPS = 3
+BATCH = 4
+MAX_GRAD_NORM = 0.5
 STRATEGIES = {
     "single": 1,
     "ddp": 2,
@@ -57,7 +59,8 @@ SOAK_STRATEGIES = ("hsdp", "zero", "parallel", "stanza", "gear", "osdp", "paro",
 @functools.cache
 def plain_result(architecture_name, max_grad_norm=MAX_GRAD_NORM):
     architecture = ARCHITECTURES[architecture_name]
-    model, batches = architecture.build(), DataLoader(architecture.samples(STEPS * BATCH), BATCH)
+    model = architecture.build()
+    batches = DataLoader(architecture.samples(STEPS * BATCH), BATCH)
     losses = train_plain(model, batches, architecture.loss, grouped_adamw, warmup_decay, max_grad_norm)
     return losses, model.state_dict()
 

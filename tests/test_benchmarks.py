@@ -37,7 +37,8 @@ def test_commands_and_paths_in_the_docs_exist():
 
 def test_publish_replaces_only_its_region(tmp_path):
     (tmp_path / "benchmarks").mkdir()
-    page, other = tmp_path / "benchmarks/RESULTS.md", "<!-- benchmark: b -->\nkept\n<!-- /benchmark -->\n"
+    page = tmp_path / "benchmarks/RESULTS.md"
+    other = "<!-- benchmark: b -->\nkept\n<!-- /benchmark -->\n"
     page.write_text(f"intro\n<!-- benchmark: a -->\nold\n<!-- /benchmark -->\n{other}")
     publish("a", [Header("name", "ms"), ("x", 1.5), File("figure.svg", "<svg/>")], tmp_path)
     text = page.read_text()

@@ -174,7 +174,8 @@ def rewrite(command, output):
 
 
 def update_excerpt(excerpt, actual):
-    place, updated = 0, []
+    place = 0
+    updated = []
     for part in output_fragments(excerpt):
         starts = range(place, len(actual) - len(part) + 1)
         place = max(starts, key=lambda i: sum(map(similarity, part, actual[i : i + len(part)])))

@@ -36,7 +36,8 @@ def load_example(name):
 
 
 def train_in_plain_loop(task, steps):
-    model, batches = task.build_model(0), task.batches(0, 1, SETUP["batch"], 0)
+    model = task.build_model(0)
+    batches = task.batches(0, 1, SETUP["batch"], 0)
     optimizer = task.build_optimizer(model)
     for _ in range(steps):
         optimizer.zero_grad()
@@ -68,7 +69,8 @@ def test_rematerialization_keeps_the_gradients_and_the_budget():
 
 def test_swap_planner_swaps_only_what_the_link_can_hide():
     example = load_example("rematerialization")
-    layers, inputs = example.make_layers()[:4], torch.randn(8, 64)
+    layers = example.make_layers()[:4]
+    inputs = torch.randn(8, 64)
     expected = torch.autograd.grad(layers(inputs).sum(), list(layers.parameters()))
     for copy_cost, counts in {0: (3, 0), 3: (1, 2), 99: (0, 3)}.items():
         plan = example.plan_swaps([1, 1, 1, 1], [1, 1, 1, 1], 1, copy_cost)
@@ -79,7 +81,8 @@ def test_swap_planner_swaps_only_what_the_link_can_hide():
 
 def test_dynamic_rematerialization_frees_what_it_evicts():
     example = load_example("rematerialization")
-    layers, inputs = example.make_layers(), torch.randn(8, 64)
+    layers = example.make_layers()
+    inputs = torch.randn(8, 64)
     budget = 0.3 * bytes_alive_after(lambda: layers(inputs))
     assert bytes_alive_after(lambda: example.DynamicRematerializer(layers, budget)(inputs)) <= budget
     with pytest.raises(ValueError, match="raise the budget"):
@@ -104,7 +107,8 @@ def test_2d_tensor_parallelism_has_the_gradients_of_one_device_and_saves_a_quart
     inputs, up, down = (torch.randn(shape, dtype=torch.float64) for shape in [(6, 4), (4, 8), (8, 4)])
 
     def run_rank(ctx):
-        mesh, saved = example.init_device_mesh("cpu", (2, 2)), []
+        mesh = example.init_device_mesh("cpu", (2, 2))
+        saved = []
         model = nn.Sequential(example.Linear2D(up, mesh), nn.ReLU(), example.Linear2D(down, mesh))
         with saved_tensors_hooks(lambda tensor: saved.append(tensor) or tensor, lambda tensor: tensor):
             outputs = model(example.distribute_tensor(inputs, mesh, example.BLOCKS))
@@ -124,7 +128,8 @@ def test_3d_tensor_parallelism_has_an_eighth_of_each_gradient_of_one_device():
 
     def run_rank(ctx):
         x, y, z = example.init_device_mesh("cpu", (2, 2, 2)).get_all_groups()
-        first, second = example.Linear3D(up, x, y, z), example.Linear3D(down, x, z, y)
+        first = example.Linear3D(up, x, y, z)
+        second = example.Linear3D(down, x, z, y)
         block = example.local_block(inputs.detach(), x, z, y).requires_grad_()
         second(first(block).relu()).square().sum().backward()
         cases = (block, inputs, (x, z, y)), (first.weight, up, (y, x, z)), (second.weight, down, (z, x, y))
@@ -136,7 +141,8 @@ def test_3d_tensor_parallelism_has_an_eighth_of_each_gradient_of_one_device():
 
 
 def test_2bw_pipeline_equals_a_plain_loop_with_gradients_that_are_one_step_stale():
-    example, (inputs, targets) = load_example("pipeline_2bw"), torch.randn(2, 5, 3, 2, 4).double()
+    example = load_example("pipeline_2bw")
+    (inputs, targets) = torch.randn(2, 5, 3, 2, 4).double()
     model = nn.Sequential(*(nn.Sequential(nn.Linear(4, 4), nn.Tanh()) for _ in range(3))).double()
 
     def run_rank(ctx):
@@ -144,7 +150,8 @@ def test_2bw_pipeline_equals_a_plain_loop_with_gradients_that_are_one_step_stale
         return stage.train_batches(inputs, targets).state_dict()
 
     stages = SIMULATED.run(run_rank, CLUSTER, workers=3).results
-    optimizer, stale = torch.optim.AdamW(model.parameters()), copy.deepcopy(model)
+    optimizer = torch.optim.AdamW(model.parameters())
+    stale = copy.deepcopy(model)
     for batch, target in zip(inputs, targets, strict=True):
         gradients = torch.autograd.grad((stale(batch) - target).square().mean(), stale.parameters())
         stale = copy.deepcopy(model)
@@ -159,13 +166,15 @@ def test_2bw_pipeline_equals_a_plain_loop_with_gradients_that_are_one_step_stale
 def test_capacity_factor_drops_the_tokens_that_deepspeed_drops():
     from deepspeed.moe.sharded_moe import topkgating
 
-    model, hidden = load_example("experts_and_tables").CapacityLimitedMoE(1.0), torch.randn(1, 32, 16)
+    model = load_example("experts_and_tables").CapacityLimitedMoE(1.0)
+    hidden = torch.randn(1, 32, 16)
     dispatched = topkgating(model.router(hidden[0]), 1, 1.0, min_capacity=1, drop_policy="position")[2].any((1, 2))
     assert not dispatched.all() and torch.equal((model(hidden) != hidden).any(-1)[0], dispatched)
 
 
 def test_capacity_factor_bounds_the_activations_of_a_collapsed_router():
-    model, hidden = load_example("experts_and_tables").CapacityLimitedMoE(1.25), torch.randn(4, 64, 16)
+    model = load_example("experts_and_tables").CapacityLimitedMoE(1.25)
+    hidden = torch.randn(4, 64, 16)
     model.router.bias.data[0] = 100
     limited = bytes_alive_after(lambda: model(hidden))
     model.capacity_factor = 4
@@ -180,14 +189,16 @@ def test_capacity_factor_with_expert_parallelism_matches_a_plain_loop():
 
 
 def test_column_shards_train_like_whole_tables():
-    example, indices = load_example("experts_and_tables"), torch.randint(50, (64, 3, 4))
+    example = load_example("experts_and_tables")
+    indices = torch.randint(50, (64, 3, 4))
     result = gt.train(example.column_shards, strategy="table_wise", workers=2, steps=3, **SETUP)
     assert_close(result.model(indices), train_in_plain_loop(example.recommender, 3)[0](indices))
 
 
 def test_quantized_activations_approximate_the_gradients_in_less_memory():
     example = load_example("memory_saving")
-    model, batch = example.make_mlp(1024), torch.randn(2, 64, 16)
+    model = example.make_mlp(1024)
+    batch = torch.randn(2, 64, 16)
     losses = example.regression_loss, example.loss_with_quantized_activations
     exact, rounded = (
         nn.utils.parameters_to_vector(torch.autograd.grad(loss(model, batch), model.parameters())) for loss in losses

@@ -56,10 +56,8 @@ def test_two_process_calibration_is_plausible():
     assert set(flops) == {"fp64", "fp32", "bf16", "fp16"} and all(1e7 < rate < 1e14 for rate in flops.values())
     assert 1e8 < found.cluster.measured.reduction_bandwidth < 1e12
     assert found.cluster.measured.tiny_all_reduce > 0 and len(found.predictions) == 7
-    sharing, curve = (
-        found.cluster.measured.host_contention(2),
-        found.cluster.measured.collective_time_curve("all_reduce", 2),
-    )
+    sharing = found.cluster.measured.host_contention(2)
+    curve = found.cluster.measured.collective_time_curve("all_reduce", 2)
     assert 1 <= sharing.slowdown < 20 and 0 <= sharing.overlap_slowdown < 20 and 1e-6 <= curve.seconds(4096) < 1
     assert found.cluster.collectives == local_cluster().collectives
     assert [
@@ -72,7 +70,8 @@ def test_two_process_calibration_is_plausible():
 @pytest.mark.multi
 def test_under_launcher_only_rank_zero_writes(tmp_path):
     """With torchrun's environment variables, one process writes and prints and the other is silent."""
-    out, port = tmp_path / "lab.toml", str(20000 + os.getpid() % 20000)
+    out = tmp_path / "lab.toml"
+    port = str(20000 + os.getpid() % 20000)
     command = [sys.executable, "-m", "geartrain", "calibrate", "--quick", "--sizes", "4 KiB", "--json"]
     ranks = []
     for rank in range(2):
@@ -98,9 +97,11 @@ def test_under_launcher_only_rank_zero_writes(tmp_path):
 
 @pytest.mark.emu
 def test_emulated_links_measure_configured_goodput():
-    wire, slow = LinkSpec(bandwidth="200 Mbit/s", latency="0 s", mtu="1500 B"), "100 Mbit/s"
+    wire = LinkSpec(bandwidth="200 Mbit/s", latency="0 s", mtu="1500 B")
+    slow = "100 Mbit/s"
     given = cluster(Star(link=wire), 3, overrides=Overrides(links=(LinkOverride(node=2, bandwidth=slow),)))
-    before, engine = Placement(given, 3), EmulatedEngine()
+    before = Placement(given, 3)
+    engine = EmulatedEngine()
     budget = replace(TINY_BUDGET, target_seconds=0.1)
     try:
         after = Placement(run_calibration(engine, given, 3, budget).cluster, 3)

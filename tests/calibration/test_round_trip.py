@@ -110,7 +110,8 @@ def test_calibration_recovers_constants(name):
     given, ranks, kind = CLUSTERS[name]
     found = calibrated(given, ranks).cluster
     assert found.topology.kind == kind
-    before, after = Placement(given, ranks), Placement(found, ranks)
+    before = Placement(given, ranks)
+    after = Placement(found, ranks)
     for a in range(ranks):
         assert after.device(a).flops == pytest.approx(dict(DEVICE.flops), rel=1e-6)
         assert after.device(a).memory_bandwidth == pytest.approx(DEVICE.memory_bandwidth, rel=1e-6)

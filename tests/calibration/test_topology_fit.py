@@ -95,7 +95,10 @@ def test_tolerance_follows_the_spread_within_bounds():
 
 
 def test_bandwidth_is_estimated_per_direction():
-    size, there, back, latency = 10**6 + PING_BYTES, 1e8, 2e7, 1e-3
+    size = 10**6 + PING_BYTES
+    there = 1e8
+    back = 2e7
+    latency = 1e-3
     ping = 2 * latency + PING_BYTES / there + PING_BYTES / back
     times = {
         (0, 1): RoundTripTimes(ping, ping, size, ping + 10**6 / there, 1.0, 1, 1),
@@ -130,8 +133,12 @@ class FakeRunner:
     """Minimal two-rank substitute for `BenchmarkRunner`."""
 
     def __init__(self, exact=False, here=True, shaped=False):
-        self.has_virtual_clock, self.is_local, self.has_shaped_links = exact, here, shaped
-        self.num_ranks, self.engine, self.is_main_process = 2, "x", True
+        self.has_virtual_clock = exact
+        self.is_local = here
+        self.has_shaped_links = shaped
+        self.num_ranks = 2
+        self.engine = "x"
+        self.is_main_process = True
 
 
 def make_data(site, hosts=("a", "a"), load=0.0, kind="cpu"):

@@ -30,7 +30,8 @@ def test_cache_evicts_least_recently_used():
 
 
 def test_identity_key_distinguishes_equal_objects():
-    one, other = ConstantCompute(1.0), ConstantCompute(1.0)
+    one = ConstantCompute(1.0)
+    other = ConstantCompute(1.0)
     assert one == other
     assert IdentityKey(one) == IdentityKey(one) != IdentityKey(other)
 

@@ -6,7 +6,8 @@ from geartrain.common.lazy_pickle import LazyPickledData, read_lazy_pickle_files
 
 
 def test_value_travels_in_a_file_that_can_be_moved(tmp_path):
-    value, other_folder = bytes(10_000), tmp_path / "other"
+    value = bytes(10_000)
+    other_folder = tmp_path / "other"
     with use_lazy_pickle_folder(tmp_path):
         message = pickle.dumps(LazyPickledData(value))
     assert len(message) < 200

@@ -16,7 +16,8 @@ from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
 
 CLUSTER = load_cluster("ethernet-10g")
-DETECT, RESTART = 1e-3, 2e-3
+DETECT = 1e-3
+RESTART = 2e-3
 STEPS = 24
 
 
@@ -34,7 +35,8 @@ def time_into_run(text, share=0.6, workers=3):
 
 def test_restart_resumes_from_checkpoint_with_identical_losses():
     """The node returns before the restart, so only the timing differs."""
-    calm, when = run("ddp"), time_into_run("ddp")
+    calm = run("ddp")
+    when = time_into_run("ddp")
     record = run("ddp", InjectedFault(at=when, node=1, action="dies for 1 ms"))
     assert [result.losses for result in record.results] == [result.losses for result in calm.results]
     (restart,) = record.restarts

@@ -17,11 +17,9 @@ from tests.engines.emulated.support import emulation_skip_reason
 from tests.faults.matrix import ENGINES, FAULTS, STRATEGIES, CellResult, Fault, run_cell
 
 ROOT = Path(__file__).parents[2]
-PAGE, TABLE, RESULTS_FILE = (
-    ROOT / "docs" / "reference/errors.md",
-    ROOT / "build" / "faults.md",
-    ROOT / "build" / "faults.json",
-)
+PAGE = ROOT / "docs" / "reference/errors.md"
+TABLE = ROOT / "build" / "faults.md"
+RESULTS_FILE = ROOT / "build" / "faults.json"
 
 Cells = dict[tuple[str, str, str], CellResult | str]
 """Results keyed by `(fault, engine, strategy)`."""
@@ -41,7 +39,8 @@ def cells() -> Iterator[Cells]:
     TABLE.write_text(tables(found), encoding="utf-8")
     if os.environ.get("GEARTRAIN_REWRITE_DOCS"):
         text = PAGE.read_text(encoding="utf-8")
-        begin, end = "<!-- measured -->\n", "<!-- end -->"
+        begin = "<!-- measured -->\n"
+        end = "<!-- end -->"
         PAGE.write_text(re.sub(f"{begin}.*{end}", lambda _: begin + tables(found) + end, text, flags=re.DOTALL))
 
 

@@ -6,7 +6,9 @@ import pytest
 
 from geartrain.scripts.cuda_streams import GpuTimeline
 
-MAIN, SIDE, OTHER = (0, 0), (0, 1), (1, 0)
+MAIN = (0, 0)
+SIDE = (0, 1)
+OTHER = (1, 0)
 
 
 def make_timeline(idle=None):

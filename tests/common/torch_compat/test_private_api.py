@@ -61,7 +61,8 @@ def test_renamed_collectives_are_imported_from_torch_compat():
 
 
 def test_world_table_has_the_fields_that_torch_keeps():
-    ours, theirs = ProcessGroupTable(), c10d._World()
+    ours = ProcessGroupTable()
+    theirs = c10d._World()
     missing = {name for name in dir(theirs) if not name.startswith("_")} - set(vars(ours)) - {"pg_config_info"}
     assert missing == set()
     private = {name for name in vars(type(theirs)) if name.startswith("_") and not name.startswith("__")}
@@ -124,7 +125,8 @@ class RecordingGroup(PythonProcessGroup):
 
 
 def test_a_group_may_be_called_with_options_or_with_bare_values():
-    group, x = RecordingGroup(), torch.ones(4)
+    group = RecordingGroup()
+    x = torch.ones(4)
     group.allreduce([x])
     group.allreduce(x, dist.ReduceOp.MAX)
     group.broadcast(x, 1)
@@ -170,7 +172,8 @@ def test_coalesced_ops_share_one_work_handle():
         def post_recv(self, tensor, source, tag):
             return Told(f"recv {tag}")
 
-    group, x = Sending(), torch.ones(4)
+    group = Sending()
+    x = torch.ones(4)
     with c10d._coalescing_manager(group, torch.device("cpu"), async_ops=True) as batch:
         group.send([x], 1, 5)
         group.recv([x], 1, 6)
@@ -217,7 +220,8 @@ def test_ddp_and_functional_collectives_work_in_background_task():
 def test_background_task_sees_later_group_changes():
     def main(ctx: Context) -> object:
         found: list[list[float]] = []
-        asked, answered = ctx.queue(), ctx.queue()
+        asked = ctx.queue()
+        answered = ctx.queue()
 
         def answer() -> None:
             while (group := asked.get()) is not None:

@@ -49,7 +49,8 @@ def measure_stream(station, network, source, target, size, folder, expected=0.0)
 
 
 def measure_stream_once(station, network, source, target, size, folder):
-    host, result = network.plan.host_by_rank[target], str(folder / f"{uuid4()}.json")
+    host = network.plan.host_by_rank[target]
+    result = str(folder / f"{uuid4()}.json")
     address = network.info.addresses[host]
     children = [
         ChildProcessSpec(host, {}, dumps(partial(programs.receive, address, size, result))),
@@ -148,7 +149,9 @@ def test_concurrent_supervisors_are_isolated(monkeypatch, tmp_path):
     """Both use the same addresses and device names at once, with different bandwidths."""
     runs = iter(["abcd0001", "abcd0002"])
     monkeypatch.setattr("geartrain.engines.emulated.supervisor_client.secrets.token_hex", lambda num_bytes: next(runs))
-    stations, got, interfaces = [NetworkSupervisorClient(), NetworkSupervisorClient()], {}, []
+    stations = [NetworkSupervisorClient(), NetworkSupervisorClient()]
+    got = {}
+    interfaces = []
 
     def measure(where, rate):
         network = build(where, Star(link=LinkSpec(bandwidth=rate, latency="0 s")), 2)

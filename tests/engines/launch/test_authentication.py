@@ -85,7 +85,8 @@ def test_client_rejects_a_server_without_the_secret(server):
 def test_relay_cannot_alter_or_replay_messages(change):
     near, far = socket.socketpair()
     with near, far:
-        sender, receiver = SignedConnection(near, b"a", b"b"), SignedConnection(far, b"b", b"a")
+        sender = SignedConnection(near, b"a", b"b")
+        receiver = SignedConnection(far, b"b", b"a")
         sender.send("hello")
         frame = far.recv(1000)
         near.sendall(frame.replace(*change) * 2)

@@ -38,7 +38,8 @@ def simulate(source):
 
 
 def assert_all_exit():
-    pids, deadline = [int(pid) for pid in Path("pids").read_text().split()], time.monotonic() + 10
+    pids = [int(pid) for pid in Path("pids").read_text().split()]
+    deadline = time.monotonic() + 10
     while (alive := list(filter(ProcessIdentity.from_pid, pids))) and time.monotonic() < deadline:
         time.sleep(0.02)
     for pid in alive:

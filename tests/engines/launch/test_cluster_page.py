@@ -65,7 +65,8 @@ def test_slurm_batch_script_runs(tmp_path):
 def test_pytorchjob_command_runs(tmp_path):
     yaml = pytest.importorskip("yaml")
     specs = yaml.safe_load(block("compare.yaml"))["spec"]["pytorchReplicaSpecs"]
-    pods, port = [], str(free_port())
+    pods = []
+    port = str(free_port())
     for rank, kind in enumerate(("Master", "Worker")):
         command = specs[kind]["template"]["spec"]["containers"][0]["command"]
         told = {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "localhost"}

@@ -14,7 +14,8 @@ from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
 from tests.engines.crashing_task import DiesOnce
 
-CLUSTER, STEPS = load_cluster("ethernet-1g"), 24
+CLUSTER = load_cluster("ethernet-1g")
+STEPS = 24
 EXAMPLE = Path(__file__).parents[3] / "examples" / "restart.py"
 SCRIPT = str(Path(__file__).with_name("restarted_script.py"))
 

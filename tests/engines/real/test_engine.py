@@ -27,7 +27,8 @@ def test_collectives_compute_and_are_recorded():
     record = run(programs.collectives, 3)
     got = record.results
     whole = [torch.arange(12.0) + rank for rank in range(3)]
-    total, gathered = sum(whole), torch.cat([tensor[:4] for tensor in whole]).tolist()
+    total = sum(whole)
+    gathered = torch.cat([tensor[:4] for tensor in whole]).tolist()
     for rank in range(3):
         share = slice(4 * rank, 4 * rank + 4)
         assert got[rank]["all_reduce"] == total.tolist()
@@ -64,7 +65,8 @@ def test_collectives_compute_and_are_recorded():
 def test_messages_have_the_same_key_on_both_sides():
     record = run(programs.messages)
     assert record.results == [[3.0] * 3, [2.0] * 3]
-    (first, second), (group, *_) = [log.ops for log in record.logs], record.logs[0].ops[0].key
+    (first, second) = [log.ops for log in record.logs]
+    (group, *_) = record.logs[0].ops[0].key
     expected = [(group, "p", 0, 1, 7, 0), (group, "p", 0, 1, 7, 1), (group, "p", 1, 0, 0, 0)]
     assert [op.key for op in first] == [op.key for op in second] == expected
     assert [op.kind for op in first] == ["send", "send", "recv"]
@@ -86,7 +88,8 @@ def test_default_world_has_the_workers_only():
 
 @pytest.mark.parametrize("view", [False, True])
 def test_recording_leaves_ddp_bitwise_unchanged(view):
-    recorded, plain = run(programs.Train(False, view)), run(programs.Train(True, view))
+    recorded = run(programs.Train(False, view))
+    plain = run(programs.Train(True, view))
     for (losses, state, _), (plain_losses, plain_state, _) in zip(recorded.results, plain.results, strict=True):
         assert losses == plain_losses
         assert all(torch.equal(state[name], plain_state[name]) for name in plain_state)

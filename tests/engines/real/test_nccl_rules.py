@@ -30,7 +30,8 @@ class FakeDevice:
 
 class FakeEvent:
     def __init__(self, device):
-        self.device, self.due = device, 0.0
+        self.device = device
+        self.due = 0.0
 
     def record(self):
         self.due = self.device.due
@@ -65,7 +66,8 @@ def test_timestamps_use_device_time_without_blocking_host():
 
 
 def test_snapshot_resolves_device_timestamps():
-    recorder, device = RankLogRecorder(RankLog(0, "worker")), FakeDevice()
+    recorder = RankLogRecorder(RankLog(0, "worker"))
+    device = FakeDevice()
     recorder.device_times = DeviceTimestamps(lambda: recorder.origin, device.event)
     entry = BlockedInterval(0.0, -1.0, None, "")
     recorder.log.blocked.append(entry)
@@ -94,8 +96,11 @@ def test_messages_of_device_tensors_go_through_the_host(monkeypatch):
     groups = make_groups(dist.HashStore())
 
     def talk(rank):
-        group, other = groups[rank], 1 - rank
-        early, late, word = torch.zeros(3), torch.zeros(3), torch.zeros(1)
+        group = groups[rank]
+        other = 1 - rank
+        early = torch.zeros(3)
+        late = torch.zeros(3)
+        word = torch.zeros(1)
         sent = []
         for tag in (10, 20):
             sent.append(group.send([torch.full((3,), float(tag + rank))], other, tag))

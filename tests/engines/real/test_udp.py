@@ -36,12 +36,15 @@ def wrap_or_skip(kind, sock, addresses):
 def test_packets_arrive_as_they_were_sent(sender, receiver):
     with open_socket() as source, open_socket() as target:
         addresses = [source.getsockname(), target.getsockname()]
-        outgoing, incoming = wrap_or_skip(sender, source, addresses), wrap_or_skip(receiver, target, addresses)
+        outgoing = wrap_or_skip(sender, source, addresses)
+        incoming = wrap_or_skip(receiver, target, addresses)
         long = np.arange(100 * WIDTH, dtype=np.uint64).view(np.uint8).reshape(-1, WIDTH)[:100]
         short = np.arange(48, dtype=np.uint8).reshape(3, 16)
         assert outgoing.send(1, long) == 100
         assert outgoing.send(1, short) == 3
-        buffer, lengths, got = np.zeros((300, 1024), np.uint8), np.zeros(300, np.uint32), 0
+        buffer = np.zeros((300, 1024), np.uint8)
+        lengths = np.zeros(300, np.uint32)
+        got = 0
         end = time.monotonic() + 10
         while got < 103 and time.monotonic() < end:
             got += incoming.receive(buffer[got:], lengths[got:])

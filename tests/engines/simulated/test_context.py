@@ -83,7 +83,8 @@ def test_queue_is_fifo_and_timeout_drops_nothing():
         ctx.spawn(fills, "fills")
         with pytest.raises(TimeoutError):
             queue.get(deadline=1.0)
-        at, ready = ctx.clock.now(), queue.ready()
+        at = ctx.clock.now()
+        ready = queue.ready()
         first = queue.get(deadline=5.0)
         return at, ready, first, ctx.clock.now(), queue.ready(), queue.get(), queue.ready()
 
@@ -126,7 +127,9 @@ def test_random_streams_belong_to_rank_and_purpose_and_seed():
         same = ctx.rng("a") is ctx.rng("a")
         return same, *(torch.rand(1, generator=ctx.rng(purpose)).item() for purpose in ("a", "b", "a"))
 
-    first, again, other = simulated(main, seed=1), simulated(main, seed=1), simulated(main, seed=2)
+    first = simulated(main, seed=1)
+    again = simulated(main, seed=1)
+    other = simulated(main, seed=2)
     assert first.results == again.results
     drawn = [value for record in (first, other) for result in record.results for value in result[1:]]
     assert len(set(drawn)) == len(drawn) and all(result[0] for result in first.results)
@@ -345,7 +348,8 @@ def test_uneven_all_to_all_time_follows_busiest_link_in_any_entry_order(late):
         if ctx.rank == late:
             ctx.clock.sleep(1e-3)
         sizes = [1_000, 1_000_000]
-        given, got = torch.ones(2 * sizes[ctx.rank]), torch.zeros(sum(sizes))
+        given = torch.ones(2 * sizes[ctx.rank])
+        got = torch.zeros(sum(sizes))
         dist.all_to_all_single(got, given, sizes, [sizes[ctx.rank]] * 2)
         return ctx.clock.now()
 

@@ -6,7 +6,8 @@ from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 
-LATENCY, BANDWIDTH = 50e-6, 10e9 / 8
+LATENCY = 50e-6
+BANDWIDTH = 10e9 / 8
 CLUSTER = load_cluster("ethernet-10g")
 
 

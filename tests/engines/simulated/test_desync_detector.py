@@ -78,7 +78,8 @@ for step in range(3):  # faster ranks take more local steps
 
 
 def test_collectives_from_mismatched_lines_are_reported():
-    alignment, group = DesyncDetector(), object()
+    alignment = DesyncDetector()
+    group = object()
 
     def meet(sequence: int, *lines: int) -> None:
         for rank, line in enumerate(lines):
@@ -97,7 +98,8 @@ def test_collectives_from_mismatched_lines_are_reported():
 
 def test_group_indices_are_not_treated_as_counters():
     """In a mesh, the ranks of one group share an index that differs between groups."""
-    alignment, place = DesyncDetector(), (("train.py", 10, "f"),)
+    alignment = DesyncDetector()
+    place = (("train.py", 10, "f"),)
     for sequence in range(3):
         for group, ranks in enumerate(((0, 1), (2, 3))):
             for rank in ranks:

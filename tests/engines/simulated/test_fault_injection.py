@@ -21,7 +21,8 @@ def simulated(main, *events, workers=2, compute=None):
 
 def time_operators(ctx):
     """Each operation takes 100 ms; the first one, which is not in the list, makes the tensor."""
-    x, times = torch.ones(1), []
+    x = torch.ones(1)
+    times = []
     for _ in range(10):
         before = ctx.clock.now()
         x.add_(1)

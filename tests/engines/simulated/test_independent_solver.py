@@ -64,7 +64,9 @@ def topologies(draw: st.DrawFn) -> Topology:
             )
             return topology_of(Star(link=LinkSpec(bandwidth=1.0, latency=0.0)), num_nodes, wires)
         case "two levels":
-            per_leaf, leaves, over = draw(st.integers(1, 3)), draw(st.integers(2, 3)), draw(st.floats(1.0, 6.0))
+            per_leaf = draw(st.integers(1, 3))
+            leaves = draw(st.integers(2, 3))
+            over = draw(st.floats(1.0, 6.0))
             wire = LinkSpec(bandwidth=draw(rates), latency=0.0)
             kind = TwoLevelTopology(link=wire, nodes_per_switch=per_leaf, oversubscription=over)
             return topology_of(kind, per_leaf * leaves)
@@ -82,7 +84,8 @@ def loads(draw: st.DrawFn) -> tuple[list[float], list[Arrival]]:
     nodes = st.integers(0, topology.num_nodes - 1)
     arrivals = []
     for _ in range(draw(st.integers(1, 10))):
-        time, size = draw(st.sampled_from([0.0, 0.5, 1.0]) | st.floats(0.0, 5.0)), draw(st.floats(0.1, 50.0))
+        time = draw(st.sampled_from([0.0, 0.5, 1.0]) | st.floats(0.0, 5.0))
+        size = draw(st.floats(0.1, 50.0))
         members = draw(st.lists(nodes, min_size=2, max_size=4, unique=True))
         usage = dict.fromkeys(topology.route(members[0], 0, members[1], 0).links, 1.0)
         if len(members) > 2:
@@ -127,7 +130,8 @@ def lp_maximize(
     num = matrix.shape[1] - 1
     above = np.zeros((len(free), num + 1))  # smallest rate - rate <= 0
     for row, index in enumerate(free):
-        above[row, index], above[row, num] = -1.0, 1.0
+        above[row, index] = -1.0
+        above[row, num] = 1.0
     goal = np.zeros(num + 1)
     goal[target] = -1.0
     # Relax by 1e-9, so that rounding cannot make the program infeasible.

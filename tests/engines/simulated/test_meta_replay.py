@@ -199,7 +199,8 @@ def test_replay_matches_direct_run_for_attached_loop():
 
 def test_removing_gradient_during_backward_raises():
     model = TimingOnlyTask(WORKLOAD).build_model(0)
-    first, last = model.get_parameter("a.weight"), model.get_parameter("d.weight")
+    first = model.get_parameter("a.weight")
+    last = model.get_parameter("d.weight")
     for p in (first, last):
         p.grad = torch.empty_like(p)
     last.register_post_accumulate_grad_hook(lambda p: setattr(first, "grad", None))
@@ -209,7 +210,8 @@ def test_removing_gradient_during_backward_raises():
 
 @pytest.mark.slow
 def test_256_ranks_match_analytical_model():
-    workload, place = get_workload("resnet50"), Placement(load_cluster("ethernet-100g"), 256)
+    workload = get_workload("resnet50")
+    place = Placement(load_cluster("ethernet-100g"), 256)
     strategy = parse("ddp")
     record = train("ddp", place.cluster, 256, recorded=True, workload=workload, steps=2, batch=256 * 32)
     step = record.logs[0].steps[-1]
@@ -229,7 +231,8 @@ def test_data_dependent_strategy_raises_on_meta_tensors(monkeypatch):
 @pytest.mark.parametrize("shape", [(0,), (3,), (4, 5)])
 def test_charged_copy_takes_same_time_as_real_copy(shape):
     def main(ctx, move):
-        target, source = torch.empty(shape, device=ctx.device), torch.empty(shape, device=ctx.device)
+        target = torch.empty(shape, device=ctx.device)
+        source = torch.empty(shape, device=ctx.device)
         move(target, source)
         return ctx.clock.now()
 

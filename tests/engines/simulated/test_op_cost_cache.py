@@ -41,7 +41,8 @@ def looked_at(monkeypatch):
 
 def run_rounds(ctx: Context, inside: Any, *, marked: bool) -> list[float]:
     """Return the end time of each round. A round runs a matmul, `inside` and another matmul."""
-    left, times = torch.ones(32, 32), []
+    left = torch.ones(32, 32)
+    times = []
     for number in range(ROUNDS):
         with cache_op_costs("round") if marked else pause_op_cost_cache():
             left @ left

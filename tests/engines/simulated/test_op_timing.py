@@ -14,7 +14,8 @@ from geartrain.perf.compute.models import ConstantCompute, OpCost, Roofline
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")  # V100s: 15.7 TFLOP/s in fp32, 900 GB/s
-FLOPS, MEMORY_BANDWIDTH = 15.7e12, 900e9
+FLOPS = 15.7e12
+MEMORY_BANDWIDTH = 900e9
 
 
 def simulated(main: Any, cluster: Cluster = CLUSTER, workers: int = 1, **options: Any) -> Any:
@@ -27,7 +28,8 @@ def cluster_with_override(**override: Any) -> Cluster:
 
 
 def time_matmul(ctx: Context) -> float:
-    left, right = torch.empty(512, 1024, device=ctx.device), torch.empty(1024, 2048, device=ctx.device)
+    left = torch.empty(512, 1024, device=ctx.device)
+    right = torch.empty(1024, 2048, device=ctx.device)
     before = ctx.clock.now()
     left @ right
     return ctx.clock.now() - before
@@ -39,7 +41,8 @@ def test_matmul_is_compute_bound():
 
 def test_addition_is_memory_bound():
     def main(ctx: Context) -> float:
-        x, y = torch.zeros(1_000_000), torch.zeros(1_000_000)
+        x = torch.zeros(1_000_000)
+        y = torch.zeros(1_000_000)
         before = ctx.clock.now()
         x + y
         return ctx.clock.now() - before

@@ -114,7 +114,8 @@ def test_distilgpt2_is_fine_tuned_across_a_kill(strategy, text):
     except OSError:
         pytest.skip(f"{model} is not installed and cannot be downloaded")
     with tempfile.TemporaryDirectory() as folder:  # unlike tmp_path, this frees the gigabytes of checkpoints at once
-        out, task = Path(folder), f"causal-lm:model={model},text={text},seq_len={SEQ_LEN}"
+        out = Path(folder)
+        task = f"causal-lm:model={model},text={text},seq_len={SEQ_LEN}"
         flags = ["--strategy", strategy, "--workers", "2", "--batch", "2", "--steps", "2", "--out", folder, "--json"]
         command = [sys.executable, "-m", "geartrain", "train", "--task", task, *flags]
         kill_when_exists([*command, "--checkpoint-every", "1"], out / "checkpoints" / "step-00000001")

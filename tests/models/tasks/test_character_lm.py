@@ -57,7 +57,8 @@ def test_workers_get_the_windows_of_the_global_batch():
 
 
 def test_split_points_compose_to_full_model():
-    model, out = TASK.build_model(0), TASK.batches(0, 1, 2, 0).take().inputs
+    model = TASK.build_model(0)
+    out = TASK.batches(0, 1, 2, 0).take().inputs
     expected = model(out)
     for name in TASK.split_points():
         out = model.get_submodule(name)(out)
@@ -78,7 +79,8 @@ def test_traced_workload_matches_model():
 @pytest.mark.slow
 def test_training_reaches_reference_loss():
     model = TASK.build_model(0)
-    optimizer, batches = TASK.build_optimizer(model), TASK.batches(0, 1, 16, 0)
+    optimizer = TASK.build_optimizer(model)
+    batches = TASK.batches(0, 1, 16, 0)
     assert TASK.evaluate(model)["loss"] == pytest.approx(5.55, abs=0.1)  # log 256
     for _ in range(50):
         optimizer.zero_grad()

@@ -18,7 +18,8 @@ TASK = PackagesText()
 
 def train(task, steps):
     model = task.build_model(0)
-    optimizer, batches = task.build_optimizer(model), task.batches(0, 1, 64, 0)
+    optimizer = task.build_optimizer(model)
+    batches = task.batches(0, 1, 64, 0)
     for _ in range(steps):
         optimizer.zero_grad()
         task.batch_loss(model, batches.take()).backward()
@@ -31,7 +32,9 @@ def test_bags_of_words_match_data_file():
     assert bags.shape == (63_681, 2, 24) and section.max() == 57
     assert split.bincount().tolist() == [44_722, 6_202, 12_757]
     with np.load(DEBIAN_PACKAGES_FILE) as data:
-        starts, words, counts = data["indptr"], data["indices"], data["counts"]
+        starts = data["indptr"]
+        words = data["indices"]
+        counts = data["counts"]
         lengths = np.diff(starts)
     for package in (0, 1000, int(lengths.argmin()), int(lengths.argmax())):
         kept = min(int(lengths[package]), 24)
@@ -53,7 +56,8 @@ def test_bag_of_words_layer_equals_matmul():
 
 
 def test_split_points_compose_to_full_model():
-    model, out = TASK.build_model(0), _load_split(2)[0][:5]
+    model = TASK.build_model(0)
+    out = _load_split(2)[0][:5]
     expected = model(out)
     for name in TASK.split_points():
         out = model.get_submodule(name)(out)

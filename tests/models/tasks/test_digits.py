@@ -10,7 +10,8 @@ TASK = Digits()
 
 def train(steps, seed=0):
     model = TASK.build_model(seed)
-    optimizer, batches = TASK.build_optimizer(model), TASK.batches(0, 1, 64, seed)
+    optimizer = TASK.build_optimizer(model)
+    batches = TASK.batches(0, 1, 64, seed)
     for _ in range(steps):
         optimizer.zero_grad()
         TASK.batch_loss(model, batches.take()).backward()
@@ -35,7 +36,8 @@ def test_model_is_seeded_and_preserves_global_rng():
 
 
 def test_split_points_compose_to_full_model():
-    model, images = TASK.build_model(0), load_digit_splits()[2][:5]
+    model = TASK.build_model(0)
+    images = load_digit_splits()[2][:5]
     out = images
     for name in TASK.split_points():
         out = model.get_submodule(name)(out)

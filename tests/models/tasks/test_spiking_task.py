@@ -13,9 +13,11 @@ from tests.sparse_tasks import tiny_spiking_task
 
 
 def test_dense_network_equals_snntorch():
-    snntorch, surrogate = pytest.importorskip("snntorch"), pytest.importorskip("snntorch.surrogate")
+    snntorch = pytest.importorskip("snntorch")
+    surrogate = pytest.importorskip("snntorch.surrogate")
     task = tiny_spiking_task(neuron=gt.LIFNeuron(grad_threshold=-math.inf))
-    model, inputs = task.build_model(0).float(), task.example_batch(32).inputs.float()
+    model = task.build_model(0).float()
+    inputs = task.example_batch(32).inputs.float()
     spikes = inputs
     for layer in model.layers:
         leaky = snntorch.Leaky(beta=0.95, reset_mechanism="zero", spike_grad=surrogate.fast_sigmoid(slope=10))

@@ -25,7 +25,8 @@ def tumours(workdir):
 
 def test_the_example_learns(tumours):
     model = tumours.build_model(0)
-    optimizer, batches = tumours.build_optimizer(model), tumours.batches(0, 1, 32, 0)
+    optimizer = tumours.build_optimizer(model)
+    batches = tumours.batches(0, 1, 32, 0)
     for _ in range(50):
         optimizer.zero_grad()
         tumours.batch_loss(model, batches.take()).backward()

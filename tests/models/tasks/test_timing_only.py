@@ -33,7 +33,8 @@ WORKLOAD = Workload(
 class OpRecorder(DispatchMode):
     def __init__(self):
         super().__init__()
-        self.costs, self.works = OpCostCache(), []
+        self.costs = OpCostCache()
+        self.works = []
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         out = func(*args, **(kwargs or {}))
@@ -52,8 +53,10 @@ class RecordingAccount:
 
 def events_of_a_step(task, num_workers=1, batch=8):
     """Return the second step's charges and gradients in order, and any operators that really ran."""
-    events, model = [], task.build_model(0)
-    optimizer, batches = task.build_optimizer(model), task.batches(0, num_workers, batch, 0)
+    events = []
+    model = task.build_model(0)
+    optimizer = task.build_optimizer(model)
+    batches = task.batches(0, num_workers, batch, 0)
     for name, p in model.named_parameters():
         p.register_post_accumulate_grad_hook(lambda p, name=name: events.append(name))
     compute_accounting.set_op_time_accumulator(RecordingAccount(events))
@@ -123,13 +126,16 @@ def test_gradient_order_matches_real_model():
     class Model(nn.Module):
         def __init__(self):
             super().__init__()
-            self.last, self.unused = nn.Linear(4, 1), nn.Linear(1, 1)
-            self.first, self.norm = nn.Linear(4, 4), nn.LayerNorm(4)
+            self.last = nn.Linear(4, 1)
+            self.unused = nn.Linear(1, 1)
+            self.first = nn.Linear(4, 4)
+            self.norm = nn.LayerNorm(4)
 
         def forward(self, x):
             return self.last(self.norm(torch.relu(self.first(x))) + x)
 
-    model, order = Model(), []
+    model = Model()
+    order = []
     for name, p in model.named_parameters():
         p.register_post_accumulate_grad_hook(lambda p, name=name: order.append(name.split(".")[0]))
     model(torch.zeros(3, 4)).sum().backward()

@@ -24,7 +24,8 @@ def test_path_is_closer_to_longer_path_than_to_random_graph():
 
 
 def test_assignment_attains_its_error_and_matches_direct_optimization():
-    coarse, fine = expm(-path(3) / 1.5), expm(-path(6) * 1.5)
+    coarse = expm(-path(3) / 1.5)
+    fine = expm(-path(6) * 1.5)
 
     def error(values):
         orthonormal = polar(values.reshape(6, 3))[0]

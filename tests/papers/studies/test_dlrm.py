@@ -22,7 +22,8 @@ def test_kernel_sum_error_shrinks_with_batch_size():
 
 def test_more_lookups_send_more_indices_but_no_more_vectors():
     few, many = (sharded_run(f"dlrm:lookups={lookups}").predict().bytes_per_rank for lookups in (100, 200))
-    tables, index_bytes = 8, 8
+    tables = 8
+    index_bytes = 8
     assert many - few == pytest.approx(2048 * tables * 100 * index_bytes * 3 / 4)
 
 

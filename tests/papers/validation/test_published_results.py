@@ -17,7 +17,12 @@ from geartrain.papers.validation.published_results import (
 )
 
 FOLDER = Path(__file__).parents[3] / "geartrain" / "papers" / "studies"
-EVIDENCE, BY, BAR, PREDICTED, ERROR, VERDICT = 2, 3, 4, 6, 7, 8
+EVIDENCE = 2
+BY = 3
+BAR = 4
+PREDICTED = 6
+ERROR = 7
+VERDICT = 8
 
 HEAD = 'paper = "one"\ntitle = "A paper, an author, 2020, somewhere"\n'
 

@@ -322,14 +322,16 @@ LINK_OVERRIDES = st.fixed_dictionaries({"node": NODE, "bandwidth": POSITIVE, "di
 
 @st.composite
 def clusters(draw):
-    count, per_node = draw(st.sampled_from([2, 3, "any"])), draw(st.sampled_from([1, 8]))
+    count = draw(st.sampled_from([2, 3, "any"]))
+    per_node = draw(st.sampled_from([1, 8]))
     kinds = [{"kind": "star"}, {"kind": "two_level", "nodes_per_switch": 2, "oversubscription": 1.5}]
     several = {"nics": draw(st.sampled_from([None, 1])), "intra_node_pair_bandwidth": draw(st.none() | POSITIVE)}
     topology = draw(st.sampled_from(kinds)) | {"link": draw(LINKS), "intra_node": draw(LINKS)} | several
     wires = draw(st.lists(LINK_OVERRIDES, max_size=2))
     if count != "any" and draw(st.booleans()):
         rows = [[None if i == j else draw(POSITIVE) for j in range(count)] for i in range(count)]
-        topology, wires = {"kind": "matrix", "bandwidth": rows, "latency": rows, "intra_node": draw(LINKS)}, []
+        topology = {"kind": "matrix", "bandwidth": rows, "latency": rows, "intra_node": draw(LINKS)}
+        wires = []
     nodes = [{"name": "node", "count": count, "device": draw(DEVICES), "devices_per_node": per_node}]
     nodes[0] |= {"power": draw(st.none() | POSITIVE), "price": draw(st.none() | POSITIVE)}
     overrides = {"nodes": draw(st.lists(NODE_OVERRIDES, max_size=2)), "links": wires}

@@ -111,7 +111,8 @@ def matched_links(cluster, link, links, num_nodes=4):
 
 
 def test_link_reference_selects_one_or_both_directions():
-    star, links = load_cluster("ethernet-1g"), ["node-1.up", "node-1.down", "node-11.up", "node-2.0.up", "node-2.1.up"]
+    star = load_cluster("ethernet-1g")
+    links = ["node-1.up", "node-1.down", "node-11.up", "node-2.0.up", "node-2.1.up"]
     assert matched_links(star, "node-1", links) == [["node-1.up", "node-1.down"]]
     assert matched_links(star, "node-1.down", links) == [["node-1.down"]]
     assert matched_links(star, 2, links) == [["node-2.0.up", "node-2.1.up"]]

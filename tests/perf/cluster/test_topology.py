@@ -175,7 +175,8 @@ def test_pair_overrides_apply_per_direction():
         {"pair": [1, 0], "bandwidth": "7 GB/s", "bidirectional": False},
     ]
     topology = build_topology(make_cluster(MATRIX, count=3, per_node=2, overrides={"pairs": pairs}), 3)
-    there, back = topology.route(0, 0, 1, 0), topology.route(1, 0, 0, 0)
+    there = topology.route(0, 0, 1, 0)
+    back = topology.route(1, 0, 0, 0)
     assert (topology.bandwidth(there), there.latency) == (1e9, 9e-3)
     assert (topology.bandwidth(back), back.latency) == (7e9, 9e-3)
 

@@ -14,9 +14,12 @@ from geartrain.perf.comm.algorithms import COLLECTIVE_COST_FNS, shard_sizes
 from geartrain.perf.comm.collectives import CollectivePlan, choose_algorithm, plan_collective
 
 ALL_ALGORITHMS = [(kind, name) for kind, names in COLLECTIVE_COST_FNS.items() for name in names]
-ALPHA, RATE = 50e-6, 1.25e9
+ALPHA = 50e-6
+RATE = 1.25e9
 
-RESNET, ALEXNET, VGG = 25_557_000 * 4, 61_100_000 * 4, 138_360_000 * 4
+RESNET = 25_557_000 * 4
+ALEXNET = 61_100_000 * 4
+VGG = 138_360_000 * 4
 
 # bytes, workers, milliseconds: one parameter server, sharded and broadcasting peers, ring. Derived, not published.
 REFERENCE = [
@@ -75,7 +78,8 @@ def test_ring_all_reduce_counts(n: int, nbytes: int) -> None:
 
 def simulate_ring(n: int, parts: tuple[int, ...], first: int, num_steps: int) -> tuple[float, list[int]]:
     """Return a ring's end time and bytes sent, where rank r sends shard `r + first - step`."""
-    over, sent = [0.0] * n, [0] * n
+    over = [0.0] * n
+    sent = [0] * n
     for step in range(num_steps):
         sizes = [parts[(rank + first - step) % n] for rank in range(n)]
         sent = [total + size for total, size in zip(sent, sizes, strict=True)]
@@ -106,7 +110,8 @@ def test_pipeline_time_matches_per_message_simulation(n: int, nbytes: int, segme
     sizes = [min(segment, nbytes - start) for start in range(0, nbytes, segment)]
     here = [0.0] * len(sizes)  # when each segment is at the rank
     for _ in range(n - 1):
-        free, arrivals = 0.0, []
+        free = 0.0
+        arrivals = []
         for ready, size in zip(here, sizes, strict=True):
             free = max(free, ready) + ALPHA + size / RATE
             arrivals.append(free)
@@ -120,7 +125,8 @@ def test_pipeline_time_matches_per_message_simulation(n: int, nbytes: int, segme
 
 @pytest.mark.parametrize("n", [2, 4, 8, 64])
 def test_recursive_algorithms_match_formulas_for_powers_of_two(n: int) -> None:
-    k, nbytes = int(math.log2(n)), 960 * n
+    k = int(math.log2(n))
+    nbytes = 960 * n
     halving = plan_collective("all_reduce", n, nbytes, algorithm="halving_doubling")
     assert halving.latency_terms == 2 * k
     assert halving.sent == halving.received == (2 * 960 * (n - 1),) * n
@@ -204,7 +210,8 @@ def star_route(source: int, target: int) -> tuple[int, int]:
 @pytest.mark.parametrize(("kind", "algorithm"), ALL_ALGORITHMS)
 def test_per_rank_totals_match_pair_traffic(kind: str, algorithm: str, n: int) -> None:
     plan = plan_collective(kind, n, 1200, element_size=4, algorithm=algorithm)
-    sent, received = [0] * n, [0] * n
+    sent = [0] * n
+    received = [0] * n
     pairs = list(plan.traffic())
     assert len({pair[:2] for pair in pairs}) == len(pairs)
     for source, target, nbytes in pairs:
@@ -228,7 +235,8 @@ def test_one_rank_sends_nothing(kind: str, algorithm: str) -> None:
 @pytest.mark.parametrize(("kind", "algorithm"), ALL_ALGORITHMS)
 def test_fluid_simulation_matches_analytical_time(kind: str, algorithm: str, n: int) -> None:
     plan = plan_collective(kind, n, 12000, element_size=4, algorithm=algorithm)
-    network, ends = FluidNetwork([RATE] * (2 * n)), []
+    network = FluidNetwork([RATE] * (2 * n))
+    ends = []
     network.start(plan.fixed_time(ALPHA, RATE), 1, plan.link_bytes(star_route), ends.append)
     network.advance(network.next_event())
     assert ends == [pytest.approx(plan.time(ALPHA, RATE), rel=1e-15)]

@@ -34,7 +34,8 @@ def make_placement(sharing=CONTENTION, ranks=2):
     ],
 )
 def test_only_large_memory_bound_kernels_slow_down(work, factor):
-    model, device = ConstantCompute(1.0), make_placement().device(0)
+    model = ConstantCompute(1.0)
+    device = make_placement().device(0)
     assert with_contention(model, make_placement()).seconds(work, device) == factor * model.seconds(work, device)
 
 
@@ -60,10 +61,8 @@ def test_analytical_model_matches_simulation_under_contention():
         compute_model=Roofline(),  # synchronous, like the CPUs that contend for memory
     )
     calm = make_placement(CONTENTION.model_copy(update={"memory_slowdown": 1.0})).cluster
-    closed, simulated, before = (
-        predict(question).step_time,
-        simulate(question).step_time,
-        simulate(replace(question, cluster=calm)).step_time,
-    )
+    closed = predict(question).step_time
+    simulated = simulate(question).step_time
+    before = simulate(replace(question, cluster=calm)).step_time
     assert closed == pytest.approx(simulated, rel=0.02)
     assert simulated > 1.05 * before

@@ -29,7 +29,9 @@ def test_uniform_hit_rate_matches_paper(rows, lookups, room):
 
 
 def test_skewed_hit_rate_matches_sampling():
-    rows, lookups, skew = 3000, 4000, 1.1
+    rows = 3000
+    lookups = 4000
+    skew = 1.1
     draw = random.Random(0)
     shares = [rank**-skew for rank in range(1, rows + 1)]
     shown = [lookups - len(set(draw.choices(range(rows), shares, k=lookups))) for _ in range(10)]

@@ -106,7 +106,10 @@ def test_matmul_dims_follow_operand_shapes():
 
 
 def test_convolution_dims_are_equal_in_forward_and_backward():
-    given, weight, out = (8, 6, 10, 10), (4, 3, 5, 5), (8, 4, 6, 6)  # two groups
+    # two groups
+    given = (8, 6, 10, 10)
+    weight = (4, 3, 5, 5)
+    out = (8, 4, 6, 6)
     forward = convolution_dims(("aten.convolution.default", (given, weight, (4,), out), ()))
     assert forward == MatmulDims(8 * 36, 2, 75, 2, "5x5")
     assert forward.flop == 2 * 8 * 36 * 4 * 75

@@ -33,7 +33,8 @@ def test_every_constant_has_an_origin(name):
 
 def test_matmul_fit_reaches_memory_and_compute_limits():
     profile = load_profile("v100")
-    fit, memory_rate = profile.fits["product/fp32"], profile.device.memory_bandwidth
+    fit = profile.fits["product/fp32"]
+    memory_rate = profile.device.memory_bandwidth
     assert fit.seconds(1, 8192, 8192) == pytest.approx(4 * 8192**2 / memory_rate, rel=0.1)
     assert fit.seconds(8192, 8192, 8192) == pytest.approx(2 * 8192**3 / fit.rate, rel=0.02)
 

@@ -53,7 +53,8 @@ def test_summary_names_awaited_rank():
 def test_summary_explains_tie_between_ranks():
     """Rank 0 ends 0.5 % later but stalled, whereas rank 1 did not."""
     waited = rank(0, blocked=[BlockedInterval(1.0, 3.0, None, "", "queue")])
-    waited.end, other = 10.05, rank(1)
+    waited.end = 10.05
+    other = rank(1)
     run = record(waited, other)
     begin = "Slowest is rank 1 (it waited least of those that ended within 1%): 10 s, "
     assert summarise(run, compute_run_time_breakdown(run))["sentence"].startswith(begin)

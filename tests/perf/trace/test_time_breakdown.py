@@ -150,7 +150,9 @@ def buffered_push(*, straggler: float):
 
     Worker 0 then waits for a pull that ends at 8 s. Worker 1 pushes at `straggler`, and the server waits for it last.
     """
-    push, late, pull = ("g", "p", 0, 2, 1, 0), ("g", "p", 1, 2, 1, 0), ("g", "p", 2, 0, 2, 0)
+    push = ("g", "p", 0, 2, 1, 0)
+    late = ("g", "p", 1, 2, 1, 0)
+    pull = ("g", "p", 2, 0, 2, 0)
     worker = rank(
         0,
         ops=[op(push, 1.0, 1.1, kind="send", peers=(0, 2)), op(pull, 1.1, 8.0, kind="recv", peers=(2, 0))],

@@ -124,7 +124,8 @@ class CheckpointedBlock(nn.Module):
 
     def __init__(self, block, nested):
         super().__init__()
-        self.block, self.nested = block, nested
+        self.block = block
+        self.nested = nested
 
     def forward(self, x):
         return checkpoint(self.block, x, use_reentrant=self.nested, preserve_rng_state=False)
@@ -147,7 +148,8 @@ def small_resnet():
 @pytest.mark.parametrize("name", MODELS)
 def test_checkpointing_costs_match_torch_checkpoint(name):
     make = MODELS[name]
-    plain, real = traced(on_meta(make)), trace_with_torch_checkpoint(make)
+    plain = traced(on_meta(make))
+    real = trace_with_torch_checkpoint(make)
     mine = with_activation_checkpointing(plain, "blocks")
     for fields in (("forward_flop",), ("backward_flop",), ("forward_bytes", "forward_fixed_bytes"), ("num_kernels",)):
         assert total(mine, *fields) == pytest.approx(total(real, *fields), rel=1e-6), fields
@@ -162,10 +164,8 @@ def test_checkpointing_costs_match_torch_checkpoint(name):
 def test_checkpointing_memory_matches_torch_checkpoint(name):
     """Use reentrant checkpointing: the other variant leaves reference cycles until garbage collection."""
     make = MODELS[name]
-    mine, real = (
-        with_activation_checkpointing(traced(on_meta(make)), "blocks"),
-        trace_with_torch_checkpoint(make, nested=True),
-    )
+    mine = with_activation_checkpointing(traced(on_meta(make)), "blocks")
+    real = trace_with_torch_checkpoint(make, nested=True)
     for field in ("backward_fresh", "backward_kept"):
         for samples in (8, 64):
             expected = peak_at(getattr(real.memory, field), samples)

@@ -30,7 +30,8 @@ def assert_matches_cpu(function, *inputs, reference=None):
 def test_outputs_and_gradients_match_unfused_implementations():
     def work(rank):
         torch.manual_seed(0)
-        (q, k, v), bias = torch.randn(3, 2, 4, 8, 8), torch.randn(8, 8)
+        (q, k, v) = torch.randn(3, 2, 4, 8, 8)
+        bias = torch.randn(8, 8)
         grouped = q.half(), k[:, :2].half(), v[:, :2].half()
         assert_matches_cpu(partial(sdpa, is_causal=True, enable_gqa=True), *grouped)
         assert_matches_cpu(partial(sdpa, is_causal=True, scale=0.2), q, k, v[..., :4])

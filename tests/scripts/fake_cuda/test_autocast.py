@@ -35,7 +35,8 @@ def test_op_lists_match_pytorch_cuda_autocast():
 @pytest.mark.multi
 def test_autocast_output_dtypes():
     def work(rank):
-        x, half = torch.randn(4, 4, device=0), torch.randn(4, 4, device=0, dtype=torch.float16)
+        x = torch.randn(4, 4, device=0)
+        half = torch.randn(4, 4, device=0, dtype=torch.float16)
         layer = nn.Linear(4, 4, device=0)
         with torch.autocast("cuda", dtype=torch.bfloat16):
             found = {
@@ -79,7 +80,8 @@ def test_autocast_output_dtypes():
 @pytest.mark.multi
 def test_a_weight_is_cast_once_and_gets_one_gradient():
     def work(rank):
-        layer, x = nn.Linear(3, 3, bias=False, device=0), torch.randn(2, 3, device=0)
+        layer = nn.Linear(3, 3, bias=False, device=0)
+        x = torch.randn(2, 3, device=0)
         rank.seen.clear()
         with torch.autocast("cuda", dtype=torch.bfloat16):
             layer(layer(x)).float().sum().backward()
@@ -101,7 +103,8 @@ def test_binary_cross_entropy_raises_under_autocast():
 def test_the_gradient_scaler_skips_a_step_with_infinite_gradients():
     def work(rank):
         weight = nn.Parameter(torch.ones(2, device=0))
-        steps, scaler = torch.optim.SGD([weight], lr=1.0), torch.amp.GradScaler("cuda", init_scale=4.0)
+        steps = torch.optim.SGD([weight], lr=1.0)
+        scaler = torch.amp.GradScaler("cuda", init_scale=4.0)
         found = []
         for factor in (float("inf"), 0.5):
             steps.zero_grad()

@@ -26,7 +26,8 @@ def test_gpu_spec_matches_cluster():
 
 def test_device_properties():
     def work(rank):
-        cuda, properties = torch.cuda, torch.cuda.get_device_properties(3)
+        cuda = torch.cuda
+        properties = torch.cuda.get_device_properties(3)
         return (
             (cuda.is_available(), cuda.device_count(), cuda.get_device_name(), cuda.get_device_capability("cuda:1")),
             (properties.total_memory, properties.major, properties.multi_processor_count),
@@ -74,7 +75,8 @@ def test_cuda_visible_devices_limits_device_count():
 
 def test_allocated_memory_tracks_live_tensors():
     def work(rank):
-        cuda, found = torch.cuda, []
+        cuda = torch.cuda
+        found = []
         x = torch.zeros(1 << 18, device=0, requires_grad=True)  # 1 MiB
         found.append(cuda.memory_allocated())
         y = (x * 2).exp()  # exp keeps its result for backward, and x * 2 is gone

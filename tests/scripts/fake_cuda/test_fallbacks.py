@@ -86,7 +86,8 @@ def test_flash_attn_package():
         from flash_attn.layers.rotary import apply_rotary_emb
 
         torch.manual_seed(0)
-        qkv, present = torch.randn(2, 8, 3, 2, 8).half(), torch.arange(8) < torch.tensor([[5], [8]])
+        qkv = torch.randn(2, 8, 3, 2, 8).half()
+        present = torch.arange(8) < torch.tensor([[5], [8]])
 
         def dense(qkv):
             out = F.scaled_dot_product_attention(*qkv.permute(2, 0, 3, 1, 4), torch.ones(8, 8).tril().triu(-2) > 0)
@@ -103,12 +104,14 @@ def test_flash_attn_package():
         expected = output_and_gradients(dense, [qkv], "cpu")
         for function in (batched, packed):
             assert_close(output_and_gradients(function, [qkv], "cuda"), expected, rtol=0.01, atol=0.01)
-        (q, k, v), caches = qkv.cuda().unbind(2), F.pad(qkv[:, :7, 1:], (0,) * 7 + (3,)).cuda().unbind(2)
+        (q, k, v) = qkv.cuda().unbind(2)
+        caches = F.pad(qkv[:, :7, 1:], (0,) * 7 + (3,)).cuda().unbind(2)
         last = flash_attn.flash_attn_with_kvcache(
             q[:, 7:], *caches, k[:, 7:], v[:, 7:], cache_seqlens=7, window_size=(2, 0)
         )
         assert_close(last[1].cpu(), expected[0][1, 7:], rtol=0.01, atol=0.01)
-        x, turn = torch.randn(1, 3, 2, 4), torch.polar(torch.ones(3, 2), torch.randn(3, 2))
+        x = torch.randn(1, 3, 2, 4)
+        turn = torch.polar(torch.ones(3, 2), torch.randn(3, 2))
         rotated = torch.complex(*x.chunk(2, -1)) * turn[:, None]
         assert_close(apply_rotary_emb(x, turn.real, turn.imag), torch.cat([rotated.real, rotated.imag], -1))
         with pytest.raises(ScriptError, match="passes softcap to flash-attn"):

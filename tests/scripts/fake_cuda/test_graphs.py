@@ -17,16 +17,20 @@ pytestmark = pytest.mark.multi
 
 def test_capture_runs_nothing_and_replay_uses_the_captured_memory():
     def work(rank):
-        graph, factor = torch.cuda.CUDAGraph(), torch.tensor(2.0)
-        values, index = torch.arange(4.0).cuda(), torch.tensor([99]).cuda()
+        graph = torch.cuda.CUDAGraph()
+        factor = torch.tensor(2.0)
+        values = torch.arange(4.0).cuda()
+        index = torch.tensor([99]).cuda()
         with torch.cuda.graph(graph):
             assert torch.cuda.is_current_stream_capturing()
             values[2:] += 1
-            picked, noise = (values * factor)[index], torch.rand(4, device="cuda")
+            picked = (values * factor)[index]
+            noise = torch.rand(4, device="cuda")
         assert values.tolist() == [0, 1, 2, 3] and picked.isnan().all()
         factor.zero_(), index.fill_(3)
         graph.replay()
-        first_noise, allocated = noise.tolist(), torch.cuda.memory_allocated()
+        first_noise = noise.tolist()
+        allocated = torch.cuda.memory_allocated()
         graph.replay()
         assert torch.cuda.memory_allocated() == allocated
         assert values.tolist() == [0, 1, 4, 5] and picked.item() == 10 and noise.tolist() != first_noise
@@ -40,7 +44,8 @@ def test_capture_runs_nothing_and_replay_uses_the_captured_memory():
 def train_model(use_graph):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1)).cuda()
-    optimizer, batch = torch.optim.Adam(model.parameters(), capturable=True), torch.randn(6, 4).cuda()
+    optimizer = torch.optim.Adam(model.parameters(), capturable=True)
+    batch = torch.randn(6, 4).cuda()
 
     def step():
         optimizer.zero_grad()
@@ -61,7 +66,8 @@ def train_model(use_graph):
 def test_graphed_training_equals_eager_training():
     def work(rank):
         torch.testing.assert_close(train_model(True), train_model(False), rtol=0, atol=0)
-        eager, batch = nn.Sequential(nn.Linear(4, 4), nn.Tanh()).cuda(), torch.randn(2, 4).cuda()
+        eager = nn.Sequential(nn.Linear(4, 4), nn.Tanh()).cuda()
+        batch = torch.randn(2, 4).cuda()
         graphed = torch.cuda.make_graphed_callables(copy.deepcopy(eager), (torch.zeros_like(batch),))
         (eager(batch) + graphed(batch)).sum().backward()
         assert torch.equal(eager[0].weight.grad, graphed[0].weight.grad)

@@ -88,7 +88,8 @@ OPTIMIZERS = [
 
 def test_trained_weights_match_cpu():
     def work(rank):
-        batches, worst = torch.randint(0, 11, (3, 4, 5)), []
+        batches = torch.randint(0, 11, (3, 4, 5))
+        worst = []
         for make in OPTIMIZERS:
             here = _Model()
             there = copy.deepcopy(here).cuda()
@@ -106,7 +107,8 @@ def test_recurrent_layers():
         worst = 0.0
         for kind in (nn.LSTM, nn.GRU, nn.RNN):
             here = kind(3, 4, num_layers=2, batch_first=True)
-            there, x = copy.deepcopy(here).cuda(), torch.randn(2, 5, 3)
+            there = copy.deepcopy(here).cuda()
+            x = torch.randn(2, 5, 3)
             here(x)[0].pow(2).sum().backward()
             there(x.cuda())[0].pow(2).sum().backward()
             pairs = zip(here.parameters(), there.parameters(), strict=True)
@@ -133,7 +135,8 @@ def test_half_precision_kernels_that_the_cpu_lacks():
 
 def test_out_argument_is_resized():
     def work(rank):
-        x, out = torch.ones(2, 3, device=0), torch.empty(0, device=0)
+        x = torch.ones(2, 3, device=0)
+        out = torch.empty(0, device=0)
         assert torch.add(x, x, out=out) is out
         place = out.data_ptr()
         torch.mul(x, 3, out=out)

@@ -20,7 +20,9 @@ def empty_bytes(count):
 
 def test_each_storage_is_counted_once():
     def work(rank):
-        x, weight, saved = torch.ones(4, 256, 8).cuda(), torch.ones(256, 8).cuda(), io.BytesIO()
+        x = torch.ones(4, 256, 8).cuda()
+        weight = torch.ones(256, 8).cuda()
+        saved = io.BytesIO()
         half = torch.ones(128, 4096, device="cuda", dtype=torch.bfloat16, requires_grad=True)
         torch.save(half, saved)
         assert peak_bytes(lambda: F.linear(x, weight)) == MIB

@@ -74,7 +74,8 @@ def test_litgpt_pretraining_matches_a_plain_loop(tmp_path):
 
     from tests.scripts.frameworks.litgpt_data import TOKENS
 
-    sizes, steps = {"n_layer": 2, "n_embd": 32, "n_head": 2, "block_size": 16, "padded_vocab_size": 64}, 6
+    sizes = {"n_layer": 2, "n_embd": 32, "n_head": 2, "block_size": 16, "padded_vocab_size": 64}
+    steps = 6
     torch.manual_seed(0)
     model = litgpt.GPT(litgpt.Config(**sizes))
     torch.save(model.state_dict(), tmp_path / "lit_model.pth")
@@ -82,7 +83,8 @@ def test_litgpt_pretraining_matches_a_plain_loop(tmp_path):
     model_options = "--model_config", json.dumps(sizes), "--initial_checkpoint_dir", tmp_path
     output = simulate_in(tmp_path, "-m", "litgpt", "pretrain", "tiny", *options.split(), *model_options)
 
-    optimizer, expected = torch.optim.AdamW(model.parameters()), []
+    optimizer = torch.optim.AdamW(model.parameters())
+    expected = []
     for step in range(steps):
         optimizer.param_groups[0]["lr"] = 1e-3 * step / steps  # the warm-up spans the run
         optimizer.zero_grad()

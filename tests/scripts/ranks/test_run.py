@@ -515,7 +515,8 @@ for mode in (model.train, model.eval):
 
 
 def test_finished_simulation_releases_its_shared_memory(simulate, monkeypatch):
-    mappings, create = [], mmap.mmap
+    mappings = []
+    create = mmap.mmap
 
     def track(*args, **kwargs):
         mapping = create(*args, **kwargs)

@@ -30,7 +30,8 @@ def test_llama_built_on_the_cpu_matches_predict(tmp_path, compiled):
     config = transformers.LlamaConfig(num_hidden_layers=4, use_cache=False, architectures=["LlamaForCausalLM"])
     config.save_pretrained(tmp_path)
     (tmp_path / "train.py").write_text(SCRIPT)
-    hardware, workload = {"gpu": "h100", "workers": 8}, f"{tmp_path}/config.json:seq_len=4096"
+    hardware = {"gpu": "h100", "workers": 8}
+    workload = f"{tmp_path}/config.json:seq_len=4096"
     (predicted,) = gt.predict(
         workload=workload, strategies="fsdp", batch_per_worker=4, framework=f"eager:compile={compiled}", **hardware
     )

@@ -20,7 +20,8 @@ SECONDS = 2.0
 
 def test_descheduled_thread_is_not_idle(monkeypatch):
     """On a busy host, a thread may get no CPU time between two checks."""
-    activity, moment = LivenessProbe(), time.monotonic()
+    activity = LivenessProbe()
+    moment = time.monotonic()
     monkeypatch.setattr(LivenessProbe, "_made_progress", lambda self: False)
     monkeypatch.setattr(procfs, "running_and_queued_seconds", lambda thread: (1.0, 0.0))
     for wants, renewed in ((True, True), (False, False)):
@@ -42,7 +43,8 @@ def test_forked_process_probes_its_own_main_thread():
 @pytest.mark.parametrize(("sleeps", "works"), [((None, 7, 7, 7), True), ((None, 7, 8, 9), False)])
 def test_sleep_is_recognized_if_its_start_was_missed(monkeypatch, sleeps, works):
     """On a busy machine a thread may be on its way into a sleep when it is first looked at."""
-    activity, sleeps = LivenessProbe(), iter(sleeps)
+    activity = LivenessProbe()
+    sleeps = iter(sleeps)
     for name, value in {
         "running_and_queued_seconds": (1.0, 0.0),
         "is_runnable": False,
@@ -59,7 +61,9 @@ def test_sleep_is_recognized_if_its_start_was_missed(monkeypatch, sleeps, works)
 
 def measure_idle_time(function):
     """Run `function` and return the main thread's final idle seconds and whether it was spinning."""
-    activity, stop, found = LivenessProbe(), threading.Event(), deque([(0.0, False)], maxlen=1)
+    activity = LivenessProbe()
+    stop = threading.Event()
+    found = deque([(0.0, False)], maxlen=1)
 
     def watch():
         while not stop.wait(0.1):
@@ -127,7 +131,8 @@ def counts(until):
 
 
 def counts_words(until):
-    words, found = [str(number % 1000) for number in range(100_000)], {}
+    words = [str(number % 1000) for number in range(100_000)]
+    found = {}
     while time.monotonic() < until:
         for word in words:
             found[word] = found.get(word, 0) + 1
@@ -173,7 +178,9 @@ def test_working_thread_is_reported_active(function):
 
 def run_while_sampling(function):
     """Repeat `function` until another thread has sampled its variables more than ten times."""
-    stop, main, looks = threading.Event(), threading.get_ident(), [0]
+    stop = threading.Event()
+    main = threading.get_ident()
+    looks = [0]
 
     def look():
         while not stop.is_set():

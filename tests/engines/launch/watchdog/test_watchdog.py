@@ -32,7 +32,8 @@ def run_watchdog(folder, make_beats, seconds=4.0, **options):
     num = len(make_beats(0))
     files = [HeartbeatFile(str(folder), rank) for rank in range(num)]
     with ranks(num) as processes, Watchdog(str(folder), ["worker"] * num, TIMEOUT, **options) as watchdog:
-        end, number = time.monotonic() + seconds, 0
+        end = time.monotonic() + seconds
+        number = 0
         while time.monotonic() < end and watchdog.verdict is None and not watchdog.removed:
             for file, process, told in zip(files, processes, make_beats(number), strict=True):
                 file.write(Heartbeat(pid=process.pid, timestamp=time.monotonic(), **told))
@@ -129,7 +130,8 @@ def test_expendable_hung_rank_is_killed_and_run_continues(tmp_path):
 
 
 def test_long_unicode_heartbeats_round_trip(tmp_path):
-    file, stop = HeartbeatFile(str(tmp_path), 0), threading.Event()
+    file = HeartbeatFile(str(tmp_path), 0)
+    stop = threading.Event()
     texts = ["同步所有节点的梯度" * 3000, "short", ""]
 
     def write():
@@ -139,7 +141,8 @@ def test_long_unicode_heartbeats_round_trip(tmp_path):
 
     thread = threading.Thread(target=write)
     thread.start()
-    found, deadline = [], time.monotonic() + 10
+    found = []
+    deadline = time.monotonic() + 10
     while len(found) < 100 and time.monotonic() < deadline:
         found += [beat.source_location for beat in read_heartbeats(str(tmp_path), 1) if beat is not None]
     stop.set()

@@ -41,7 +41,8 @@ def solver(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> s
 
 @given(st.floats(0, 1e6), st.floats(1e-3, 1e12), st.lists(st.floats(1e-3, 1e12), min_size=1, max_size=4))
 def test_flow_alone_takes_exactly_size_over_slowest_link(now: float, size: float, capacities: list[float]) -> None:
-    network, ends = FluidNetwork(capacities), []
+    network = FluidNetwork(capacities)
+    ends = []
     network.start(now, size, range(len(capacities)), ends.append)
     assert network.next_event() == now + size / min(capacities)
     network.advance(network.next_event())
@@ -88,7 +89,8 @@ def test_long_flow_against_two_short_ones(solver: str) -> None:
 
 def test_weighted_flow_is_limited_by_bottleneck_link() -> None:
     # 8, 4 and 2 bytes per byte: the weights are 1, 1/2 and 1/4, and the third link, 16 times slower, holds it back.
-    network, ends = FluidNetwork([16.0, 16.0, 1.0]), []
+    network = FluidNetwork([16.0, 16.0, 1.0])
+    ends = []
     network.start(1.0, 1, {0: 8, 1: 4, 2: 2}, ends.append)
     network.advance(network.next_event())
     assert ends == [3.0]
@@ -104,7 +106,8 @@ def test_weighted_flow_shares_in_proportion_to_weight(solver: str) -> None:
 
 
 def test_a_route_that_names_a_link_twice_loads_it_twice() -> None:
-    network, ends = FluidNetwork([10.0, 10.0]), []
+    network = FluidNetwork([10.0, 10.0])
+    ends = []
     network.start(0.0, 10, [0, 1, 0], ends.append)
     network.advance(network.next_event())
     assert ends == [2.0]
@@ -116,7 +119,8 @@ def test_a_route_that_names_a_link_twice_loads_it_twice() -> None:
 
 @pytest.mark.parametrize(("size", "usage"), [(0, [0]), (5, []), (5, {}), (0, {}), (5, {0: 0.0})])
 def test_empty_flow_completes_immediately(size: float, usage: list[int]) -> None:
-    network, ends = FluidNetwork([1.0]), []
+    network = FluidNetwork([1.0])
+    ends = []
     network.start(2.0, size, usage, ends.append)
     assert network.next_event() == 2.0
     assert len(network.advance(2.0)) == 1
@@ -126,7 +130,8 @@ def test_empty_flow_completes_immediately(size: float, usage: list[int]) -> None
 
 
 def test_done_callback_can_start_flows_at_same_instant(solver: str) -> None:
-    network, log = FluidNetwork([10.0]), []
+    network = FluidNetwork([10.0])
+    log = []
 
     def again(now: float) -> None:
         log.append((now, len(network.flows)))
@@ -140,7 +145,8 @@ def test_done_callback_can_start_flows_at_same_instant(solver: str) -> None:
 
 
 def test_finished_flows_are_removed_and_returned_in_start_order() -> None:
-    network, seen = FluidNetwork([10.0, 20.0]), []
+    network = FluidNetwork([10.0, 20.0])
+    seen = []
     flows = [
         network.start(0.0, size, [link], lambda now: seen.append(len(network.flows)))
         for size, link in ((20, 1), (10, 0))
@@ -150,7 +156,8 @@ def test_finished_flows_are_removed_and_returned_in_start_order() -> None:
 
 
 def test_a_flow_that_is_due_is_not_delayed_by_one_that_arrives_now(solver: str) -> None:
-    network, ends = FluidNetwork([3.0]), []
+    network = FluidNetwork([3.0])
+    ends = []
     network.start(0.1, 0.7, [0], ends.append)
     due = network.next_event()
     network.start(due, 30.0, [0], ends.append)
@@ -250,7 +257,8 @@ def test_tree_of_1024_flows_is_fair_at_every_64th_event() -> None:
 
 def test_network_is_deterministic() -> None:
     capacities, arrivals = tree_load(200, seed=2)
-    first, second = FluidNetwork(capacities), FluidNetwork(capacities)
+    first = FluidNetwork(capacities)
+    second = FluidNetwork(capacities)
     assert run_arrivals(first, arrivals) == run_arrivals(second, arrivals)
     assert first.link_bytes == second.link_bytes
     assert first.link_busy == second.link_busy
@@ -258,7 +266,8 @@ def test_network_is_deterministic() -> None:
 
 def test_integer_byte_counts_are_exact() -> None:
     rng = random.Random(3)
-    network, carried = FluidNetwork([1e3] * 8), [0] * 8
+    network = FluidNetwork([1e3] * 8)
+    carried = [0] * 8
     for _ in range(300):
         usage = {link: rng.randrange(1, 10**9) for link in rng.sample(range(8), 5)}
         for link, nbytes in usage.items():
