@@ -78,4 +78,4 @@ def link_errors(quick: bool) -> Outputs:
     for latency in (5e-3,) if quick else (200e-6, 500e-6, 1e-3, 5e-3, 20e-3):
         cluster = emulated_star(LinkSpec(bandwidth="1 Gbit/s", latency=latency))
         (ping,) = EmulatedEngine().run(TransferTimer("stream", 4), cluster, workers=2).emulation["delay"]["pings"]
-        yield tuple(f"{1e6 * seconds:.0f}" for seconds in (latency, ping["least"], ping["median"]))
+        yield tuple(f"{1e6 * seconds:.0f}" for seconds in (latency, ping["minimum"], ping["median"]))

@@ -116,8 +116,7 @@ def _resolve_cluster(engine: str, cluster: str | Path | Cluster | None) -> Clust
     if engine == "real":
         if cluster is not None:
             raise ConfigurationError(
-                "the real engine measures this machine, or the one that torchrun made of several; "
-                "leave out {}, or give {} or {}",
+                "the real engine measures this machine, or those of a torchrun launch; leave out {}, or give {} or {}",
                 Option("cluster"),
                 Option("engine", "emulated"),
                 Option("engine", "simulated"),

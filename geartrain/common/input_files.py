@@ -76,7 +76,7 @@ def read_bytes(
     try:
         status = Path(path).stat()
         if not stat.S_ISREG(status.st_mode):
-            kind = "a folder" if stat.S_ISDIR(status.st_mode) else "no regular file"
+            kind = "a folder" if stat.S_ISDIR(status.st_mode) else "not a regular file"
             raise error(f"cannot read {source}: it is {kind}; expected the path of a file")
         if status.st_size > max_bytes:
             raise error(f"cannot read {source}: it has {status.st_size:,} bytes, more than the limit of {max_bytes:,}")

@@ -44,7 +44,7 @@ def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakd
         exposed_communication=mean.exposed_communication,
         wait=mean.wait,
         codec=mean.codec,
-        communication=mean.wire,
+        communication=mean.communication,
         hidden_communication=mean.hidden_communication,
         bytes_sent=mean.bytes_sent,
         messages=mean.messages,

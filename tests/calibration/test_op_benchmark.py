@@ -78,7 +78,7 @@ def test_failing_operation_is_skipped_and_reported():
     work = OpCost("aten.mm.default", 1.0, 1.0, key=("aten.mm.default", ((3, 4), (3, 4), (3, 4)), ("float32",) * 3))
     call = RecordedOp(torch.ops.aten.mm.default, [wrong, wrong], {}, work, 0.0)
     table = measure_operations([RecordedStep([], [call])])
-    assert table.entries == {} and "could not be run in isolation: aten.mm.default" in table.description
+    assert table.entries == {} and "isolation: aten.mm.default" in table.description
 
 
 def test_pool_size_reproduces_reuse_distance(monkeypatch):

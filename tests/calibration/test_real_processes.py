@@ -86,10 +86,10 @@ def test_under_launcher_only_rank_zero_writes(tmp_path):
                 text=True,
             )
         )
-    told = [rank.communicate(timeout=100) for rank in ranks]
-    assert [rank.returncode for rank in ranks] == [0, 0], told
-    assert json.loads(told[0][0])["cluster"]["measured"]["ranks"] == 2
-    assert told[1][0] == ""
+    outputs = [rank.communicate(timeout=100) for rank in ranks]
+    assert [rank.returncode for rank in ranks] == [0, 0], outputs
+    assert json.loads(outputs[0][0])["cluster"]["measured"]["ranks"] == 2
+    assert outputs[1][0] == ""
     found = load_cluster(out)
     assert found.name == "lab" and found.measured.ranks == 2
     assert (tmp_path / "lab.compute.json").exists()
@@ -97,9 +97,9 @@ def test_under_launcher_only_rank_zero_writes(tmp_path):
 
 @pytest.mark.emu
 def test_emulated_links_measure_configured_goodput():
-    wire = LinkSpec(bandwidth="200 Mbit/s", latency="0 s", mtu="1500 B")
+    link = LinkSpec(bandwidth="200 Mbit/s", latency="0 s", mtu="1500 B")
     slow = "100 Mbit/s"
-    given = cluster(Star(link=wire), 3, overrides=Overrides(links=(LinkOverride(node=2, bandwidth=slow),)))
+    given = cluster(Star(link=link), 3, overrides=Overrides(links=(LinkOverride(node=2, bandwidth=slow),)))
     before = Placement(given, 3)
     engine = EmulatedEngine()
     budget = replace(TINY_BUDGET, target_seconds=0.1)

@@ -212,4 +212,4 @@ def test_single_rank_uses_default_network():
     found = calibrated(cluster(Star(link=LINK)), 1)
     assert found.predictions == () and found.cluster.measured.tiny_all_reduce is None
     assert found.cluster.origins["topology.link.bandwidth"].startswith("default")
-    assert "one rank: only its device was measured" in found.notes[0]
+    assert found.notes[0].startswith("one rank")

@@ -74,7 +74,7 @@ def test_asymmetric_two_rank_link_fits_star():
     fit = fit_single_device_nodes(
         {(0, 1): MeasuredLink(1e-4, 1e9), (1, 0): MeasuredLink(1e-4, 3e8)}, 2, MIN_TOLERANCE, identity
     )
-    assert fit.topology.kind == "star" and {wire.node for wire in fit.link_overrides} == {0, 1}
+    assert fit.topology.kind == "star" and {override.node for override in fit.link_overrides} == {0, 1}
     assert fit.residual == (0.0, 0.0)
 
 
@@ -123,10 +123,10 @@ def test_initial_pairs_cover_every_rank_in_both_directions():
 
 
 def test_collective_sizes_are_aligned_and_deduplicated():
-    asked = collectives_to_benchmark([100, 97, 4096], 6)
-    assert asked[0] == ("all_reduce", 4)
-    assert [size for kind, size in asked[1:] if kind == "reduce"] == [120, 4104]
-    assert len(asked) == 1 + 6 * 2
+    requested = collectives_to_benchmark([100, 97, 4096], 6)
+    assert requested[0] == ("all_reduce", 4)
+    assert [size for kind, size in requested[1:] if kind == "reduce"] == [120, 4104]
+    assert len(requested) == 1 + 6 * 2
 
 
 class FakeRunner:

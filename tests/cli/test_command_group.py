@@ -59,7 +59,7 @@ def test_exit_during_grid_setup_is_reported(leave, workdir, capsys):
 def test_exit_in_simulated_rank_is_reported(leave, workdir, capsys):
     code, out, _ = compare(workdir, capsys, in_rank=leave)
     assert code == 1
-    assert "(worker) left early, with exit status 0; a rank must return from its program" in out
+    assert "(worker) exited early, with exit status 0; a rank must return from its program" in out
 
 
 @pytest.mark.multi

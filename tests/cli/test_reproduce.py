@@ -119,7 +119,7 @@ def test_small_emulated_case_runs_end_to_end(capsys, tmp_path, files):
     assert reproduce("--quick", "--only", "emulated", "--files", files, "--out", out, "--json") == 0
     captured = capsys.readouterr()
     printed = json.loads(captured.out)
-    (cell,) = printed["sections"]["emulated"]["details"]["cells"]
+    (cell,) = printed["sections"]["emulated"]["details"]["cases"]
     assert cell["trustworthy"] and cell["failed"] is None and cell["ranks"] == 2
     assert cell["simulated"]["bytes_sent"] == cell["measured"]["bytes_sent"] == 4 * 38_282
     parts = ("compute", "exposed_communication", "wait")
@@ -146,6 +146,6 @@ def test_missed_threshold_exits_with_code_1(capsys, files):
     (files / "emulated-grid.toml").write_text(strict)
     assert reproduce("--quick", "--only", "emulated", "--files", files, "--details") == 1
     captured = capsys.readouterr()
-    assert "tiny: share of trustworthy cells, at least 0.5: 0   MISSED" in captured.out
+    assert "tiny: share of trustworthy cases, at least 0.5: 0   MISSED" in captured.out
     assert "host-bound: the transfer takes" in captured.out
     assert captured.out.startswith("4 accuracy targets missed")

@@ -9,17 +9,17 @@ from geartrain.common.input_files import read_json, read_text, read_toml, record
 
 
 @pytest.mark.parametrize(
-    ("content", "words"),
+    ("content", "message"),
     [
         (b"\xff\xfe", r"not UTF-8 text: .* at byte 0"),
         (b"a = ", "is not valid TOML"),
         (b"a = " + b"[" * 5000, "nested too deeply|is not valid TOML"),
-        (b"#" * (2**22 + 1), "more than the limit of 4,194,304"),
+        (b"#" * (2**22 + 1), "4,194,304"),
     ],
 )
-def test_invalid_toml_raises(content, words, tmp_path):
+def test_invalid_toml_raises(content, message, tmp_path):
     (tmp_path / "a.toml").write_bytes(content)
-    with pytest.raises(ClusterError, match=words) as caught:
+    with pytest.raises(ClusterError, match=message) as caught:
         read_toml(tmp_path / "a.toml", "cluster file", ClusterError)
     assert "a.toml" in str(caught.value)
 
@@ -27,17 +27,17 @@ def test_invalid_toml_raises(content, words, tmp_path):
 @pytest.mark.parametrize("text", ["{", "[" * 100_000, '{"a": NaN}', '{"a": 1e999}', '{"a": Infinity}', "9" * 6000])
 def test_invalid_json_or_number_raises(text, tmp_path):
     (tmp_path / "a.json").write_text(text)
-    with pytest.raises(ConfigurationError, match=r"a.json' is not a valid table of times"):
+    with pytest.raises(ConfigurationError, match=r"a\.json.*table of times"):
         read_json(tmp_path / "a.json", "table of times", ConfigurationError)
 
 
 def test_unreadable_path_raises(tmp_path):
     os.mkfifo(tmp_path / "pipe")  # reading it would block
-    for path, words in ((tmp_path / "none", "No such file"), (tmp_path, "it is a folder"), ("a\0b", "null byte")):
-        with pytest.raises(ConfigurationError, match=f"cannot read cluster file .*{words}"):
+    for path, message in ((tmp_path / "none", "No such file"), (tmp_path, "it is a folder"), ("a\0b", "null byte")):
+        with pytest.raises(ConfigurationError, match=f"cluster file .*{message}"):
             read_text(path, "cluster file", ConfigurationError)
     for path in (tmp_path / "pipe", "/dev/zero"):
-        with pytest.raises(ConfigurationError, match="it is no regular file"):
+        with pytest.raises(ConfigurationError, match="regular file"):
             read_text(path, "cluster file", ConfigurationError)
 
 

@@ -12,10 +12,10 @@ def test_key_value_pairs_are_parsed():
 
 
 @pytest.mark.parametrize(
-    ("text", "words"), [("a", "'a' in"), ("a=", "expected key=value"), ("a=1,a=2", "'a' is given twice")]
+    ("text", "message"), [("a", "'a' in"), ("a=", "expected key=value"), ("a=1,a=2", "'a' is given twice")]
 )
-def test_malformed_pairs_raise(text, words):
-    with pytest.raises(TaskError, match=words):
+def test_malformed_pairs_raise(text, message):
+    with pytest.raises(TaskError, match=message):
         parse_key_values(text, f"name:{text}", TaskError)
 
 

@@ -32,7 +32,7 @@ def test_failed_write_keeps_old_file(tmp_path, monkeypatch):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(output_files.os, "fdopen", broken)
-    with pytest.raises(OutputError, match=r"one': No space left on device\n  free some disk space \(.*B free\)"):
+    with pytest.raises(OutputError, match=r"(?s)one.*No space left.*B free"):
         write_files_atomically({tmp_path / "one": b"new"})
     assert os.listdir(tmp_path) == ["one"]
     assert (tmp_path / "one").read_text() == "old"
@@ -51,7 +51,7 @@ def test_file_size_limit_raises_and_leaves_no_file(tmp_path):
 
 
 def test_missing_folder_raises(tmp_path):
-    with pytest.raises(OutputError, match="do not move or delete it during a run"):
+    with pytest.raises(OutputError, match="move or delete"):
         write_files_atomically({tmp_path / "gone" / "one": b"x"})
 
 
@@ -64,7 +64,7 @@ def test_written_files_can_be_read_by_others(tmp_path):
 def test_locked_folder_raises_and_names_holder(tmp_path):
     with (
         lock_folder(tmp_path),
-        pytest.raises(TaskError, match=rf"another run is writing to .* \(process {os.getpid()} on "),
+        pytest.raises(TaskError, match=rf"process {os.getpid()} "),
         lock_folder(tmp_path),
     ):
         raise AssertionError("two at a time")

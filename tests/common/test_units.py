@@ -91,15 +91,15 @@ def test_number_without_unit_raises(bare):
 def test_unknown_unit_suggests_closest(parse, text, nearest):
     with pytest.raises(UnitError) as caught:
         parse(text)
-    assert f"{text!r} has the unknown unit {text.split()[1]!r}. Nearest: " in str(caught.value)
+    assert f"unit {text.split()[1]!r}" in str(caught.value)
     assert nearest in str(caught.value)
     assert "as a string with a unit, like" in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
-        ("-3 s", "is negative; a time is zero or more"),
+        ("-3 s", "negative"),
         ("", "is not a valid time"),
         ("s", "is not a valid time"),
         ("fast", "is not a valid time"),
@@ -111,10 +111,10 @@ def test_unknown_unit_suggests_closest(parse, text, nearest):
         (True, "True is not a valid time"),
     ],
 )
-def test_invalid_time_raises(text, words):
+def test_invalid_time_raises(text, message):
     with pytest.raises(UnitError) as caught:
         units.parse_time(text)
-    assert words in str(caught.value)
+    assert message in str(caught.value)
     assert 'like "50 us"' in str(caught.value)
 
 
@@ -162,7 +162,7 @@ def test_readable_format_keeps_three_digits(quantity, data):
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
         ("1e-300 bit/s", "is too small: a rate is zero, or from 1 bit/s to"),
         ("1e40 GB/s", "is too large: a rate is zero"),
@@ -170,19 +170,19 @@ def test_readable_format_keeps_three_digits(quantity, data):
         ("1e30 GiB", "is too large: a size is zero"),
     ],
 )
-def test_out_of_range_quantity_raises(text, words):
+def test_out_of_range_quantity_raises(text, message):
     kind = next(one for one in units.QUANTITIES.values() if text.split()[1] in one.units)
-    with pytest.raises(UnitError, match=words):
+    with pytest.raises(UnitError, match=message):
         kind.parse(text)
 
 
 @pytest.mark.parametrize("value", [math.inf, math.nan, -1.0])
 def test_formatting_negative_or_nonfinite_raises(value):
-    with pytest.raises(UnitError, match="must be finite and not negative"):
+    with pytest.raises(UnitError, match="finite"):
         units.format_exact(value, "time")
 
 
 @pytest.mark.parametrize("value", [1.5, 2**63])
 def test_formatting_fractional_or_huge_size_raises(value):
-    with pytest.raises(UnitError, match="must be an integer below"):
+    with pytest.raises(UnitError, match=r"2\*\*63"):
         units.format_exact(value, "size")

@@ -125,9 +125,9 @@ def deadlines(ctx: Context) -> list[object]:
     found.append(ctx.wait_any([queue, receiver], ctx.clock.now() + 0.05))
     found.append(ctx.wait_any([queue, receiver]))
     found += [receiver.get(ctx.clock.now() + 30).tensor.item() for _ in range(3)]
-    lane = ctx.spawn(lambda: queue.put("from a lane"), "putter")
-    lane.join()
-    found.append(ctx.wait_any([lane, queue]))
+    task = ctx.spawn(lambda: queue.put("from a background task"), "putter")
+    task.join()
+    found.append(ctx.wait_any([task, queue]))
     found.append(queue.get())
     dist.barrier()
     return found
@@ -185,8 +185,8 @@ class FailingProgram:
                 raise Unprintable
             case "not finite":
                 raise NonFiniteLossError("the loss is nan", rank=ctx.rank, step=3)
-            case "lane":
-                ctx.spawn(self._in_lane, "helper")
+            case "background":
+                ctx.spawn(self._in_background, "helper")
                 time.sleep(60)
             case "exit":
                 raise SystemExit(0)
@@ -201,8 +201,8 @@ class FailingProgram:
                 os.kill(os.getpid(), signal.Signals[name])
                 time.sleep(60)
 
-    def _in_lane(self) -> None:
-        raise KeyError("in a lane")
+    def _in_background(self) -> None:
+        raise KeyError("in the background")
 
 
 @dataclass(frozen=True)
@@ -246,7 +246,7 @@ def long_run(ctx: Context) -> None:
         time.sleep(0.01)
         ctx.mark_step(step, "end", loss=1.0)
         if step == 5 and ctx.rank == 0:
-            print("begun", flush=True)
+            print("started", flush=True)
 
 
 def overhead(ctx: Context) -> tuple[float, float]:

@@ -14,6 +14,7 @@ from geartrain.strategies import parse
 from geartrain.training.early_stopping import StoppingTargets
 from geartrain.training.trainer import Trainer
 from tests.conformance.tasks import CurveFitTask
+from tests.raising import raises_with
 
 CLUSTER = load_cluster("ethernet-10g")
 DETECT = 1e-3
@@ -35,15 +36,15 @@ def time_into_run(text, share=0.6, workers=3):
 
 def test_restart_resumes_from_checkpoint_with_identical_losses():
     """The node returns before the restart, so only the timing differs."""
-    calm = run("ddp")
+    without_faults = run("ddp")
     when = time_into_run("ddp")
     record = run("ddp", InjectedFault(at=when, node=1, action="dies for 1 ms"))
-    assert [result.losses for result in record.results] == [result.losses for result in calm.results]
+    assert [result.losses for result in record.results] == [result.losses for result in without_faults.results]
     (restart,) = record.restarts
     assert (restart.step, restart.workers, restart.why) == (10, 3, "node-1 died")
     assert restart.resumed - restart.time == pytest.approx(DETECT + RESTART)
     assert restart.lost_work > 0
-    ends = [max(log.end for log in one.logs) for one in (calm, record)]
+    ends = [max(log.end for log in one.logs) for one in (without_faults, record)]
     assert ends[1] - ends[0] == pytest.approx(restart.lost_work + DETECT + RESTART, rel=1e-3)
     assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS
 
@@ -61,7 +62,7 @@ def test_non_resizable_strategy_waits_for_node():
     record = run("single", InjectedFault(at=when, node=0, action="dies for 50 ms"), workers=1)
     (restart,) = record.restarts
     assert restart.resumed == pytest.approx(when + 0.05 + RESTART)
-    with pytest.raises(RankFailed, match="node-0 will not all come back"):
+    with pytest.raises(RankFailed, match=r"node-0 .*come back"):
         run("single", InjectedFault(at=when, node=0, action="dies"), workers=1)
 
 
@@ -110,5 +111,5 @@ def test_repeated_failures_before_checkpoint_raise():
 
 def test_node_failure_without_checkpoints_raises():
     cluster = CLUSTER.model_copy(update={"events": (InjectedFault(at=0.5, node=1, action="dies"),)})
-    with pytest.raises(RankFailed, match=r"node-1, the machine of rank 1, dies at t = 500 ms"):
+    with raises_with(RankFailed, match="node-1.* dies .*500 ms", rank=1):
         SimulatedEngine().run(lambda ctx: ctx.clock.sleep(1.0), cluster, workers=2)

@@ -91,7 +91,7 @@ FAULTS = (
     Fault("spins", r"has been in a loop without progress"),
     Fault("waits for a value", r"has been in a loop without progress"),
     Fault("raises", r"rank 1.* raised ValueError.*injected"),
-    Fault("leaves early", r"rank 1 \(worker\) left early in step \d+, with exit status 0"),
+    Fault("leaves early", r"rank 1 \(worker\) exited early in step \d+, with exit status 0"),
     Fault("gets NaN", "worker 1 became nan"),
     Fault("is slow", harmless=True),
     Fault(FULL_DISK, "cannot write .*No space left on device", any_rank=True, setup=full_disk),
@@ -118,15 +118,15 @@ class CellResult:
         return f"{self.how}, {self.seconds:.0f} s"
 
 
-def run_cell(fault: Fault, engine: str, method: str, folder: Path) -> CellResult:
+def run_cell(fault: Fault, engine: str, strategy_name: str, folder: Path) -> CellResult:
     """Run a cell and check that it ended as it must; AssertionError says what was wrong."""
     task = FaultyTask(fault=fault.name, folder=str(folder), parent=os.getpid())
     if fault.name == "SIGKILL":
-        return _killed_parent(task, engine, method, folder)
+        return _killed_parent(task, engine, strategy_name, folder)
     with fault.setup(folder) as saves:
         if fault.name == DAMAGED:
-            saves = _damaged(task, engine, method, folder)
-        record, error = _run(task, engine, method, saves)
+            saves = _damaged(task, engine, strategy_name, folder)
+        record, error = _run(task, engine, strategy_name, saves)
         ended = time.monotonic()
     found = CellResult(_check_outcome(fault, record, error), ended - float((folder / "moment").read_text()))
     assert found.seconds < MAX_DETECTION_SECONDS + SLOW_STEP_SECONDS * (fault.name == "is slow"), found
@@ -134,22 +134,22 @@ def run_cell(fault: Fault, engine: str, method: str, folder: Path) -> CellResult
     return found
 
 
-def _damaged(task: FaultyTask, engine: str, method: str, folder: Path) -> CheckpointConfig:
+def _damaged(task: FaultyTask, engine: str, strategy_name: str, folder: Path) -> CheckpointConfig:
     """Run once, corrupt the last checkpoint and return options that resume from the previous one."""
     saves = folder / "saved"
-    _, error = _run(task, engine, method, CheckpointConfig(folder=saves, every=STEP))
+    _, error = _run(task, engine, strategy_name, CheckpointConfig(folder=saves, every=STEP))
     assert error is None, error
     last = list_checkpoints(saves)[-1]
     file = max(last.rglob("*.distcp"), key=lambda path: path.stat().st_size)
     file.write_bytes(file.read_bytes()[:-1] + b"?")
-    with pytest.warns(UserWarning, match=f"{last.name}.*the one before it is used"):
+    with pytest.warns(UserWarning, match=f"{last.name}.*before"):
         return CheckpointConfig(folder=saves, every=STEP, resume=latest_checkpoint(saves))
 
 
 def _run(
-    task: FaultyTask, engine: str, method: str, checkpoints: CheckpointConfig | None = None
+    task: FaultyTask, engine: str, strategy_name: str, checkpoints: CheckpointConfig | None = None
 ) -> tuple[RunRecord | None, RunError | None]:
-    strategy = parse(method)
+    strategy = parse(strategy_name)
     training = Trainer(strategy=strategy, task=task, steps=STEPS, batch=8 * WORKERS, checkpoints=checkpoints)
     try:
         services = strategy.roles(WORKERS).services
@@ -175,9 +175,9 @@ def _check_outcome(fault: Fault, record: RunRecord | None, error: RunError | Non
     return "ends"
 
 
-def _killed_parent(task: FaultyTask, engine: str, method: str, folder: Path) -> CellResult:
+def _killed_parent(task: FaultyTask, engine: str, strategy_name: str, folder: Path) -> CellResult:
     """A process of its own runs the ranks and is killed by one of them."""
-    parent = multiprocessing.get_context("forkserver").Process(target=_be_parent, args=(task, engine, method))
+    parent = multiprocessing.get_context("forkserver").Process(target=_be_parent, args=(task, engine, strategy_name))
     parent.start()
     parent.join(100)  # a new process loads PyTorch first
     assert parent.exitcode == -signal.SIGKILL, parent.exitcode
@@ -185,8 +185,8 @@ def _killed_parent(task: FaultyTask, engine: str, method: str, folder: Path) -> 
     return CellResult("ends", time.monotonic() - float((folder / "moment").read_text()))
 
 
-def _be_parent(task: FaultyTask, engine: str, method: str) -> None:
-    _run(FaultyTask(fault=task.fault, folder=task.folder, parent=os.getpid()), engine, method)
+def _be_parent(task: FaultyTask, engine: str, strategy_name: str) -> None:
+    _run(FaultyTask(fault=task.fault, folder=task.folder, parent=os.getpid()), engine, strategy_name)
 
 
 def _check_nothing_is_left(folder: Path) -> None:

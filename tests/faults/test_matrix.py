@@ -49,11 +49,11 @@ def tables(found: Cells) -> str:
     parts = []
     for engine in ENGINES:
         rows = [
-            f"| {engine} | {' | '.join(f'`{method}`' for method in STRATEGIES)} |",
+            f"| {engine} | {' | '.join(f'`{strategy}`' for strategy in STRATEGIES)} |",
             "|---" * (len(STRATEGIES) + 1) + "|",
         ]
         for fault in [fault for fault in FAULTS if engine in fault.engines]:
-            row = [str(found.get((fault.name, engine, method), "not run")) for method in STRATEGIES]
+            row = [str(found.get((fault.name, engine, strategy), "not run")) for strategy in STRATEGIES]
             name = f"{fault.name} to the parent" if fault.parent else f"a worker {fault.name}"
             rows.append(f"| {name} | {' | '.join(row)} |")
         parts.append("\n".join(rows))
@@ -63,7 +63,7 @@ def tables(found: Cells) -> str:
 @pytest.mark.slow
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
-@pytest.mark.parametrize("method", STRATEGIES)
+@pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize(
     ("engine", "fault"),
     [
@@ -74,12 +74,12 @@ def tables(found: Cells) -> str:
     ],
 )
 def test_fault_recovers_or_reports_root_cause(
-    fault: Fault, engine: str, method: str, cells: Cells, tmp_path: Path
+    fault: Fault, engine: str, strategy: str, cells: Cells, tmp_path: Path
 ) -> None:
     if engine == "emulated" and (reason := emulation_skip_reason()):
         pytest.skip(reason)
-    cells[fault.name, engine, method] = FAILED
-    cells[fault.name, engine, method] = run_cell(fault, engine, method, tmp_path)
+    cells[fault.name, engine, strategy] = FAILED
+    cells[fault.name, engine, strategy] = run_cell(fault, engine, strategy, tmp_path)
 
 
 def test_tables_mark_cells_that_were_not_run() -> None:

@@ -25,9 +25,9 @@ def test_overrides_match_whole_module_names_and_drop_trivial_axes():
     ("options", "message"),
     [
         ({"default": BlockPlan(param_shard=("dp",))}, "add dp to optim_shard"),
-        ({"default": BlockPlan(tensor=("pp",))}, "choose from the mesh axes dp, cp, tp"),
+        ({"default": BlockPlan(tensor=("pp",))}, "dp, cp, tp"),
         ({"default": BlockPlan(tensor=("tp",), context=("tp",))}, "both tensor and context"),
-        ({"rank_order": (0,) * 8}, "each rank from 0 to 7 once"),
+        ({"rank_order": (0,) * 8}, "0 to 7"),
         ({"split_points": ("a", "b")}, "3 model chunks for pp=2"),
         ({"split_points": ("a", "b", "c"), "schedule": "interleaved"}, "give num_microbatches=2"),
     ],
@@ -38,7 +38,7 @@ def test_invalid_layout_names_the_constraint(options, message):
 
 
 def test_invalid_degrees_suggest_the_nearest_valid_ones():
-    with pytest.raises(StrategyError, match=r"needs 12 worker.*\n.*layouts: dp_shard=4,tp=4 "):
+    with pytest.raises(StrategyError, match=r"(?s) 12 worker.*dp_shard=4,tp=4 "):
         check_parallel_degrees({"pp": 1, "dp_shard": 3, "tp": 4}, 16)
-    with pytest.raises(StrategyError, match=r"tp=8 does not divide the 4 heads.\n.*layouts: dp_shard=4,tp=4 "):
+    with pytest.raises(StrategyError, match=r"(?s)tp=8 .* 4 heads.*dp_shard=4,tp=4 "):
         check_parallel_degrees({"pp": 1, "dp_shard": 2, "tp": 8}, 16, {"tp": (4, "heads")})

@@ -75,15 +75,15 @@ def test_synchronizing_waits_for_all_streams_of_a_device():
 
 
 def test_idle_time_is_reported_with_cause():
-    told = []
-    rank = make_timeline(lambda *what: told.append(what))
+    observed = []
+    rank = make_timeline(lambda *what: observed.append(what))
     rank.launch(0.0, 2.0)
     rank.wait(5.0, cause="all_reduce")
     rank.launch(0.0, 1.0)
-    assert told == [("all_reduce", 2.0, 5.0)]
+    assert observed == [("all_reduce", 2.0, 5.0)]
     rank.wait(8.0, cause="broadcast")
     rank.block_until(8.0)
-    assert told[1:] == [("broadcast", 6.0, 8.0)]
+    assert observed[1:] == [("broadcast", 6.0, 8.0)]
 
 
 @pytest.mark.parametrize("kernels", [10, 1000])

@@ -35,7 +35,7 @@ pair = ctx.group([1, 2])
 if pair is not None:
     dist.all_reduce(total, group=pair)
 queue = ctx.queue()
-ctx.spawn(lambda: queue.put(geartrain.init() is ctx), "lane").join()
+ctx.spawn(lambda: queue.put(geartrain.init() is ctx), "background").join()
 ctx.mark_step(0, "begin")
 ctx.mark_step(0, "end")
 print(ctx.rank, ctx.world_size, ctx.num_workers, ctx.role, ctx.device, ctx.nodes, total.item(), queue.get())

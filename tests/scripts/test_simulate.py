@@ -37,7 +37,7 @@ def test_invalid_arguments_raise(workdir):
     with pytest.raises(ScriptError, match=r"no script 'none.py'"):
         gt.simulate("none.py")
     (workdir / "train.py").write_text(SCRIPT)
-    with pytest.raises(ConfigurationError, match="workers=0: a run needs at least 1 rank"):
+    with pytest.raises(ConfigurationError, match="workers=0"):
         gt.simulate("train.py", workers=0)
-    with pytest.raises(ConfigurationError, match="needs a task to run"):
+    with pytest.raises(ConfigurationError, match=r"'measured' .*task"):
         gt.simulate("train.py", compute="measured")

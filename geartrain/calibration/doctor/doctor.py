@@ -80,7 +80,7 @@ class _MachineDiagnostics:
         with ProbeServer(machine.address) as listener:
             endpoints = [
                 ProbeEndpoint(*endpoint)
-                for endpoint in self._all_gather("door", [listener.endpoint.address, listener.endpoint.port])
+                for endpoint in self._all_gather("endpoint", [listener.endpoint.address, listener.endpoint.port])
             ]
             others = [index for index in range(self._num_machines) if index != self._index]
             errors = dict(zip(others, check_reachability([endpoints[index] for index in others]), strict=True))

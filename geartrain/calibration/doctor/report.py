@@ -45,7 +45,7 @@ class DoctorReport(Result):
             "processes": self.launch_info.env.size,
             "launcher": self.launch_info.env.launcher,
             "machines": [asdict(machine) for machine in self.machines],
-            "unreached": [{"from": a, "to": b, "why": reason} for (a, b), reason in self.unreachable.items()],
+            "unreachable": [{"from": a, "to": b, "reason": reason} for (a, b), reason in self.unreachable.items()],
             "bandwidths": [
                 {"from": a, "to": b, "bandwidth": bandwidth} for (a, b), bandwidth in self.bandwidths.items()
             ],

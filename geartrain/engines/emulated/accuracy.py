@@ -25,14 +25,14 @@ def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
         for ping in delay["pings"]
     ]
     delay_text = (
-        "delay: none added; the host's own path has about as much"
-        if delay["by"] == "nothing"
-        else f"delay by {delay['by']}"
+        "delay: none added; the host's own latency is about as large"
+        if delay["method"] == "none"
+        else f"delay added by {delay['method']}"
     )
     lines = [f"{delay_text}; {'; '.join(pings)}"] if pings else []
     if delay["relay"] and delay["relay"]["frames"]:
         relay = delay["relay"]
-        lateness = f"{format_time(relay['late_mean'])} late on average, {format_time(relay['late_most'])} at most"
+        lateness = f"{format_time(relay['mean_lag'])} late on average, {format_time(relay['max_lag'])} at most"
         lines.append(
             f"relay: {relay['frames']} frames, {lateness}, {relay['lost']} lost, {relay['busy']:.0%} of a core"
         )
@@ -49,7 +49,7 @@ def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
         devices = emulation["compute"]
         lines.append(
             f"devices ({devices['model']}): {format_time(devices['charged'])} charged over all ranks, "
-            f"{format_time(devices['slept'])} slept; sleeping was {format_time(devices['sleeping_late'])} late, "
-            f"computing {format_time(devices['computing_late'])}"
+            f"{format_time(devices['slept'])} slept; sleeping was {format_time(devices['overslept'])} late, "
+            f"computing {format_time(devices['compute_lag'])}"
         )
     return lines

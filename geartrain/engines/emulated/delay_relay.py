@@ -101,8 +101,8 @@ class PacketDelayStatistics:
         mean = self.total_lag / self.num_frames if self.num_frames else 0.0
         return {
             "frames": self.num_frames,
-            "late_mean": mean,
-            "late_most": self.max_lag,
+            "mean_lag": mean,
+            "max_lag": self.max_lag,
             "lost": self.dropped_frames,
             "busy": (time.process_time() - self.start_cpu_time) / wall,
         }

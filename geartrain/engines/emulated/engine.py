@@ -194,9 +194,9 @@ def _rank_configs(
         device = placement.device(rank) if emulated else None
         share = host_resources_per_rank(placement, rank) if emulated else None
         first = host not in seen
-        pace = placement.device_speed(rank)
+        device_speed = placement.device_speed(rank)
         node = placement.node(rank)
-        yield EmulatedRankConfig(network.info.interfaces[host], first, device, pace, node, share)
+        yield EmulatedRankConfig(network.info.interfaces[host], first, device, device_speed, node, share)
         seen.add(host)
 
 
@@ -235,20 +235,20 @@ def _emulation_report(
     plan = network.plan
     info = network.info
     return {
-        "network_by": privilege,
+        "privilege": privilege,
         "congestion_control": info.congestion_control,
         "seconds": result.cpu_usage.seconds,
         "host_busy": result.cpu_usage.busy,
         "host_steal": result.cpu_usage.steal,
         "links": {link: {**rates, **_link_traffic(rates, link, result)} for link, rates in _rate_limited_links(plan)},
         "delay": {
-            "by": info.delay_method,
+            "method": info.delay_method,
             "pings": [
                 {
                     "from": a,
                     "to": b,
                     "requested": requested,
-                    "least": ping.minimum,
+                    "minimum": ping.minimum,
                     "median": ping.median,
                     "exchanges": ping.num_samples,
                 }
@@ -286,8 +286,8 @@ def _finalize_record(
         names = {
             DEVICE_SECONDS_KEY: "charged",
             SLEPT_SECONDS_KEY: "slept",
-            OVERSLEPT_SECONDS_KEY: "sleeping_late",
-            LAG_SECONDS_KEY: "computing_late",
+            OVERSLEPT_SECONDS_KEY: "overslept",
+            LAG_SECONDS_KEY: "compute_lag",
         }
         sums = {report_key: sum(log.counts.get(name, 0.0) for log in record.logs) for name, report_key in names.items()}
         record.emulation["compute"] = {"model": str(compute), **sums, "notes": list(compute.report())}

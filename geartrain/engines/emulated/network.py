@@ -52,7 +52,7 @@ _DELAY_TOLERANCE_SECONDS = 200e-6
 DELAY_RELAY_PIDS: set[int] = set()
 """Process IDs of the running packet-delay relays that this process started."""
 
-DelayMethod = Literal["nothing", "netem", "relay"]
+DelayMethod = Literal["none", "netem", "relay"]
 
 
 @dataclass(frozen=True)
@@ -167,7 +167,7 @@ class EmulatedNetwork:
 
     def _choose_delay_method(self) -> DelayMethod:
         if self.plan.max_latency <= NEGLIGIBLE_DELAY:
-            return "nothing"
+            return "none"
         with in_netns(self._switch_netns) as route:
             if traffic_shaping.has_netem(route, _interface_index(route, "lo")):
                 return "netem"
@@ -303,7 +303,7 @@ class EmulatedNetwork:
         pings = tuple(
             (hosts[a].name, hosts[b].name, requested, self._ping(a, b)) for a, b, requested in self.plan.latencies
         )
-        if self._delay_method != "nothing":
+        if self._delay_method != "none":
             for entry in pings:
                 _check_measured_delay(*entry)
         with in_netns(self._switch_netns):

@@ -137,7 +137,7 @@ def launch(
         try:
             return attempts.merge_records(outcome.to_run_record())
         except RunError as error:
-            assert isinstance(error.record, RunRecord), "an outcome keeps it"
+            assert isinstance(error.record, RunRecord), "the errors of `to_run_record` carry the record"
             error.record = attempts.merge_records(error.record)
             raise
     finally:

@@ -126,9 +126,9 @@ class LaunchOutcome:
         elif status is not None and status < 0:
             text = f"was killed by {signal.Signals(-status).name}"
         elif status == EARLY_EXIT_CODE:
-            text = "left early, by os._exit(0)"
+            text = "exited early, by os._exit(0)"
         elif status:
-            text = f"left early, with exit status {status}"
+            text = f"exited early, with exit status {status}"
         else:
             text = "ended without an error message"
         return text + self._describe_last_step(rank)
@@ -168,7 +168,7 @@ def _raise_rank_failure(failure: RankFailure, rank: int, step: int | None, where
         error.add_note(f"raised on {where}{task}{during}:\n{trace}")
         raise error
     if failure.exception_type == "SystemExit":
-        text = f"{where}{task} left early{during}, with {describe_exit_status(failure.message)}"
+        text = f"{where}{task} exited early{during}, with {describe_exit_status(failure.message)}"
     else:
         text = f"{where}{task} raised {failure.exception_type}{during}: {failure.message}"
     if failure.peer_lost:

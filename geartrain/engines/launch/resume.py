@@ -18,7 +18,7 @@ from geartrain.engines.launch.rank_process import RankProcess
 from geartrain.training.checkpoint.files import find_last_valid_checkpoint, read_checkpoint_metadata
 from geartrain.training.trainer import Trainer
 
-ATTEMPT_START_FILE = "begun"
+ATTEMPT_START_FILE = "attempt_start"
 LAST_SAVE_FILE = "saved"
 """Names of the files in which ranks report when a run last started or restarted, and when it last checkpointed."""
 

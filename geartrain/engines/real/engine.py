@@ -300,7 +300,7 @@ class FunctionProgram:
 
         workers = self._init_worker_group(rank, make_prefix_store(store, "workers"))
         everyone = make_group("everyone", range(size))
-        assert everyone is not None, "every rank is in it"
+        assert everyone is not None, "every rank belongs to the world group"
         config = RankConfig(
             rank=rank.rank,
             world_size=size,

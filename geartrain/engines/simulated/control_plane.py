@@ -49,19 +49,19 @@ class SimulatedControlPlane(ControlPlane):
     def random_state(self) -> dict[str, Any]:
         streams = {purpose: generator.get_state() for purpose, generator in self._generators.items()}
         # Save the step too: a rank that marks no steps samples its speed differently.
-        return {"streams": streams, "pace": self._speed_sampler.state(), "step": self._state.step}
+        return {"streams": streams, "speed_sampler": self._speed_sampler.state(), "step": self._state.step}
 
     def load_random_state(self, state: Mapping[str, Any]) -> None:
         for purpose, stream in state["streams"].items():
             self._ctx.rng(purpose).set_state(stream)
-        if "pace" in state:
-            self._speed_sampler.load_state(state["pace"])
+        if "speed_sampler" in state:
+            self._speed_sampler.load_state(state["speed_sampler"])
             self._state.step = state["step"]
 
     def resume_clock_at(self, timestamp: float) -> None:
         scheduler = self._simulation.scheduler
         if timestamp > scheduler.current_thread().now:
-            scheduler.wait(SimEvent("the moment at which the saved run continues"), timestamp)
+            scheduler.wait(SimEvent("the virtual time of the checkpoint"), timestamp)
 
     def current_rank_log(self) -> RankLog:
         return self._state.log
@@ -71,7 +71,7 @@ class SimulatedControlPlane(ControlPlane):
 
 
 def _new_append_event() -> SimEvent:
-    return SimEvent("the others to come to the same point of the run")
+    return SimEvent("the other ranks to reach the same point")
 
 
 @dataclass

@@ -101,7 +101,7 @@ class SimulatedEngine(Engine):
         except RunError as error:
             if not lost:
                 raise
-            assert isinstance(error.record, RunRecord), "a simulated run keeps it"
+            assert isinstance(error.record, RunRecord), "the errors of a simulated run carry its record"
             return ElasticSegmentResult(error.record, lost[0])
 
     def _run(
@@ -209,7 +209,7 @@ class SimulatedContext(Context):
         self._num_groups = self._num_datagrams = self._num_memories = 0
         if rank < placement.num_workers:
             world = dist.group.WORLD
-            assert world is not None, "it is there already"
+            assert world is not None, "the default process group is initialized"
             self.workers = world
         self._scope = scope
         self.everyone = self._register_group("everyone", tuple(range(self.world_size)))
@@ -219,7 +219,7 @@ class SimulatedContext(Context):
         """Return the error to raise when a rank calls `sys.exit` instead of returning, as for a real process."""
         step_suffix = "" if self._state.step is None else f" in step {self._state.step}"
         return RankFailed(
-            f"rank {self.rank} ({self.role}) left early{step_suffix}, with {describe_exit_status(system_exit.code)}; "
+            f"rank {self.rank} ({self.role}) exited early{step_suffix}, with {describe_exit_status(system_exit.code)}; "
             "a rank must return from its program"
         )
 

@@ -248,7 +248,7 @@ def safe_str(error: BaseException) -> str:
     try:
         return str(error)
     except Exception as fault:
-        return f"(making its text raised {type(fault).__name__})"
+        return f"(its message cannot be formatted: {type(fault).__name__})"
 
 
 def _error_stack(error: BaseException, thread: SimThread) -> Sequence[SourceLocation]:

@@ -68,7 +68,7 @@ class SimulatedLinkFaults:
 
     def _affected_links(self, fault: FaultOccurrence) -> Iterator[int]:
         pattern = fault.target.links
-        assert pattern is not None, "it happens to links"
+        assert pattern is not None, "a link fault names its links"
         return (i for i, link in enumerate(self._simulation.placement.links) if pattern.fullmatch(link.name))
 
     def _update_capacity(self, link: int) -> None:

@@ -46,8 +46,8 @@ def abort_on_node_loss(simulation: SimulationState) -> None:
 def node_lost_error(name: str, change: MembershipChange, rank: int) -> RankFailed:
     """Return the error for a run that was aborted by an injected node loss."""
     return RankFailed(
-        f"{name}, the machine of rank {rank}, {change.kind} at t = {format_time(change.time)}, as the events of the "
-        "cluster have it, and this program cannot continue without it.\n"
+        f"{name}, the machine of rank {rank}, {change.kind} at t = {format_time(change.time)}, as set in the cluster's "
+        "events, and this program cannot continue without it.\n"
         "  train a task with `geartrain compare`, which resumes from checkpoints, or leave the event out",
         rank=rank,
     )

@@ -39,7 +39,7 @@ class ComputeSpeedSampler:
     If the program marks no steps (a script), the speed is resampled each time the rank has blocked on other ranks.
 
     Args:
-        pace: Speed settings of the device, from the cluster.
+        device_speed: Speed settings of the device, from the cluster.
         seed: Seed of this rank's random stream.
         slowdowns: Injected slowdowns, in time order.
 
@@ -47,11 +47,11 @@ class ComputeSpeedSampler:
         slowdown: Multiplier on operator times, valid until `next_change_time`.
     """
 
-    def __init__(self, pace: DeviceSpeed, seed: int, slowdowns: Iterable[FaultOccurrence] = ()) -> None:
-        self._pace = pace
+    def __init__(self, device_speed: DeviceSpeed, seed: int, slowdowns: Iterable[FaultOccurrence] = ()) -> None:
+        self._device_speed = device_speed
         self._random = random.Random(seed)
-        self.varies = pace.jitter > 0.0 or pace.straggler is not None
-        self._sampled_slowdown = self.slowdown = 1.0 / pace.speed
+        self.varies = device_speed.jitter > 0.0 or device_speed.straggler is not None
+        self._sampled_slowdown = self.slowdown = 1.0 / device_speed.speed
         self._scheduled = iter(slowdowns)
         self._active = list[FaultOccurrence]()
         self._next_fault = next(self._scheduled, None)
@@ -74,11 +74,11 @@ class ComputeSpeedSampler:
         """Sample the compute speed for a new step."""
         if not self.varies:
             return
-        pace = self._pace
-        factor = max(0.1, 1.0 + pace.jitter * self._random.gauss(0.0, 1.0)) if pace.jitter else 1.0
-        if pace.straggler is not None and self._random.random() < pace.straggler.probability:
-            factor *= pace.straggler.factor
-        self._sampled_slowdown = factor / pace.speed
+        device_speed = self._device_speed
+        factor = max(0.1, 1.0 + device_speed.jitter * self._random.gauss(0.0, 1.0)) if device_speed.jitter else 1.0
+        if device_speed.straggler is not None and self._random.random() < device_speed.straggler.probability:
+            factor *= device_speed.straggler.factor
+        self._sampled_slowdown = factor / device_speed.speed
         self._update_slowdown()
 
     def state(self) -> tuple[Any, float]:

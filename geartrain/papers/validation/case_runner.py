@@ -1,7 +1,7 @@
 """Simulate a training configuration, measure it with real processes, and compute the simulator's errors.
 
-A finished case is saved as `DIR/cells/NAME.json`, so that validation can be resumed. The same object, plus
-`trustworthy` and `why_not`, appears in `details.cells` of the "emulated" and "real" sections of `validation.json`. Next
+A finished case is saved as `DIR/cases/NAME.json`, so that validation can be resumed. The same object, plus
+`trustworthy` and `why_not`, appears in `details.cases` of the "emulated" and "real" sections of `validation.json`. Next
 to it are `bars` (grid, what, found, met, worst) and `order` (group, tau); see
 `geartrain.papers.validation.thresholds`. Its keys are:
 
@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from geartrain.engines.emulated.engine import EmulatedEngine
 
 STEP_TIME_FIELDS = ("step_time", "compute", "exposed_communication", "wait")
-CASE_RESULTS_DIR = "cells"
+CASE_RESULTS_DIR = "cases"
 RUNS_DIR = "runs"
 """Subfolders of a validation's output: one for the result of each case, one for the runs' own files."""
 
@@ -296,7 +296,7 @@ class CaseRunner:
 class _RecordingEngine(EngineFactory, Engine):
     """Wraps an engine and keeps the record of its last run."""
 
-    name = "watched"
+    name = "recording"
     capabilities = frozenset({"real_time", "virtual_time"})
 
     def __init__(self, inner: Engine, compute: str) -> None:

@@ -44,7 +44,7 @@ def _read_validation(folder: Path) -> ExtraSection:
     subsections = []
     run_folders: set[Path] = set()
     for section in content["sections"].values():
-        checks = _read_checks(section["details"].get("cells", ()), folder)
+        checks = _read_checks(section["details"].get("cases", ()), folder)
         subsections.append(subsection_view(section, checks))
         for check in checks:
             if check.run_pair:

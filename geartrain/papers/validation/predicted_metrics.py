@@ -375,7 +375,7 @@ def _run_spec(setup: ExperimentSetup) -> RunSpec:
 def _simulate_step(spec: RunSpec, steps: int) -> StepEstimate:
     record = run_on_meta_tensors(spec, steps)
     mean = mean_step_statistics(compute_run_time_breakdown(record))
-    assert mean is not None, "a run that came to its end has steps"
+    assert mean is not None, "a completed run has steps"
     return StepEstimate(
         time=mean.step_time,
         exposed_communication=mean.exposed_communication,

@@ -46,7 +46,7 @@ class _CaseReliabilitySchema(_ValidationCaseSchema):
 
 
 class _ValidationDetailsSchema(OpenSchema, total=False):
-    cells: list[_CaseReliabilitySchema]
+    cases: list[_CaseReliabilitySchema]
 
 
 class _ValidationSectionSchema(OpenSchema):

@@ -89,19 +89,19 @@ def run_cases(
 
 
 class _RemainingTime:
-    """Estimates a validation's remaining time from predicted run durations, corrected by the pace so far."""
+    """Estimates a validation's remaining time from predicted run durations, corrected by the time taken so far."""
 
     def __init__(self, cases: Sequence[ValidationCase], is_saved: Callable[[ValidationCase], bool]) -> None:
         self._estimates = {case.name: 0.0 if is_saved(case) else estimate_duration(case) for case in cases}
         self._done = 0.0
-        self._begun = time.monotonic()
+        self._start_time = time.monotonic()
 
     def mark_done(self, case: ValidationCase) -> None:
         self._done += self._estimates.pop(case.name)
 
     def __str__(self) -> str:
-        pace = (time.monotonic() - self._begun) / self._done if self._done else 1.0
-        seconds = pace * sum(self._estimates.values())
+        correction = (time.monotonic() - self._start_time) / self._done if self._done else 1.0
+        seconds = correction * sum(self._estimates.values())
         return f"about {format_time(seconds) if seconds < 90 else f'{seconds / 60:.0f} min'} left"
 
 
@@ -123,7 +123,7 @@ def accuracy_report_section(
 ) -> ValidationSection:
     """Build the report section with per-case errors, strategy rankings and threshold checks."""
     checks = check_thresholds(outcomes, file.trust, file.thresholds)
-    taus = [(group, rank_correlation(cells)) for group, cells in group_by_config_without_strategy(outcomes).items()]
+    taus = [(group, rank_correlation(cases)) for group, cases in group_by_config_without_strategy(outcomes).items()]
     failures = [f"{outcome.case}: {outcome.failed}" for outcome in outcomes if outcome.failed]
     missed = [check for check in checks if not check.met]
     return ValidationSection(
@@ -143,7 +143,7 @@ def accuracy_report_section(
         summary=[*failures, *map(str, checks)],
         missed=len(missed),
         details={
-            "cells": [
+            "cases": [
                 _outcome_json_with_reliability(outcome, unreliable_measurement_reason(outcome, file.trust))
                 for outcome in outcomes
             ],

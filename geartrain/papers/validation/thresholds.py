@@ -124,14 +124,14 @@ def _check_accuracy_of_case_grid(
     worst, culprit = max(errors, default=(None, ""))
     pairs = [
         line
-        for cells in group_by_config_without_strategy(trusted).values()
-        for line in _describe_misranked_strategies(cells, thresholds.tie)
+        for cases in group_by_config_without_strategy(trusted).values()
+        for line in _describe_misranked_strategies(cases, thresholds.tie)
     ]
     failed = [str(outcome.case) for outcome in all_cells if outcome.failed]
     return [
         ThresholdCheck(
             grid,
-            f"share of trustworthy cells, at least {thresholds.trustworthy:g}",
+            f"share of trustworthy cases, at least {thresholds.trustworthy:g}",
             fraction,
             fraction >= thresholds.trustworthy,
         ),
@@ -155,7 +155,7 @@ def _check_accuracy_of_case_grid(
             bool(errors) and not pairs,
             "; ".join(pairs),
         ),
-        ThresholdCheck(grid, "cells that failed, none", len(failed), not failed, "; ".join(failed)),
+        ThresholdCheck(grid, "cases that failed, none", len(failed), not failed, "; ".join(failed)),
     ]
 
 
@@ -169,23 +169,23 @@ def group_by_config_without_strategy(
     return groups
 
 
-def rank_correlation(cells: Sequence[ValidationCaseResult]) -> float | None:
+def rank_correlation(cases: Sequence[ValidationCaseResult]) -> float | None:
     """Return Kendall's tau between measured and simulated step times, ignoring failed cases."""
-    return kendall_tau(*_step_times(cells)[1:])
+    return kendall_tau(*_step_times(cases)[1:])
 
 
-def _describe_misranked_strategies(cells: Sequence[ValidationCaseResult], tie: float) -> list[str]:
-    completed, measured, simulated = _step_times(cells)
+def _describe_misranked_strategies(cases: Sequence[ValidationCaseResult], tie: float) -> list[str]:
+    completed, measured, simulated = _step_times(cases)
     return [
         f"{completed[i].case} and {completed[j].case.strategy}" for i, j in misordered_pairs(measured, simulated, tie)
     ]
 
 
-def _step_times(cells: Sequence[ValidationCaseResult]) -> tuple[list[ValidationCaseResult], list[float], list[float]]:
+def _step_times(cases: Sequence[ValidationCaseResult]) -> tuple[list[ValidationCaseResult], list[float], list[float]]:
     """Return the validation cases that ran, with their measured and simulated step times."""
     completed = [
         (outcome, outcome.measured.step_time, outcome.simulated.step_time)
-        for outcome in cells
+        for outcome in cases
         if outcome.measured and outcome.simulated
     ]
     return (

@@ -165,7 +165,7 @@ class FaultSchedule:
         if event.at is not None:
             yield FaultOccurrence(event.at / scale, event.at / scale + duration, target, event.action)
             return
-        assert event.every is not None, "an event has one of both"
+        assert event.every is not None, "an event has either `at` or `every`"
         rng = random.Random(derive_seed(self._seed, index, f"event of {target.name}"))
         now = 0.0
         while now < math.inf:

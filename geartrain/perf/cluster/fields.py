@@ -74,9 +74,7 @@ ArrivalRate = Annotated[
     float, BeforeValidator(_quantity_parser("arrivals", "no data")), _quantity_serializer("arrivals")
 ]
 DurationSeconds = Annotated[float, BeforeValidator(_parse_duration), _quantity_serializer("time")]
-SizeInBytes = Annotated[
-    int, BeforeValidator(_quantity_parser("size", "room for nothing")), _quantity_serializer("size")
-]
+SizeInBytes = Annotated[int, BeforeValidator(_quantity_parser("size", "no capacity")), _quantity_serializer("size")]
 PacketHeaderBytes = Annotated[int, BeforeValidator(_quantity_parser("size")), _quantity_serializer("size")]
 BandwidthMatrixCell = Annotated[
     float | None, BeforeValidator(_link_matrix_entry_parser(_parse_link_bandwidth)), _quantity_serializer("rate")

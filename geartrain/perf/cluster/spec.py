@@ -501,8 +501,8 @@ def _override_errors(cluster: Cluster) -> Iterator[str]:
         yield "overrides.pairs: only a matrix has a link per pair of nodes; use `overrides.links`"
     for i, node in enumerate(overrides.nodes):
         yield from _node_reference_errors(cluster, f"overrides.nodes[{i}].node", node.node, node.device)
-    for i, wire in enumerate(overrides.links):
-        yield from _node_reference_errors(cluster, f"overrides.links[{i}].node", wire.node)
+    for i, link_override in enumerate(overrides.links):
+        yield from _node_reference_errors(cluster, f"overrides.links[{i}].node", link_override.node)
     for i, pair in enumerate(overrides.pairs):
         ends = [list(_node_reference_errors(cluster, f"overrides.pairs[{i}].pair", ref)) for ref in pair.pair]
         yield from (problem for end in ends for problem in end)

@@ -347,7 +347,7 @@ class ProfiledCompute(ComputeModel):
         counts = Counter(self._unprofiled_ops.values())
         mode = "host and device in parallel" if profile.queued else "host and device in sequence"
         origin = ", ".join(filter(None, (profile.host, profile.date, mode)))
-        lines = [f"times by the profile {profile.name} of {origin}: {profile.source}"]
+        lines = [f"times from the profile {profile.name} of {origin}: {profile.source}"]
         if profile.kernel_time_used is not None:
             lines.append(f"the profile covers {profile.kernel_time_used:.0%} of the kernel time in its trace")
         if counts:

@@ -162,7 +162,7 @@ def _step_log_records(rank: RankBreakdown) -> Iterator[dict[str, Any]]:
             "end": times.end,
             "time": times.time,
             "compute": times.compute,
-            "communication": times.wire,
+            "communication": times.communication,
             "wait": times.wait,
             "exposed_communication": times.exposed_communication,
             "hidden_communication": times.hidden_communication,

@@ -2,7 +2,7 @@
 
     step_time: mean over steps of the time of the slowest worker in each step, or in each period of steps
     compute, exposed communication, wait, hidden communication: from the same worker and step, so they add up
-    codec, wire: also from that worker; codec is part of compute, and wire is exposed plus hidden communication
+    codec, communication: also from that worker; codec is part of compute, and communication is exposed plus hidden
     bytes, messages: mean over workers and steps
 
 The first step is excluded as warmup (allocations, connections, first batches) unless it is the only one. Services count
@@ -36,7 +36,7 @@ class MeanStepStatistics:
     bytes_sent: float
     messages: float
     codec: float = 0.0
-    wire: float = 0.0
+    communication: float = 0.0
 
 
 def mean_step_statistics(
@@ -65,7 +65,7 @@ def mean_step_statistics(
         bytes_sent=_mean(times.bytes_sent for times in all_times),
         messages=_mean(times.messages for times in all_times),
         codec=_mean(times.codec for times in slowest),
-        wire=_mean(times.wire for times in slowest),
+        communication=_mean(times.communication for times in slowest),
     )
 
 

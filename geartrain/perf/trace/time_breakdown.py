@@ -4,8 +4,8 @@
     wait      = blocked time before ready(k), attributed to the rank that posted last
     exposed   = blocked time after ready(k), while data was in flight
     compute   = time - wait - exposed
-    wire      = time with any operation of this rank in flight (ready but not done), including background ones
-    hidden    = wire time during which the main thread was not blocked
+    in flight = time with any operation of this rank ready but not done, including background ones (`communication`)
+    hidden    = time in flight during which the main thread was not blocked
     codec     = the part of compute in spans called "compress" or "decompress"
 
 Only stalls of the main thread count. A stall on a queue or background task is attributed to the background operations
@@ -81,7 +81,7 @@ class TimeBreakdown:
     wait: float
     exposed_communication: float
     hidden_communication: float
-    wire: float
+    communication: float
     bytes_sent: int
     messages: int
     codec: float = 0.0
@@ -361,7 +361,7 @@ def _time_breakdown_per_window(
             wait=wait,
             exposed_communication=communication,
             hidden_communication=overlapped,
-            wire=in_flight,
+            communication=in_flight,
             bytes_sent=nbytes,
             messages=messages,
             codec=codec_time,

@@ -75,8 +75,8 @@ def reject_dtensor(kind: str, tensor: Tensor) -> None:
     """Raise `NotImplementedError`, as PyTorch does, if a communication call is given a DTensor."""
     if type(tensor) not in (Tensor, Parameter) and not isinstance(tensor, Buffer) and is_dtensor_like(tensor):
         raise NotImplementedError(
-            f"{kind} was given a {type(tensor).__name__}, of which each rank holds a part, and has no sharding "
-            "strategy for it; give its part of this rank (`to_local()`), or use `redistribute` or `full_tensor`"
+            f"{kind} was given a {type(tensor).__name__}, which is sharded over the ranks, and has no sharding "
+            "strategy for it; pass the local shard (`to_local()`), or use `redistribute` or `full_tensor`"
         )
 
 
@@ -91,5 +91,5 @@ def _check_equal_sizes(input_tensor: Tensor, outputs: Sequence[Tensor]) -> None:
             raise RuntimeError(
                 "all_gather: gloo takes tensors of one size only, "
                 f"and output {position} has {output.numel()} elements, "
-                f"the input {input_tensor.numel()}; NCCL takes uneven ones: ask for it, or pad them to one size"
+                f"the input {input_tensor.numel()}; NCCL takes uneven ones: use NCCL, or pad them to one size"
             )

@@ -301,7 +301,7 @@ class _RemoteDatagrams(DatagramEndpoint):
 
 class _RemoteCoordinationLog(CoordinationLog):
     def __init__(self, name: str) -> None:
-        self._remote = _RemoteObject("ledger", name)
+        self._remote = _RemoteObject("coordination_log", name)
 
     def post(self, entry: CoordinationMessage) -> None:
         self._remote.call("post", entry)
@@ -335,12 +335,12 @@ class _RemoteControlPlane(ControlPlane):
 
     def random_state(self) -> dict[str, Any]:
         streams = {purpose: generator.get_state() for purpose, generator in self._generators.items()}
-        return {"streams": streams, "pace": self._speed_sampler.state()}
+        return {"streams": streams, "speed_sampler": self._speed_sampler.state()}
 
     def load_random_state(self, state: Mapping[str, Any]) -> None:
         for purpose, stream in state["streams"].items():
             self._ctx.rng(purpose).set_state(stream)
-        self._speed_sampler.load_state(state["pace"])
+        self._speed_sampler.load_state(state["speed_sampler"])
 
     def resume_clock_at(self, timestamp: float) -> None:
         get_client().request("sleep", timestamp - get_client().sim_thread.now)

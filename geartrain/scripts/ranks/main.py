@@ -168,7 +168,7 @@ def _run_as_main(program: SimulatedScript, rank: int, launcher: WorkerLauncher) 
     except SystemExit as system_exit:
         if system_exit.code not in (None, 0):
             raise RankFailed(
-                f"rank {rank} left early, with {describe_exit_status(system_exit.code)}; "
+                f"rank {rank} exited early, with {describe_exit_status(system_exit.code)}; "
                 "a rank must reach the end of its script",
                 rank=rank,
             ) from system_exit

@@ -365,10 +365,10 @@ def _start_proxy_threads(
 
 def _describe_exit(rank: int, status: int | None) -> str:
     if status is None or status >= 0:
-        return f"rank {rank} left early, with exit status {status}; a rank must reach the end of its script"
+        return f"rank {rank} exited early, with exit status {status}; a rank must reach the end of its script"
     name = signal.Signals(-status).name if -status in set(signal.Signals) else f"signal {-status}"
     cause = {
         "SIGKILL": f"the system does so when memory runs out; {Option('shapes_only', True)} needs far less",
         "SIGSEGV": "native code that it called has crashed",
-    }.get(name, "somebody sent it, or native code that it called has ended it")
+    }.get(name, "another process sent the signal, or native code raised it")
     return f"the process of rank {rank} was ended by {name}: {cause}"

@@ -408,4 +408,4 @@ class RankProxy:
 
 
 def _unreachable_forward_callback(group: Any) -> Any:
-    raise AssertionError("a simulated group forwards nothing")
+    raise AssertionError("a simulated process group never forwards calls")

@@ -28,7 +28,7 @@ class RemoteObjectTable:
         self._factories: dict[str, Callable[..., Any]] = {
             "changes": lambda: RemoteNotifier(notifier),
             "queue": lambda: SimulatedQueue(notifier),
-            "ledger": lambda name: SimulatedCoordinationLog(simulation, name),
+            "coordination_log": lambda name: SimulatedCoordinationLog(simulation, name),
             "packets": lambda name: RemoteDatagramEndpoint(SimulatedDatagrams(simulation, name, state.rank)),
             "log": lambda: RemoteRankLog(simulation, state),
         }
@@ -83,7 +83,7 @@ class RemoteDatagramEndpoint:
         self._operation.__enter__()
 
     def end(self) -> None:
-        assert self._operation is not None, "an operation ends that has begun"
+        assert self._operation is not None, "end() was called without an operation in progress"
         self._operation.__exit__(None, None, None)
 
 

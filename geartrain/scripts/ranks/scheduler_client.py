@@ -285,7 +285,7 @@ def connect_thread_to_scheduler(
     """Open a connection to the scheduler for the calling thread. See `NewThreadInfo`."""
     main = main_thread_client()
     if main is None:
-        raise RuntimeError("this process is no rank of a simulated run")
+        raise RuntimeError("this process is not a rank of a simulated run")
     client_end, proxy_end = socket.socketpair()
     sim_thread = SimThread(main.sim_thread.rank, name, daemon)
     sim_thread.now = sim_thread.host_time = main.sim_thread.now if now is None else now

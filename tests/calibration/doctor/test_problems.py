@@ -39,7 +39,7 @@ def unreachable_pairs(*machines):
 
 
 @pytest.mark.parametrize(
-    ("machines", "unreached", "speeds", "found"),
+    ("machines", "unreachable", "speeds", "found"),
     [
         (MACHINES, {}, UNIFORM_BANDWIDTHS, []),
         (
@@ -106,8 +106,8 @@ def unreachable_pairs(*machines):
         ),
     ],
 )
-def test_each_problem_is_reported_once(machines, unreached, speeds, found):
-    lines = find_problems(machines, unreached, speeds)
+def test_each_problem_is_reported_once(machines, unreachable, speeds, found):
+    lines = find_problems(machines, unreachable, speeds)
     assert len(lines) == len(found), lines
     assert all(line.startswith(begin) for line, begin in zip(lines, found, strict=True)), lines
 
@@ -136,10 +136,10 @@ def test_probe_server_is_reachable_and_measurable():
 @pytest.mark.xdist_group("processes")
 def test_a_blocked_port_a_slow_link_and_a_wrong_interface_are_found(tmp_path):
     command = [sys.executable, "-m", "geartrain", "doctor", "--json"]
-    told = {"WORLD_SIZE": "4", "MASTER_ADDR": "node-0", "MASTER_PORT": "29400"}
+    launch_env = {"WORLD_SIZE": "4", "MASTER_ADDR": "node-0", "MASTER_PORT": "29400"}
     more = [{}, {"closed": [30_000, 60_999]}, {"rate": 1e6}, {"environ": {"GLOO_SOCKET_IFNAME": "eth1"}}]
     machines = [
-        {"command": command, **one, "environ": {**told, "RANK": str(rank), **one.get("environ", {})}}
+        {"command": command, **one, "environ": {**launch_env, "RANK": str(rank), **one.get("environ", {})}}
         for rank, one in enumerate(more)
     ]
     (code, text, errors), *others = namespace_hosts.run(machines, tmp_path)

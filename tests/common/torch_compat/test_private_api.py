@@ -70,7 +70,7 @@ def test_world_table_has_the_fields_that_torch_keeps():
 
 
 def test_python_group_overrides_all_collective_methods():
-    asked = {
+    used_names = {
         "allreduce", "allreduce_coalesced", "broadcast", "reduce", "allgather", "allgather_coalesced",
         "_allgather_base", "all_gather_single", "all_gather_single_coalesced",
         "allgather_into_tensor_coalesced", "reduce_scatter", "_reduce_scatter_base",
@@ -78,8 +78,8 @@ def test_python_group_overrides_all_collective_methods():
         "gather", "scatter", "alltoall", "alltoall_base", "all_to_all_single", "barrier",
         "monitored_barrier", "send", "recv", "recv_anysource",
     }  # fmt: skip
-    assert asked <= set(vars(dist.ProcessGroup))
-    assert asked <= set(vars(PythonProcessGroup))
+    assert used_names <= set(vars(dist.ProcessGroup))
+    assert used_names <= set(vars(PythonProcessGroup))
 
 
 def test_torchrun_kill_timeout_is_shortened():
@@ -138,8 +138,8 @@ def test_a_group_may_be_called_with_options_or_with_bare_values():
     options = dist.AllreduceCoalescedOptions()
     options.reduceOp = dist.ReduceOp.BAND
     group.allreduce_coalesced([x, x], options)
-    told = [(c.kind, None if c.op is None else reduce_op_name(c.op), c.root, len(c.items)) for c in group.calls]
-    assert told == [
+    calls = [(c.kind, None if c.op is None else reduce_op_name(c.op), c.root, len(c.items)) for c in group.calls]
+    assert calls == [
         ("all_reduce", "sum", 0, 1),
         ("all_reduce", "max", 0, 1),
         ("broadcast", None, 1, 1),
@@ -208,9 +208,9 @@ def run_ddp_and_functional_collectives(ctx: Context) -> list[float]:
 
 def test_ddp_and_functional_collectives_work_in_background_task():
     def main(ctx: Context) -> object:
-        lane_found: list[list[float]] = []
-        ctx.spawn(lambda: lane_found.append(run_ddp_and_functional_collectives(ctx)), "lane").join()
-        return run_ddp_and_functional_collectives(ctx), lane_found[0]
+        background_results: list[list[float]] = []
+        ctx.spawn(lambda: background_results.append(run_ddp_and_functional_collectives(ctx)), "background").join()
+        return run_ddp_and_functional_collectives(ctx), background_results[0]
 
     expected = [3.0, 3.0, 0.0, 1.0]
     assert SimulatedEngine().run(main, CLUSTER, workers=2).results == [(expected, expected)] * 2
@@ -220,24 +220,24 @@ def test_ddp_and_functional_collectives_work_in_background_task():
 def test_background_task_sees_later_group_changes():
     def main(ctx: Context) -> object:
         found: list[list[float]] = []
-        asked = ctx.queue()
+        requests = ctx.queue()
         answered = ctx.queue()
 
         def answer() -> None:
-            while (group := asked.get()) is not None:
+            while (group := requests.get()) is not None:
                 summed = functional.all_reduce(torch.tensor([ctx.rank + 1.0]), "sum", group)
                 found.append(functional.wait_tensor(summed).tolist())
                 answered.put(None)
 
-        lane = ctx.spawn(answer, "lane")
+        background = ctx.spawn(answer, "background")
         for ranks in ([0, 1], [ctx.rank]):
             group = dist.new_group(ranks, use_local_synchronization=True)
-            asked.put(group)
+            requests.put(group)
             answered.get()
             dist.destroy_process_group(group)
-        asked.put(ctx.workers)
-        asked.put(None)
-        lane.join()
+        requests.put(ctx.workers)
+        requests.put(None)
+        background.join()
         return found
 
     results = SimulatedEngine().run(main, CLUSTER, workers=2).results
@@ -259,15 +259,15 @@ def test_meta_flash_attention_has_correct_shapes_and_backward():
 
 def test_in_backward_is_true_in_hooks_but_not_final_callbacks():
     x = torch.ones(1, requires_grad=True)
-    told: list[object] = []
+    events: list[object] = []
 
     def hook(gradient: torch.Tensor) -> None:
-        told.append(("hook", torch_compat.in_backward()))
-        torch_compat.at_end_of_backward(lambda: told.append(("end", torch_compat.in_backward())))
+        events.append(("hook", torch_compat.in_backward()))
+        torch_compat.at_end_of_backward(lambda: events.append(("end", torch_compat.in_backward())))
 
     x.register_hook(hook)
     (x * 2).backward()
-    assert told == [("hook", True), ("end", False)]
+    assert events == [("hook", True), ("end", False)]
     assert not torch_compat.in_backward()
 
 

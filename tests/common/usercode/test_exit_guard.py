@@ -6,7 +6,7 @@ from geartrain.common.usercode.exit_guard import describe_exit_status
 
 
 @pytest.mark.parametrize(
-    ("code", "told"),
+    ("code", "expected"),
     [
         (None, "exit status 0"),
         ("", "exit status 0"),
@@ -15,5 +15,5 @@ from geartrain.common.usercode.exit_guard import describe_exit_status
         ("no data", "exit status 1: no data"),
     ],
 )
-def test_exit_status(code, told):
-    assert describe_exit_status(code) == told
+def test_exit_status(code, expected):
+    assert describe_exit_status(code) == expected

@@ -58,14 +58,14 @@ def test_file_not_on_command_line_is_blocked(mine, words):
 
 
 def test_trusted_file_is_announced_before_running(mine):
-    told = []
+    notices = []
 
     def tell(line):
-        told.append((line, ran(mine)))
+        notices.append((line, ran(mine)))
 
     with trust_command_line_scripts([], tell), allow_code_from_data_files():
         parse("mine.py:Mine")
-    assert told == [("running mine.py, as an input file requests", False)]
+    assert notices == [("running mine.py, as an input file requests", False)]
     with allow_code_from_data_files(False), trust_command_line_scripts([], tell), pytest.raises(ConfigurationError):
         check_code_trusted("mine.py", mine)
 

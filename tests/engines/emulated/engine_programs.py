@@ -17,9 +17,9 @@ def time_all_reduces(ctx: Context) -> list[float]:
     for step in range(4):
         dist.barrier(ctx.workers)
         ctx.mark_step(step, "begin")
-        begun = time.monotonic()
+        start = time.monotonic()
         dist.all_reduce(tensor, group=ctx.workers)
-        took.append(time.monotonic() - begun)
+        took.append(time.monotonic() - start)
         ctx.mark_step(step, "end", loss=0.0)
     return took
 
@@ -30,7 +30,7 @@ def time_compute_steps(ctx: Context) -> list[float]:
     for step in range(4):
         dist.barrier(ctx.workers)
         ctx.mark_step(step, "begin")
-        begun = ctx.clock.now()
+        start = ctx.clock.now()
         if step < 3:
             for _ in range(4):
                 one = one * 1.0
@@ -38,7 +38,7 @@ def time_compute_steps(ctx: Context) -> list[float]:
             with uncharged():
                 for _ in range(4):
                     one = one * 1.0
-        took.append(ctx.clock.now() - begun)
+        took.append(ctx.clock.now() - start)
         dist.all_reduce(one, group=ctx.workers)
         ctx.mark_step(step, "end", loss=0.0)
     return took
@@ -46,20 +46,20 @@ def time_compute_steps(ctx: Context) -> list[float]:
 
 def time_steps_with_faults(ctx: Context) -> list[tuple[float, float, float]]:
     """Run for two seconds. Return each step's start and the times of 8 ms compute and a 1 MB all-reduce."""
-    tensor, one, told = torch.ones(250_000), torch.ones(8), []
-    while not told or told[-1][0] < 2.0:
+    tensor, one, timings = torch.ones(250_000), torch.ones(8), []
+    while not timings or timings[-1][0] < 2.0:
         dist.barrier(ctx.workers)
-        begun = ctx.clock.now()
+        start = ctx.clock.now()
         with uncharged():
-            tensor[:] = begun
+            tensor[:] = start
         one = one * 1.0
         ctx.clock.sleep(0.0)
         computed = ctx.clock.now()
         with uncharged():
             dist.all_reduce(tensor, group=ctx.workers)
             mean = float(tensor[0]) / 2
-        told.append((mean, computed - begun, ctx.clock.now() - computed))
-    return told
+        timings.append((mean, computed - start, ctx.clock.now() - computed))
+    return timings
 
 
 def time_background_task(ctx: Context) -> float:
@@ -72,10 +72,10 @@ def time_background_task(ctx: Context) -> float:
             one = one * 1.0
         queue.put(one)
 
-    begun = ctx.clock.now()
+    start = ctx.clock.now()
     ctx.spawn(work, "worker")
     queue.get()
-    return ctx.clock.now() - begun
+    return ctx.clock.now() - start
 
 
 def send_to_server(ctx: Context) -> float:
@@ -84,7 +84,7 @@ def send_to_server(ctx: Context) -> float:
     if ctx.role == "worker":
         dist.send(tensor, group=ctx.everyone, group_dst=ctx.world_size - 1)
         return 0.0
-    begun = ctx.clock.now()
+    start = ctx.clock.now()
     for source in range(ctx.num_workers):
         dist.recv(tensor, group=ctx.everyone, group_src=source)
-    return ctx.clock.now() - begun
+    return ctx.clock.now() - start

@@ -13,13 +13,13 @@ from tests.engines.launch.test_cleanup import PLAN
 
 
 def main(folder: Path, orphan: bool) -> None:
-    station = NetworkSupervisorClient()
-    network = station.get_network(PLAN)
-    print(json.dumps({"run": station.run_id, "station": station._process.pid}), flush=True)
+    supervisor = NetworkSupervisorClient()
+    network = supervisor.get_network(PLAN)
+    print(json.dumps({"run": supervisor.run_id, "supervisor": supervisor._process.pid}), flush=True)
     children = [ChildProcessSpec(1, {}, dumps(partial(programs.sleep, 60.0, str(folder / "ready"))))]
     if orphan:
         children.append(ChildProcessSpec(0, {}, dumps(partial(programs.spawn_orphan, str(folder / "pid")))))
-    station.run_children(network, children, [1, 2], 5.0)
+    supervisor.run_children(network, children, [1, 2], 5.0)
 
 
 if __name__ == "__main__":

@@ -90,11 +90,11 @@ def run(machines, folder):
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, start_new_session=True, **pipes) as driver:
         try:
-            codes, told = driver.communicate(timeout=TIMEOUT)
+            codes, stderr_text = driver.communicate(timeout=TIMEOUT)
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(driver.pid, signal.SIGKILL)
-    assert driver.returncode == 0, told
+    assert driver.returncode == 0, stderr_text
     texts = [[(folder / f"{n}.{stream}").read_text() for stream in (1, 2)] for n in range(len(machines))]
     return [(code, *text) for code, text in zip(json.loads(codes), texts, strict=True)]
 

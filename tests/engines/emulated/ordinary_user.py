@@ -16,15 +16,15 @@ from tests.engines.emulated.test_network import measure_stream
 
 
 def main(folder: Path) -> None:
-    station = NetworkSupervisorClient()
+    supervisor = NetworkSupervisorClient()
     plan = make_network_plan(Placement(cluster(Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="2 ms"))), 2))
-    network = station.get_network(plan)
-    rate, _ = measure_stream(station, network, 0, 1, 8_000_000, folder, 12.5e6)
+    network = supervisor.get_network(plan)
+    rate, _ = measure_stream(supervisor, network, 0, 1, 8_000_000, folder, 12.5e6)
     who = folder / "who.json"
-    station.run_children(network, [ChildProcessSpec(1, {}, dumps(partial(programs.whoami, str(who))))], [1, 2], 5.0)
-    station.close()
-    told = {"right": station.privilege, "rate": rate, "delay_by": network.info.delay_method}
-    print(json.dumps(told | json.loads(who.read_text())))
+    supervisor.run_children(network, [ChildProcessSpec(1, {}, dumps(partial(programs.whoami, str(who))))], [1, 2], 5.0)
+    supervisor.close()
+    report = {"privilege": supervisor.privilege, "rate": rate, "delay_method": network.info.delay_method}
+    print(json.dumps(report | json.loads(who.read_text())))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from geartrain.perf.compute.models import ConstantCompute
 from tests.engines import programs
 from tests.engines.emulated import engine_programs
 from tests.engines.emulated.support import cluster, live_resources
+from tests.raising import raises_with
 
 pytestmark = [pytest.mark.emu, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
@@ -55,13 +56,15 @@ def test_groups_and_results_match_real_engine():
         (None, 3, 3, [2.0], "server"),
     ]
     assert (record.engine, record.virtual, record.interrupted) == ("emulated", False, None)
-    told = record.emulation
-    assert told["network_by"] in ("root", "user namespace")
-    assert told["delay"]["by"] == "nothing"
-    assert told["links"]["node-0.up"]["mtu"] == 1500
-    assert 0 <= told["host_steal"] <= told["host_busy"] + 1e-9
+    stats = record.emulation
+    assert stats["privilege"] in ("root", "user namespace")
+    assert stats["delay"]["method"] == "none"
+    assert stats["links"]["node-0.up"]["mtu"] == 1500
+    assert 0 <= stats["host_steal"] <= stats["host_busy"] + 1e-9
     for steal, warns in ((0.01, False), (0.1, True)):
-        assert any("hypervisor" in line for line in describe_emulation_accuracy({**told, "host_steal": steal})) == warns
+        assert (
+            any("hypervisor" in line for line in describe_emulation_accuracy({**stats, "host_steal": steal})) == warns
+        )
 
 
 @pytest.mark.parametrize("program", [programs.collectives, programs.messages, programs.deadlines])
@@ -92,10 +95,10 @@ def test_sleep_time_scales_with_device_speed():
         charged = 0.08 * (rank + 1)  # four operations of 20 ms, on the second node at half speed
         assert all(charged * 0.99 <= seconds <= charged + 0.1 for seconds in took[:3])
         assert took[3] < 0.05, "what costs nothing is not slept for"
-    told = record.emulation["compute"]
-    assert told["charged"] >= 3 * (0.08 + 0.16)
-    assert 0 < told["slept"] <= told["charged"]
-    assert told["sleeping_late"] >= 0 and told["computing_late"] >= 0
+    stats = record.emulation["compute"]
+    assert stats["charged"] >= 3 * (0.08 + 0.16)
+    assert 0 < stats["slept"] <= stats["charged"]
+    assert stats["overslept"] >= 0 and stats["compute_lag"] >= 0
 
 
 def test_injected_faults_slow_devices_and_cut_links():
@@ -108,12 +111,14 @@ def test_injected_faults_slow_devices_and_cut_links():
     record = run(engine_programs.time_steps_with_faults, on=on, compute=ConstantCompute(0.008))
     assert [incident.what.split()[0] for incident in record.incidents] == ["slows", "bandwidth", "down"]
     first, second = record.results
-    slow = [took for begun, took, _ in second if 0.5 < begun < 0.9]
-    assert slow and min(slow) >= 0.08 and min(took for begun, took, _ in second if begun > 1.1) < 0.08
+    slow = [took for started, took, _ in second if 0.5 < started < 0.9]
+    assert slow and min(slow) >= 0.08 and min(took for started, took, _ in second if started > 1.1) < 0.08
     assert min(took for _, took, _ in first) < 0.08, "only the device that the event names is slowed down"
-    narrow = max(took for begun, _, took in first if 0.8 < begun < 1.45)
+    narrow = max(took for started, _, took in first if 0.8 < started < 1.45)
     assert narrow >= 0.15  # 1 MB at 40 Mbit/s takes 200 ms, less what the bucket held; else 20 ms
-    starts = [begun for begun, _, _ in first if begun > 1.5]  # whole steps: the outage may begin during the barrier
+    starts = [
+        started for started, _, _ in first if started > 1.5
+    ]  # whole steps: the outage may begin during the barrier
     assert max(end - start for start, end in pairwise(starts)) >= 0.2, "nothing gets through while the link is down"
 
 
@@ -142,22 +147,22 @@ def test_ranks_on_one_node_use_intra_node_links():
 @pytest.mark.parametrize(
     ("how", "says"),
     [
-        ("raise", r"rank 1 \(worker\) raised ValueError in step 3: a wrong value"),
-        ("SIGKILL", r"rank 1 \(worker\) was killed by SIGKILL in step 3"),
-        ("os exit", r"rank 1 \(worker\) left early, by os._exit\(0\) in step 3"),
+        ("raise", r"rank 1 .*ValueError in step 3: a wrong value"),
+        ("SIGKILL", "rank 1 .*SIGKILL in step 3"),
+        ("os exit", r"rank 1 .*os._exit\(0\) in step 3"),
     ],
 )
 def test_the_failed_rank_is_named(how, says):
-    begun = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(RankFailed, match=says) as caught:
         run(programs.FailingProgram(how), services=[ServicePlacement("server")])
-    assert time.monotonic() - begun < 15
+    assert time.monotonic() - started < 15
     assert (caught.value.rank, caught.value.step) == (1, 3)
     assert caught.value.record.engine == "emulated"
 
 
 def test_deadlock_is_aborted_and_reported():
-    with pytest.raises(RankFailed, match=r"rank 1 .worker. ended while others wait(.*\n)+.*waits in all_reduce"):
+    with raises_with(RankFailed, match="(?s)ended while.*waits in all_reduce", rank=1):
         run(programs.returns_early, timeout=2.0)
 
 
@@ -169,7 +174,7 @@ def test_ctrl_c_returns_partial_record(target):
         command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
     ) as program:
         assert program.stdout is not None
-        assert program.stdout.readline() == "begun\n"
+        assert program.stdout.readline() == "started\n"
         if target == "program":
             program.send_signal(signal.SIGINT)
         else:
@@ -198,15 +203,15 @@ def test_torchrun_start_behaves_like_fork(how):
         record = run(programs.worlds, 2, [ServicePlacement("server")], start="torchrun")
         assert [result[:2] for result in record.results] == [(2, 3), (2, 3), (None, 3)]
         return
-    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) was killed by SIGKILL in step 3"):
+    with raises_with(RankFailed, match="SIGKILL", rank=1, step=3):
         run(programs.FailingProgram(how), start="torchrun")
 
 
 def test_eight_nodes_start_quickly_on_cached_network():
     run(programs.streams, 8)
-    begun = time.monotonic()
+    started = time.monotonic()
     run(programs.streams, 8)
-    assert time.monotonic() - begun < 10  # 2 to 4 s on two busy cores
+    assert time.monotonic() - started < 10  # 2 to 4 s on two busy cores
 
 
 @pytest.mark.parametrize(

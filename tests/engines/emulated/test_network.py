@@ -26,29 +26,29 @@ ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture(scope="module")
-def station():
+def supervisor():
     made = NetworkSupervisorClient()
     yield made
     made.close()
 
 
-def build(station, topology, workers, services=(), **more):
-    return station.get_network(make_network_plan(Placement(cluster(topology, **more), workers, services)))
+def build(supervisor, topology, workers, services=(), **more):
+    return supervisor.get_network(make_network_plan(Placement(cluster(topology, **more), workers, services)))
 
 
-def measure_stream(station, network, source, target, size, folder, expected=0.0):
+def measure_stream(supervisor, network, source, target, size, folder, expected=0.0):
     """Return the goodput of one stream between two ranks, and the link traffic.
 
     A busy host can only slow a stream down, so take the best of up to five tries if `expected` is given.
     """
-    tries = [measure_stream_once(station, network, source, target, size, folder)]
+    tries = [measure_stream_once(supervisor, network, source, target, size, folder)]
     while tries[-1][0] < 0.95 * expected and len(tries) < 5:
         time.sleep(len(tries) - 1)  # outlast a burst of load
-        tries.append(measure_stream_once(station, network, source, target, size, folder))
+        tries.append(measure_stream_once(supervisor, network, source, target, size, folder))
     return max(tries, key=lambda one: one[0])
 
 
-def measure_stream_once(station, network, source, target, size, folder):
+def measure_stream_once(supervisor, network, source, target, size, folder):
     host = network.plan.host_by_rank[target]
     result = str(folder / f"{uuid4()}.json")
     address = network.info.addresses[host]
@@ -56,92 +56,92 @@ def measure_stream_once(station, network, source, target, size, folder):
         ChildProcessSpec(host, {}, dumps(partial(programs.receive, address, size, result))),
         ChildProcessSpec(network.plan.host_by_rank[source], {}, dumps(partial(programs.send, address, size, result))),
     ]
-    ended, interrupted = station.run_children(network, children, [1, 2], 5.0)
+    ended, interrupted = supervisor.run_children(network, children, [1, 2], 5.0)
     assert (ended.failed, interrupted) == ({}, None)
     return json.loads(Path(result).read_text()), ended.link_traffic
 
 
 @pytest.mark.parametrize(("rate", "mtu"), [(100e6, "1500 B"), (400e6, "1500 B"), (200e6, None)])
-def test_stream_achieves_link_goodput(station, tmp_path, rate, mtu):
-    wire = LinkSpec(bandwidth=rate / 8, latency="0 s", mtu=mtu) if mtu else LinkSpec(bandwidth=rate / 8, latency="0 s")
+def test_stream_achieves_link_goodput(supervisor, tmp_path, rate, mtu):
+    link = LinkSpec(bandwidth=rate / 8, latency="0 s", mtu=mtu) if mtu else LinkSpec(bandwidth=rate / 8, latency="0 s")
     size = int(rate / 8 * 0.8)
-    got, carried = measure_stream(station, build(station, Star(link=wire), 2), 0, 1, size, tmp_path, wire.goodput)
-    assert got == pytest.approx(wire.goodput, rel=0.1)
+    got, carried = measure_stream(supervisor, build(supervisor, Star(link=link), 2), 0, 1, size, tmp_path, link.goodput)
+    assert got == pytest.approx(link.goodput, rel=0.1)
     # The kernel's own count, headers included: 1514 bytes with an mtu of 1500 for 1448 of payload.
     with_headers = size * (1514 / 1448 if mtu else 9014 / 8948)
     assert carried["node-0.up"][0] == pytest.approx(with_headers, rel=0.03)
     assert carried["node-1.down"][0] == pytest.approx(with_headers, rel=0.03)
 
 
-def test_override_slows_one_direction_of_link(station, tmp_path):
+def test_override_slows_one_direction_of_link(supervisor, tmp_path):
     slow = Overrides(links=(LinkOverride(node=1, direction="down", bandwidth="20 Mbit/s"),))
-    network = build(station, Star(link=LinkSpec(bandwidth="200 Mbit/s", latency="0 s")), 2, overrides=slow)
-    assert measure_stream(station, network, 0, 1, 2_000_000, tmp_path, 2.5e6)[0] == pytest.approx(2.5e6, rel=0.1)
-    assert measure_stream(station, network, 1, 0, 15_000_000, tmp_path, 25e6)[0] == pytest.approx(25e6, rel=0.1)
+    network = build(supervisor, Star(link=LinkSpec(bandwidth="200 Mbit/s", latency="0 s")), 2, overrides=slow)
+    assert measure_stream(supervisor, network, 0, 1, 2_000_000, tmp_path, 2.5e6)[0] == pytest.approx(2.5e6, rel=0.1)
+    assert measure_stream(supervisor, network, 1, 0, 15_000_000, tmp_path, 25e6)[0] == pytest.approx(25e6, rel=0.1)
 
 
-def test_matrix_has_bandwidth_per_destination(station, tmp_path):
+def test_matrix_has_bandwidth_per_destination(supervisor, tmp_path):
     rates = (("-", "200 Mbit/s", "50 Mbit/s"), ("20 Mbit/s", "-", "100 Mbit/s"), ("10 Mbit/s", "10 Mbit/s", "-"))
     latencies = (("-", "0 s", "0 s"), ("0 s", "-", "0 s"), ("0 s", "0 s", "-"))
-    network = build(station, Matrix(bandwidth=rates, latency=latencies), 3, count=3)
+    network = build(supervisor, Matrix(bandwidth=rates, latency=latencies), 3, count=3)
     for source, target, rate in ((0, 1, 25e6), (0, 2, 6.25e6), (1, 0, 2.5e6)):
-        got, carried = measure_stream(station, network, source, target, int(rate * 0.6), tmp_path, rate)
+        got, carried = measure_stream(supervisor, network, source, target, int(rate * 0.6), tmp_path, rate)
         assert got == pytest.approx(rate, rel=0.1)
         assert carried[f"node-{source}>node-{target}"][0] == pytest.approx(rate * 0.6, rel=0.05)
 
 
-def test_oversubscribed_core_and_intra_node_links_are_shaped(station, tmp_path):
+def test_oversubscribed_core_and_intra_node_links_are_shaped(supervisor, tmp_path):
     topology = TwoLevelTopology(
         link=LinkSpec(bandwidth="200 Mbit/s", latency="0 s"),
         intra_node=LinkSpec(bandwidth="100 Mbit/s", latency="0 s"),
         nodes_per_switch=1,
         oversubscription=4,
     )
-    network = build(station, topology, 4, devices=2)
-    assert measure_stream(station, network, 0, 1, 8_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.1)
-    got, carried = measure_stream(station, network, 0, 2, 5_000_000, tmp_path, 6.25e6)
+    network = build(supervisor, topology, 4, devices=2)
+    assert measure_stream(supervisor, network, 0, 1, 8_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.1)
+    got, carried = measure_stream(supervisor, network, 0, 2, 5_000_000, tmp_path, 6.25e6)
     assert got == pytest.approx(6.25e6, rel=0.1)
     assert carried["switch/leaf-1.down"][0] == pytest.approx(5_000_000, rel=0.05)
     assert carried["node-0.0.out"][0] < 10_000
 
 
-def test_traffic_to_switch_service_crosses_one_link(station, tmp_path):
+def test_traffic_to_switch_service_crosses_one_link(supervisor, tmp_path):
     services = [ServicePlacement("server", "switch")]
-    network = build(station, Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="0 s")), 2, services)
-    got, carried = measure_stream(station, network, 1, 2, 8_000_000, tmp_path, 12.5e6)
+    network = build(supervisor, Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="0 s")), 2, services)
+    got, carried = measure_stream(supervisor, network, 1, 2, 8_000_000, tmp_path, 12.5e6)
     assert got == pytest.approx(12.5e6, rel=0.1)
     assert carried["node-1.up"][0] == pytest.approx(8_000_000, rel=0.05)
 
 
 @pytest.mark.skipif(not CAN_ADD_DELAYS, reason="needs netem or access to /dev/net/tun")
-def test_delays_are_added_and_measured(station, tmp_path):
-    network = build(station, Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="4 ms")), 2)
+def test_delays_are_added_and_measured(supervisor, tmp_path):
+    network = build(supervisor, Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="4 ms")), 2)
     assert network.info.delay_method in ("netem", "relay")
-    ((_, _, asked, got),) = network.info.pings
-    assert asked == 4e-3
+    ((_, _, requested, got),) = network.info.pings
+    assert requested == 4e-3
     assert 3.8e-3 <= got.minimum <= 5e-3
-    assert measure_stream(station, network, 0, 1, 10_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.15)
+    assert measure_stream(supervisor, network, 0, 1, 10_000_000, tmp_path, 12.5e6)[0] == pytest.approx(12.5e6, rel=0.15)
 
 
 @pytest.mark.skipif(not CAN_ADD_DELAYS, reason="needs netem or access to /dev/net/tun")
-def test_each_pair_of_a_matrix_has_its_delay(station):
+def test_each_pair_of_a_matrix_has_its_delay(supervisor):
     latencies = (("-", "2 ms", "10 ms"), ("4 ms", "-", "20 ms"), ("10 ms", "20 ms", "-"))
     rates = (("-", "1 Gbit/s", "1 Gbit/s"),) * 1 + (("1 Gbit/s", "-", "1 Gbit/s"), ("1 Gbit/s", "1 Gbit/s", "-"))
-    pings = build(station, Matrix(bandwidth=rates, latency=latencies), 3, count=3).info.pings
-    assert {asked for _, _, asked, _ in pings} == {3e-3, 10e-3, 20e-3}
-    for _, _, asked, got in pings:
-        assert asked * 0.95 <= got.minimum <= asked * 1.1 + 0.5e-3
+    pings = build(supervisor, Matrix(bandwidth=rates, latency=latencies), 3, count=3).info.pings
+    assert {requested for _, _, requested, _ in pings} == {3e-3, 10e-3, 20e-3}
+    for _, _, requested, got in pings:
+        assert requested * 0.95 <= got.minimum <= requested * 1.1 + 0.5e-3
 
 
-def test_negligible_delay_is_not_emulated(station):
-    network = build(station, Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="50 us")), 2)
-    assert network.info.delay_method == "nothing"
+def test_negligible_delay_is_not_emulated(supervisor):
+    network = build(supervisor, Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="50 us")), 2)
+    assert network.info.delay_method == "none"
     assert network.info.pings[0][3].minimum < 1e-3
 
 
-def test_equal_plans_share_a_network(station):
-    first = build(station, Star(link=LinkSpec(bandwidth="30 Mbit/s", latency="0 s")), 2)
-    again = build(station, Star(link=LinkSpec(bandwidth="30 Mbit/s", latency="0 s")), 2)
+def test_equal_plans_share_a_network(supervisor):
+    first = build(supervisor, Star(link=LinkSpec(bandwidth="30 Mbit/s", latency="0 s")), 2)
+    again = build(supervisor, Star(link=LinkSpec(bandwidth="30 Mbit/s", latency="0 s")), 2)
     assert first.info.interfaces == again.info.interfaces
 
 
@@ -149,7 +149,7 @@ def test_concurrent_supervisors_are_isolated(monkeypatch, tmp_path):
     """Both use the same addresses and device names at once, with different bandwidths."""
     runs = iter(["abcd0001", "abcd0002"])
     monkeypatch.setattr("geartrain.engines.emulated.supervisor_client.secrets.token_hex", lambda num_bytes: next(runs))
-    stations = [NetworkSupervisorClient(), NetworkSupervisorClient()]
+    supervisors = [NetworkSupervisorClient(), NetworkSupervisorClient()]
     got = {}
     interfaces = []
 
@@ -160,14 +160,14 @@ def test_concurrent_supervisors_are_isolated(monkeypatch, tmp_path):
         folder.mkdir()
         got[rate] = measure_stream(where, network, 0, 1, int(rate), folder, rate)[0]
 
-    threads = [threading.Thread(target=measure, args=pair) for pair in zip(stations, (5e6, 10e6), strict=True)]
+    threads = [threading.Thread(target=measure, args=pair) for pair in zip(supervisors, (5e6, 10e6), strict=True)]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    stations[0].close()
-    assert stations[1].is_open
-    stations[1].close()
+    supervisors[0].close()
+    assert supervisors[1].is_open
+    supervisors[1].close()
     assert interfaces[0] == interfaces[1]
     assert got == {5e6: pytest.approx(5e6, rel=0.1), 10e6: pytest.approx(10e6, rel=0.1)}
 
@@ -199,9 +199,9 @@ def test_unprivileged_user_can_emulate(tmp_path):
     ]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stdout + done.stderr
-    told = json.loads(done.stdout)
-    assert told["right"] == "user namespace"
-    assert told["rate"] == pytest.approx(12.5e6, rel=0.1)
-    assert told["delay_by"] in ("netem", "relay")
-    assert told["name"] == "node-1"
-    assert told["uid"] == (65534 if reached else told["uid"])
+    report = json.loads(done.stdout)
+    assert report["privilege"] == "user namespace"
+    assert report["rate"] == pytest.approx(12.5e6, rel=0.1)
+    assert report["delay_method"] in ("netem", "relay")
+    assert report["name"] == "node-1"
+    assert report["uid"] == (65534 if reached else report["uid"])

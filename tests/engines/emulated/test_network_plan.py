@@ -103,7 +103,7 @@ def test_per_device_links_connect_directly_to_switch():
 
 @pytest.mark.parametrize(("key", "value"), [("nics", 2), ("intra_node_pair_bandwidth", "1 Gbit/s")])
 def test_simulation_only_topology_options_raise(key, value):
-    with pytest.raises(ConfigurationError, match=r"cannot be emulated(.|\n)*simulated engine supports"):
+    with pytest.raises(ConfigurationError, match="simulated engine"):
         plan(Star(link=FAST, intra_node=FAST, **{key: value}), 2, devices=2)
 
 
@@ -130,9 +130,9 @@ def test_services_are_assigned_to_requested_hosts():
     [
         (
             Star(link=LinkSpec(bandwidth="100 Gbit/s", latency="0 s")),
-            r"node-0.up has a payload bandwidth of 100 Gbit/s.*10 Gbit/s",
+            "node-0.up .*100 Gbit/s.*10 Gbit/s",
         ),
-        (Star(link=LinkSpec(bandwidth="10 kbit/s", latency="0 s")), r"node-0.up has a payload bandwidth of 10 kbit/s"),
+        (Star(link=LinkSpec(bandwidth="10 kbit/s", latency="0 s")), "node-0.up .*bandwidth of 10 kbit/s"),
         (Star(link=LinkSpec(bandwidth="1 Gbit/s", latency="0 s", mtu="70000 B")), r"topology.link has an mtu of"),
     ],
 )

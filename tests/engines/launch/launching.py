@@ -18,7 +18,7 @@ def srun(command, folder, *, tasks, port):
     """Start the processes that `srun -N1 -n TASKS COMMAND` would, each with its own pipes."""
     started = []
     for rank in range(tasks):
-        told = {
+        launch_env = {
             "SLURM_JOB_ID": "1",
             "SLURM_STEP_ID": "0",
             "SLURM_STEP_NODELIST": "n1",
@@ -29,7 +29,7 @@ def srun(command, folder, *, tasks, port):
             "SLURM_NODEID": "0",
             "MASTER_PORT": str(port),
         }
-        environ = {**os.environ, "PYTHONPATH": str(ROOT), **told}
+        environ = {**os.environ, "PYTHONPATH": str(ROOT), **launch_env}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
         started.append(subprocess.Popen(command, cwd=folder, env=environ, **pipes))
     return started

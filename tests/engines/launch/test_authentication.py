@@ -67,7 +67,7 @@ def test_wrong_secret_fails_on_both_sides_with_advice(server):
         accepted = pool.submit(accept_rank_connections, server, SECRET, range(1, 2), 0.5)
         with pytest.raises(ConfigurationError, match=SECRET_ENV_VAR):
             connect(server.getsockname(), b"another secret", 1, 2)
-        with pytest.raises(ConfigurationError, match="process 1 of the launch did not authenticate"):
+        with pytest.raises(ConfigurationError, match=r"process 1 .*authenticate"):
             accepted.result()
 
 

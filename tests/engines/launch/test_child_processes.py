@@ -22,6 +22,7 @@ from geartrain.report.rendering import render_svg
 from geartrain.scripts.ranks import processes
 from geartrain.scripts.ranks.run import simulate_script
 from geartrain.training.trainer import WorkerResult
+from tests.raising import raises_with
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
@@ -64,7 +65,7 @@ def test_workers_end_with_a_simulated_rank_that_exits(workdir):
 
 def test_stopped_simulated_rank_is_reported_as_stopped(workdir, monkeypatch):
     monkeypatch.setattr(processes, "IDLE_TIMEOUT", 0.5)
-    with pytest.raises(RankFailed, match="rank 0 was stopped by a signal"):
+    with raises_with(RankFailed, match="stopped by a signal", rank=0):
         simulate(f"{START_WORKER}os.kill(os.getpid(), signal.SIGSTOP)")
     assert_all_exit()
 

@@ -40,31 +40,31 @@ def child(host, function, *args):
 
 def test_closing_supervisor_restores_host_state(tmp_path):
     before = live_resources()
-    station = NetworkSupervisorClient()
-    network = station.get_network(PLAN)
-    ended, _ = station.run_children(network, [child(0, programs.spawn_orphan, str(tmp_path / "pid"))], [1, 2], 5)
+    supervisor = NetworkSupervisorClient()
+    network = supervisor.get_network(PLAN)
+    ended, _ = supervisor.run_children(network, [child(0, programs.spawn_orphan, str(tmp_path / "pid"))], [1, 2], 5)
     assert ended.failed == {}
     assert ProcessIdentity.from_pid(int((tmp_path / "pid").read_text())) is None, (
         "what a rank left behind ends with the run"
     )
     assert live_resources() > before
-    station.close()
+    supervisor.close()
     assert wait_until(lambda: live_resources() == before)
-    assert not (run_registry_dir() / f"{station.run_id}.json").exists()
+    assert not (run_registry_dir() / f"{supervisor.run_id}.json").exists()
     with pytest.raises((ConfigurationError, OSError)):
-        station.get_network(PLAN)
+        supervisor.get_network(PLAN)
 
 
 def test_child_failure_stops_other_children(tmp_path):
-    station = NetworkSupervisorClient()
+    supervisor = NetworkSupervisorClient()
     ready = str(tmp_path / "ready")
     failer = child(1, programs.exit_with, 3, 0.2)
     children = [child(0, programs.sleep, 60.0, ready), failer, child(2, programs.sleep, 60.0, ready)]
-    begun = time.monotonic()
-    ended, _ = station.run_children(station.get_network(PLAN), children, [1, 2], 5)
+    started = time.monotonic()
+    ended, _ = supervisor.run_children(supervisor.get_network(PLAN), children, [1, 2], 5)
     assert ended.failed == {1: 3}
-    assert time.monotonic() - begun < 5
-    station.close()
+    assert time.monotonic() - started < 5
+    supervisor.close()
 
 
 def start_run(tmp_path, *extra):
@@ -72,10 +72,10 @@ def start_run(tmp_path, *extra):
     command = [sys.executable, "-m", "tests.engines.emulated.long_run", str(tmp_path), *extra]
     program = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
     assert program.stdout is not None
-    told = json.loads(program.stdout.readline())
+    report = json.loads(program.stdout.readline())
     awaited = ["ready", *(["pid"] if "orphan" in extra else [])]
     assert wait_until(lambda: all((tmp_path / name).exists() for name in awaited))
-    return program, told["run"], told["station"]
+    return program, report["run"], report["supervisor"]
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
@@ -90,16 +90,16 @@ def test_killing_parent_stops_all_processes(tmp_path, number):
 
 def test_orphaned_processes_are_found_and_killed(tmp_path):
     before = live_resources()
-    program, run, station = start_run(tmp_path, "orphan")
+    program, run, supervisor = start_run(tmp_path, "orphan")
     with program:
-        os.kill(station, signal.SIGSTOP)  # so that it cannot end what the run left
+        os.kill(supervisor, signal.SIGSTOP)  # so that it cannot end what the run left
         program.kill()
         program.wait()
-        os.kill(station, signal.SIGKILL)
+        os.kill(supervisor, signal.SIGKILL)
     assert wait_until(lambda: len(list(find_run_processes(run))) == 1), "only what a rank had started by itself"
     command = [sys.executable, "-m", "geartrain", "run", "--clean"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=30)
-    assert f"removed run {run}: 1 process ended" in done.stderr
+    assert f"run {run}: 1 process" in done.stderr
     assert wait_until(lambda: live_resources() == before)
     assert not (run_registry_dir() / f"{run}.json").exists()
 

@@ -24,7 +24,7 @@ command = [word for word in sys.argv[1:] if not word.startswith("--ntasks-per-no
 started = srun(command, ".", tasks=2, port=PORT)
 outputs = [process.communicate() for process in started]
 print(*(out for out, _ in outputs), sep="")
-print(*(told for _, told in outputs), sep="", file=sys.stderr)
+print(*(errors for _, errors in outputs), sep="", file=sys.stderr)
 sys.exit(max(process.returncode for process in started))
 """
 
@@ -39,10 +39,10 @@ def block(title):
 def test_torchrun_on_two_machines(tmp_path):
     command = ["bash", "-c", f"set -e\n{block('doctor.sh')}{block('torchrun.sh')}"]
     machines = [{"command": command, "environ": {"NODE": str(node), "PATH": PATH}} for node in range(2)]
-    (code, text, told), (other, nothing, _) = namespace_hosts.run(machines, tmp_path)
-    assert code == other == 0, told
+    (code, text, errors), (other, nothing, _) = namespace_hosts.run(machines, tmp_path)
+    assert code == other == 0, errors
     assert "Nothing wrong was found." in text and "parameter_server" in text
-    assert "2 machines, started by torchrun" in told and nothing == ""
+    assert "2 machines, started by torchrun" in errors and nothing == ""
 
 
 @pytest.mark.multi
@@ -69,13 +69,18 @@ def test_pytorchjob_command_runs(tmp_path):
     port = str(free_port())
     for rank, kind in enumerate(("Master", "Worker")):
         command = specs[kind]["template"]["spec"]["containers"][0]["command"]
-        told = {"KUBERNETES_SERVICE_HOST": "10.0.0.1", "RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "localhost"}
-        told |= {"MASTER_PORT": port, "PATH": PATH}
+        launch_env = {
+            "KUBERNETES_SERVICE_HOST": "10.0.0.1",
+            "RANK": str(rank),
+            "WORLD_SIZE": "2",
+            "MASTER_ADDR": "localhost",
+        }
+        launch_env |= {"MASTER_PORT": port, "PATH": PATH}
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-        pods.append(subprocess.Popen(command, cwd=tmp_path, env={**os.environ, **told}, **pipes))
-    (text, told), (nothing, _) = [pod.communicate(timeout=250) for pod in pods]
-    assert [pod.returncode for pod in pods] == [0, 0], told
-    assert "ddp" in text and "started by Kubernetes" in told and nothing == ""
+        pods.append(subprocess.Popen(command, cwd=tmp_path, env={**os.environ, **launch_env}, **pipes))
+    (text, errors), (nothing, _) = [pod.communicate(timeout=250) for pod in pods]
+    assert [pod.returncode for pod in pods] == [0, 0], errors
+    assert "ddp" in text and "started by Kubernetes" in errors and nothing == ""
 
 
 @pytest.mark.multi

@@ -94,15 +94,15 @@ def test_standalone_process_has_no_launcher(environ):
 
 
 @pytest.mark.parametrize(
-    ("environ", "words"),
+    ("environ", "message"),
     [
         ({**TORCHRUN, "RANK": "8"}, "process 8 of 8"),
         ({**TORCHRUN, "RANK": "one"}, "RANK='one' is not an integer"),
         ({**OPEN_MPI, "OMPI_COMM_WORLD_LOCAL_SIZE": "1"}, "set MASTER_ADDR"),
     ],
 )
-def test_invalid_launcher_variables_raise(environ, words):
-    with pytest.raises(ConfigurationError, match=words):
+def test_invalid_launcher_variables_raise(environ, message):
+    with pytest.raises(ConfigurationError, match=message):
         detect_launcher(environ)
 
 

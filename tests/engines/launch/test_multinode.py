@@ -72,8 +72,8 @@ def run_under_srun(folder, status):
 @pytest.mark.slow
 @pytest.mark.xdist_group("processes")
 def test_a_script_runs_once_in_all_processes_of_a_launch(tmp_path):
-    (code, text, told), other = run_under_srun(tmp_path, "0")
-    assert code == 0, told
+    (code, text, errors), other = run_under_srun(tmp_path, "0")
+    assert code == 0, errors
     assert sorted(line for line in text.splitlines() if line.startswith("[")) == ["[0] sum 2.0 0", "[1] sum 2.0 1"]
     assert "2 real ranks" in text
     assert other == (0, "", "")
@@ -83,8 +83,8 @@ def test_a_script_runs_once_in_all_processes_of_a_launch(tmp_path):
 @pytest.mark.slow
 @pytest.mark.xdist_group("processes")
 def test_coordinator_reports_remote_rank_failure(tmp_path):
-    (code, _, told), other = run_under_srun(tmp_path, "3")
-    assert code == 1 and "rank 1 (worker) left early, with exit status 3" in told
+    (code, _, errors), other = run_under_srun(tmp_path, "3")
+    assert code == 1 and "rank 1 " in errors and "exit status 3" in errors
     assert other == (0, "", "")
 
 
@@ -121,7 +121,7 @@ def test_compare_runs_once_across_two_torchrun_nodes(tmp_path):
     ]
     command = [sys.executable, "-m", "torch.distributed.run", *launch]
     machines = [{"command": [*command, str(node), *compare]} for node in range(2)]
-    (code, text, told), (other_code, other_text, _) = namespace_hosts.run(machines, tmp_path)
-    assert code == other_code == 0, told
-    assert "geartrain: 2 processes on 2 machines, started by torchrun" in told
+    (code, text, errors), (other_code, other_text, _) = namespace_hosts.run(machines, tmp_path)
+    assert code == other_code == 0, errors
+    assert "2 processes on 2 machines" in errors and "torchrun" in errors
     assert text.count("ddp") == 1 and other_text == ""

@@ -33,8 +33,8 @@ def test_training_resumes_from_checkpoint_with_identical_losses(tmp_path):
     assert restart.why == "rank 1 (worker) was killed by SIGKILL in step 15"
     assert 0 < restart.lost_work < restart.time < restart.resumed
     assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS and not record.lost
-    calm = Trainer(strategy=parse("ddp"), task=CurveFitTask(), steps=STEPS, batch=12)
-    expected = SimulatedEngine().run(calm, CLUSTER, workers=2)
+    uninterrupted = Trainer(strategy=parse("ddp"), task=CurveFitTask(), steps=STEPS, batch=12)
+    expected = SimulatedEngine().run(uninterrupted, CLUSTER, workers=2)
     assert [result.losses for result in record.results] == [result.losses for result in expected.results]
 
 

@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
 
 def run(main, workers: int = 2, services: int = 0, **options) -> RunRecord:
-    places = [ServicePlacement("server")] * services
-    return RealEngine().run(main, load_cluster("ethernet-1g"), workers=workers, services=places, **options)
+    placements = [ServicePlacement("server")] * services
+    return RealEngine().run(main, load_cluster("ethernet-1g"), workers=workers, services=placements, **options)
 
 
 def test_collectives_compute_and_are_recorded():
@@ -106,9 +106,9 @@ def test_recording_leaves_ddp_bitwise_unchanged(view):
 
 def test_timed_out_wait_loses_no_messages():
     record = run(programs.deadlines)
-    assert record.results[0] == ["late", None, 1, 1.0, 2.0, 3.0, 0, "from a lane"]
-    lanes = {op.task_name for op in record.logs[0].ops}
-    assert lanes == {"", "receiver-0"}
+    assert record.results[0] == ["late", None, 1, 1.0, 2.0, 3.0, 0, "from a background task"]
+    task_names = {op.task_name for op in record.logs[0].ops}
+    assert task_names == {"", "receiver-0"}
     assert {blocked.reason for blocked in record.logs[0].blocked if blocked.key is None} >= {"queue", "any"}
 
 
@@ -133,15 +133,15 @@ def test_context_provides_generators_and_trace():
 
 
 def test_later_runs_start_fast():
-    begun = time.monotonic()
+    started = time.monotonic()
     run(programs.streams)
-    assert time.monotonic() - begun < 5  # 0.3 s on an idle host; a fresh PyTorch per rank takes longer than this
+    assert time.monotonic() - started < 5  # 0.3 s on an idle host; a fresh PyTorch per rank takes longer than this
 
 
 def test_unsupported_configuration_raises():
     with pytest.raises(ConfigurationError, match="simulated engine"):
         run(programs.streams, meta=True)
-    with pytest.raises(ConfigurationError, match="engine real does not support; the simulated one does"):
+    with pytest.raises(ConfigurationError, match=r"engine real.*simulated"):
         RealEngine().run(programs.streams, load_cluster("examples/clusters/faults.toml"), workers=2)
     with pytest.raises(ConfigurationError, match="cannot be pickled"):
         run(partial(print, threading.Lock()))

@@ -15,6 +15,7 @@ from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 from tests.engines import programs
+from tests.raising import raises_with
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[3]
@@ -24,8 +25,8 @@ MAX_SHUTDOWN_SECONDS = (
 
 
 def run(main, services: int = 1) -> None:
-    places = [ServicePlacement("server")] * services
-    RealEngine().run(main, load_cluster("ethernet-1g"), workers=2, services=places)
+    placements = [ServicePlacement("server")] * services
+    RealEngine().run(main, load_cluster("ethernet-1g"), workers=2, services=placements)
 
 
 @pytest.mark.matrix
@@ -33,23 +34,23 @@ def run(main, services: int = 1) -> None:
 @pytest.mark.parametrize(
     ("how", "says"),
     [
-        ("raise", r"rank 1 \(worker\) raised ValueError in step 3: a wrong value\n(.*\n)*.*programs.py"),
+        ("raise", r"(?s)rank 1 .*ValueError in step 3: a wrong value\n.*programs.py"),
         (
             "unprintable",
-            r"rank 1 \(worker\) raised Unprintable in step 3: \(its message cannot be formatted: KeyError\)",
+            "rank 1 .*Unprintable in step 3: .*KeyError",
         ),
-        ("lane", r"rank 1 \(worker\), background task 'helper', raised KeyError in step 3: 'in a lane'"),
-        ("exit", r"rank 1 \(worker\) left early in step 3, with exit status 0"),
-        ("os exit", r"rank 1 \(worker\) left early, by os._exit\(0\) in step 3"),
-        ("SIGKILL", r"rank 1 \(worker\) was killed by SIGKILL in step 3"),
-        ("SIGTERM", r"rank 1 \(worker\) was stopped by SIGTERM in step 3"),
+        ("background", r"rank 1 \(worker\), background task 'helper', raised KeyError in step 3: 'in the background'"),
+        ("exit", "rank 1 .*step 3.*exit status 0"),
+        ("os exit", r"rank 1 .*os._exit\(0\) in step 3"),
+        ("SIGKILL", "rank 1 .*SIGKILL in step 3"),
+        ("SIGTERM", "rank 1 .*SIGTERM in step 3"),
     ],
 )
 def test_the_failed_rank_is_named(how, says, others):
-    begun = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(RankFailed, match=says) as caught:
         run(programs.FailingProgram(how, others))
-    assert time.monotonic() - begun < MAX_SHUTDOWN_SECONDS
+    assert time.monotonic() - started < MAX_SHUTDOWN_SECONDS
     assert (caught.value.rank, caught.value.step) == (1, 3)
 
 
@@ -66,7 +67,7 @@ def test_child_processes_exit_with_failed_ranks(how, tmp_path):
 
 
 def test_a_service_that_fails_is_named():
-    with pytest.raises(RankFailed, match=r"rank 2 \(server\) was killed by SIGKILL in step 3"):
+    with raises_with(RankFailed, match=r"\(server\).*SIGKILL", rank=2, step=3):
         run(programs.FailingProgram("SIGKILL", rank=2))
 
 
@@ -106,14 +107,14 @@ def test_ctrl_c_returns_partial_record(target):
         start_new_session=True,
     ) as program:
         assert program.stdout is not None
-        assert program.stdout.readline() == "begun\n"
+        assert program.stdout.readline() == "started\n"
         if target == "program":
             program.send_signal(signal.SIGINT)
         else:
             os.killpg(program.pid, signal.SIGINT)
-        begun = time.monotonic()
+        started = time.monotonic()
         out, err = program.communicate(timeout=20)
-    assert time.monotonic() - begun < 10
+    assert time.monotonic() - started < 10
     assert out == "SIGINT True ['worker', 'worker', 'server'] [None, None, None]\n", err
     assert err == ""
     end = time.monotonic() + 5

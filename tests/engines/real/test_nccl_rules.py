@@ -49,7 +49,7 @@ class FakeEvent:
 def test_timestamps_use_device_time_without_blocking_host():
     device = FakeDevice()
     times = DeviceTimestamps(lambda: 0.0, device.event)
-    begun = time.monotonic()
+    started = time.monotonic()
     entry = BlockedInterval(0.0, -1.0, None, "")
     device.give(100.0)
     times.set_timestamp(entry, "begin")
@@ -58,7 +58,7 @@ def test_timestamps_use_device_time_without_blocking_host():
     assert device.now == 0.0 and entry.end == -1.0  # the host went on, and knows nothing yet
     device.now = 120.0
     times.set_timestamp(BlockedInterval(0.0, -1.0, None, ""), "end")  # looks at what is ready meanwhile
-    assert entry.begin == pytest.approx(begun + 100.0, abs=1.0) and entry.end == -1.0
+    assert entry.begin == pytest.approx(started + 100.0, abs=1.0) and entry.end == -1.0
     times.flush()
     assert entry.end - entry.begin == pytest.approx(50.0)
     device.give(10.0)

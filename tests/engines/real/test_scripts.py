@@ -48,12 +48,12 @@ def test_a_script_runs_as_under_torchrun(script, ranks, capfd):
     assert len({key[0] for key in keys[0]}) >= 2
     if ranks == 2:
         lines = sorted(line for line in capfd.readouterr().out.splitlines() if "hello" in line)
-        said = f"hello ['0', '--flag'] {ranks * ranks} {list(range(ranks))} __main__"
-        assert lines == [f"[{rank}] {said}" for rank in range(ranks)]
+        expected = f"hello ['0', '--flag'] {ranks * ranks} {list(range(ranks))} __main__"
+        assert lines == [f"[{rank}] {expected}" for rank in range(ranks)]
 
 
 def test_nonzero_script_exit_raises(script, capfd):
-    with pytest.raises(RankFailed, match="left early, with exit status 3") as caught:
+    with pytest.raises(RankFailed, match="exit status 3") as caught:
         launch_script(script, ["3"], ranks=2)
     assert caught.value.rank in (0, 1)
 

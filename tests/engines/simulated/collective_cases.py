@@ -241,12 +241,12 @@ def barriers(rank: int, size: int) -> Any:
 def coalescing_is_like_single_calls(rank: int, size: int) -> Any:
     """Issue several calls and wait for them together, the public equivalent of coalescing."""
     parts = [make_input(rank, size, 2, stream=k) for k in range(3)]
-    wholes = [torch.zeros(2 * size) for _ in parts]
-    pairs = zip(wholes, parts, strict=True)
+    gathered_outputs = [torch.zeros(2 * size) for _ in parts]
+    pairs = zip(gathered_outputs, parts, strict=True)
     works = [dist.all_gather_into_tensor(whole, part, async_op=True) for whole, part in pairs]
     for work in works:
         work.wait()
-    return wholes
+    return gathered_outputs
 
 
 # --- objects ------------------------------------------------------------------------------------------------------
@@ -261,9 +261,9 @@ def objects(rank: int, size: int) -> Any:
     dist.gather_object(mine, at_root, dst=0)
     shared = [mine, "x" * rank] if rank == 1 else [None, None]
     dist.broadcast_object_list(shared, src=1)
-    dealt: list[Any] = [None]
-    dist.scatter_object_list(dealt, [f"for {k}" for k in range(size)] if rank == 0 else None, src=0)
-    return everyone, at_root, shared, dealt
+    scattered: list[Any] = [None]
+    dist.scatter_object_list(scattered, [f"for {k}" for k in range(size)] if rank == 0 else None, src=0)
+    return everyone, at_root, shared, scattered
 
 
 @case

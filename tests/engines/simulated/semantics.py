@@ -48,8 +48,8 @@ def error_type_name(call: Callable[[], Any]) -> str:
 @case
 def sparse_all_reduce(rank: int, size: int) -> Any:
     """Ranks contribute different indices, and one contributes none."""
-    places = [[0, rank, rank]] if rank else [[]]
-    given = torch.sparse_coo_tensor(places, torch.ones(len(places[0]), 2), (size + 1, 2), check_invariants=True)
+    indices = [[0, rank, rank]] if rank else [[]]
+    given = torch.sparse_coo_tensor(indices, torch.ones(len(indices[0]), 2), (size + 1, 2), check_invariants=True)
     dist.all_reduce(given)
     return given.to_dense()
 

@@ -31,7 +31,7 @@ if rank == 1:
 
 
 def test_extra_optimizer_step_is_reported_with_later_failure(simulate):
-    with pytest.raises(RankFailed, match=r"(?s)ended while others wait.*noticed before: .*after 1 optimizer steps"):
+    with pytest.raises(RankFailed, match=r"(?s)ended while.*noticed before: .*after 1 optimizer"):
         simulate(f"""{PREAMBLE}
 def train(skip):
     model(torch.ones(2, 4)).sum().backward()

@@ -18,6 +18,7 @@ from geartrain.engines.simulated.discrete_event import scheduler
 from geartrain.perf.compute.models import ConstantCompute
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.scripts.ranks import processes
+from tests.raising import raises_with
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -124,17 +125,17 @@ CASES = {
         ["rank 1 sends 2 elements to rank 0", "which expects 1"],
     ),
     "raises": (RAISES, RankFailed, "raise ValueError", ["rank 1 raised ValueError: bad number", "in inner"]),
-    "status": (STATUS, RankFailed, "", ["rank 1 left early, with exit status 3"]),
+    "status": (STATUS, RankFailed, "", ["rank 1 exited early, with exit status 3"]),
 }
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize(("text", "kind", "at", "words"), CASES.values(), ids=CASES)
-def test_message_names_ranks_lines_and_cause(text, kind, at, words, simulate, tmp_path):
+@pytest.mark.parametrize(("text", "kind", "at", "fragments"), CASES.values(), ids=CASES)
+def test_message_names_ranks_lines_and_cause(text, kind, at, fragments, simulate, tmp_path):
     with pytest.raises(kind) as caught:
         simulate(text, ranks=3)
     message = str(caught.value)
-    for word in words:
+    for word in fragments:
         assert word in message, message
     if at:
         assert f"{tmp_path}/script.py:{line_of(text, at)} in " in message, message
@@ -185,7 +186,7 @@ def long_look(monkeypatch):
 def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look):
     monkeypatch.setattr(scheduler, "HANG_TIMEOUT", 1)
     text = f"{PREAMBLE}import threading\ngate = threading.Event()\nif rank == 1:\n    gate.wait(60)\ndist.barrier()\n"
-    with pytest.raises(ScriptError, match="rank 1 waits for something that the virtual clock cannot see") as caught:
+    with pytest.raises(ScriptError, match=r"rank 1 .*virtual clock") as caught:
         simulate(text)
     assert f"script.py:{line_of(text, 'gate.wait')} in" in str(caught.value)
 
@@ -193,7 +194,7 @@ def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look
 def test_deadlock_is_detected_despite_idle_threads(simulate, monkeypatch, long_look):
     monkeypatch.setattr(scheduler, "EXTERNAL_THREAD_TIMEOUT", 1.0)
     thread = "import threading\nthreading.Thread(target=threading.Event().wait, args=(60,), daemon=True).start()\n"
-    with pytest.raises(RankFailed, match="rank 1 ended while others wait for it"):
+    with raises_with(RankFailed, match="ended while", rank=1):
         simulate(f"{PREAMBLE}{thread}if rank == 0:\n    dist.barrier()\n")
 
 
@@ -210,7 +211,7 @@ with geartrain.attach(parse("dear"), model, torch.optim.SGD(model.parameters()),
         model(torch.ones(1, 2)).sum().backward()
         optimizer.step()
 """
-    with pytest.raises(RankFailed, match="rank 1 ended while others wait for it") as caught:
+    with raises_with(RankFailed, match="ended while", rank=1) as caught:
         simulate(text)
     assert str(processes.__file__).partition("engines")[0] not in str(caught.value), "it names the user's lines alone"
 

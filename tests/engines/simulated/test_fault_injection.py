@@ -9,6 +9,7 @@ from geartrain.common.errors import RankFailed
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import InjectedFault, load_cluster
 from geartrain.perf.compute.models import ConstantCompute
+from tests.raising import raises_with
 
 CLUSTER = load_cluster("ethernet-1g")  # 125 MB/s, 50 us
 BYTES_PER_SECOND = 125_000_000
@@ -101,7 +102,7 @@ def test_deadlock_is_detected_despite_pending_faults():
             dist.recv(torch.empty(1), 1)
 
     event = InjectedFault(every=1.0, link="all", action="bandwidth 500 Mbit/s for 1 ms")
-    with pytest.raises(RankFailed, match=r"rank 1 ended while others wait for it \(t = 0 s\)"):
+    with raises_with(RankFailed, match=r"ended while.*t = 0 s", rank=1):
         simulated(main, event)
 
 

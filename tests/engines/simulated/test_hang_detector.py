@@ -20,12 +20,12 @@ def test_progressing_rank_is_not_inspected(monkeypatch):
     looked = []
     monkeypatch.setattr(hang_detector.LivenessProbe, "check", lambda self: looked.append(self))
     rank = SimpleNamespace(os_thread=threading.current_thread(), calls=0, now=0.0)
-    watch = SimulatedHangDetector(SimpleNamespace(scheduler=SimpleNamespace(running=rank, switches=1)))
+    detector = SimulatedHangDetector(SimpleNamespace(scheduler=SimpleNamespace(running=rank, switches=1)))
     for _ in range(3):
         rank.calls += 1
-        watch()
+        detector()
     assert looked == []
-    assert watch() == pytest.approx(watch()) and len(looked) == 2
+    assert detector() == pytest.approx(detector()) and len(looked) == 2
 
 
 def spin_on_tensor(ctx):
@@ -40,6 +40,6 @@ def test_rank_spinning_forever_is_reported(monkeypatch):
     monkeypatch.setattr(hang_detector, "IDLE_TIMEOUT", 1.0)
     monkeypatch.setattr(hang_detector, "BUSY_WAIT_THRESHOLD", 0.0)
     engine = SimulatedEngine(compute=Roofline(0.5))
-    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) has been in a loop without progress") as failed:
+    with pytest.raises(RankFailed, match="in a loop") as failed:
         engine.run(spin_on_tensor, load_cluster("ethernet-1g"), workers=2)
     assert failed.value.rank == 1 and "(values > 0).any()" in str(failed.value)

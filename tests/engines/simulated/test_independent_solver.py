@@ -38,11 +38,13 @@ DEVICE = Device(name="none", flops={"fp32": 1.0}, memory=1, memory_bandwidth=1.0
 
 
 def topology_of(
-    kind: Star | TwoLevelTopology | Matrix, num_nodes: int, wires: tuple[LinkOverride, ...] = ()
+    kind: Star | TwoLevelTopology | Matrix, num_nodes: int, link_overrides: tuple[LinkOverride, ...] = ()
 ) -> Topology:
     count = num_nodes if isinstance(kind, Matrix) else "any"
     group = NodeGroup(count=count, device=DEVICE)
-    cluster = Cluster(name="drawn", source="drawn", nodes=(group,), topology=kind, overrides=Overrides(links=wires))
+    cluster = Cluster(
+        name="drawn", source="drawn", nodes=(group,), topology=kind, overrides=Overrides(links=link_overrides)
+    )
     return build_topology(cluster, num_nodes)
 
 
@@ -57,18 +59,18 @@ def topologies(draw: st.DrawFn) -> Topology:
             return topology_of(Star(link=LinkSpec(bandwidth=draw(rates), latency=0.0)), draw(st.integers(2, 7)))
         case "unequal":
             num_nodes = draw(st.integers(2, 6))
-            wires = tuple(
+            link_overrides = tuple(
                 LinkOverride(node=node, direction=way, bandwidth=draw(rates))
                 for node in range(num_nodes)
                 for way in ("up", "down")
             )
-            return topology_of(Star(link=LinkSpec(bandwidth=1.0, latency=0.0)), num_nodes, wires)
+            return topology_of(Star(link=LinkSpec(bandwidth=1.0, latency=0.0)), num_nodes, link_overrides)
         case "two levels":
             per_leaf = draw(st.integers(1, 3))
             leaves = draw(st.integers(2, 3))
             over = draw(st.floats(1.0, 6.0))
-            wire = LinkSpec(bandwidth=draw(rates), latency=0.0)
-            kind = TwoLevelTopology(link=wire, nodes_per_switch=per_leaf, oversubscription=over)
+            link_spec = LinkSpec(bandwidth=draw(rates), latency=0.0)
+            kind = TwoLevelTopology(link=link_spec, nodes_per_switch=per_leaf, oversubscription=over)
             return topology_of(kind, per_leaf * leaves)
         case _:
             n = draw(st.integers(2, 4))

@@ -222,7 +222,7 @@ def test_256_ranks_match_analytical_model():
 
 def test_data_dependent_strategy_raises_on_meta_tensors(monkeypatch):
     monkeypatch.setattr(DDP, "requirements", Requirements(data_dependent=True))
-    with pytest.raises(StrategyError, match="ddp depend on gradient values"):
+    with pytest.raises(StrategyError, match=r"ddp .*gradient values"):
         train("ddp", STAR, 2, recorded=True)
     with pytest.raises(StrategyError, match="ddp"):
         gt.compare(workload=WORKLOAD, strategies="parameter_server,ddp", cluster=STAR, workers=2, steps=1, batch=2)

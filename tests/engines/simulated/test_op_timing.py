@@ -134,10 +134,10 @@ def test_constant_counts_kernels_and_no_model_is_free():
 def test_explicit_charges_take_time_and_uncharged_ops_do_not():
     def main(ctx: Context) -> Any:
         compute_accounting.add_simulated_op_time(OpCost("pretended", flop=FLOPS, nbytes=0.0))
-        told = ctx.clock.now()
+        earlier = ctx.clock.now()
         with compute_accounting.uncharged():
             time_matmul(ctx)
-        return told, ctx.clock.now()
+        return earlier, ctx.clock.now()
 
     assert simulated(main) == [(1.0, 1.0)]
 

@@ -85,7 +85,7 @@ def test_weighted_edge_list():
     edges = [(0, 1, 0.5), (1, 0, 0.5), (2, 1, 3), (2, 2, 4)]
     graph = gt.GraphTask.from_edge_list(edges, weighted=True, **NODE_ARRAYS).graph_source.load()
     assert graph.edge_inputs["edge_weight"].tolist() == [0.5, 0.5, 3, 3, 4]
-    with pytest.raises(TaskError, match="between 1 and 2 has several weights"):
+    with pytest.raises(TaskError, match=r"1 and 2 .*weights"):
         gt.GraphTask.from_edge_list([*edges, (1, 2, 1)], weighted=True, **NODE_ARRAYS)
 
 

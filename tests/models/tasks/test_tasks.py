@@ -10,6 +10,7 @@ from geartrain.models.tasks.digits import Digits
 from geartrain.models.tasks.registry import TASKS, get_task
 from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.training.task.definition import Task
+from tests.raising import raises_unknown_name
 
 USER_TASK_SOURCE = """
 from geartrain.models.tasks.digits import Digits
@@ -36,7 +37,7 @@ def test_workload_name_gives_workload_task():
 
 
 def test_unknown_task_suggests_closest_name():
-    with pytest.raises(UnknownNameError, match="did you mean 'digits'"):
+    with raises_unknown_name("task", "digit", closest="digits"):
         get_task("digit")
 
 
@@ -48,16 +49,16 @@ def test_user_task_loads_and_pickles(workdir):
 
 
 @pytest.mark.parametrize(
-    ("name", "error", "words"),
+    ("name", "error", "message"),
     [
         ("own.py:Other", UnknownNameError, "Mine"),
         ("own.py:Needy", TaskError, "without arguments"),
         ("nowhere.py:Mine", TaskError, "does not exist"),
     ],
 )
-def test_invalid_user_task_raises(name, error, words, workdir):
+def test_invalid_user_task_raises(name, error, message, workdir):
     (workdir / "own.py").write_text(USER_TASK_SOURCE)
-    with pytest.raises(error, match=words):
+    with pytest.raises(error, match=message):
         get_task(name)
 
 
@@ -69,7 +70,7 @@ def test_task_options_are_parsed_from_name():
 
 
 @pytest.mark.parametrize(
-    ("name", "error", "words"),
+    ("name", "error", "message"),
     [
         ("digits:hiden_size=3", UnknownNameError, "did you mean 'hidden_size'"),
         ("digits:hidden_size=wide", TaskError, "an integer"),
@@ -80,6 +81,6 @@ def test_task_options_are_parsed_from_name():
         ("characters:width=3", UnknownNameError, "option 'width' of task 'characters'"),
     ],
 )
-def test_invalid_task_options_raise(name, error, words):
-    with pytest.raises(error, match=words):
+def test_invalid_task_options_raise(name, error, message):
+    with pytest.raises(error, match=message):
         get_task(name)

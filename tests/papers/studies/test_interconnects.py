@@ -4,7 +4,7 @@ from itertools import combinations
 
 import pytest
 
-from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.errors import ConfigurationError
 from geartrain.papers.studies import interconnects
 from geartrain.papers.studies.interconnects import (
     MACHINES,
@@ -13,6 +13,7 @@ from geartrain.papers.studies.interconnects import (
     efficiency,
     multiprocess_speedup,
 )
+from tests.raising import raises_unknown_name
 
 
 @pytest.fixture
@@ -77,11 +78,11 @@ def test_single_process_routes_all_traffic_through_device_zero():
 
 
 def test_invalid_machine_or_ranks_raise():
-    with pytest.raises(UnknownNameError, match="dgx-1"):
+    with raises_unknown_name("machine", "dgx-1"):
         bus_bandwidth(machine_name="dgx-1", ranks=8)
     with pytest.raises(ConfigurationError, match="12 devices"):
         bus_bandwidth(machine_name="p3", ranks=12)
-    with pytest.raises(ConfigurationError, match="16 devices do not fill"):
+    with pytest.raises(ConfigurationError, match="16 devices"):
         bus_bandwidth(machine_name="ac922", ranks=16)
     with pytest.raises(ConfigurationError, match="at least 2 ranks"):
         bus_bandwidth(machine_name="p3", ranks=2, members=(0, 1, 2))

@@ -2,8 +2,8 @@
 
 import pytest
 
-from geartrain.common.errors import UnknownNameError
 from geartrain.papers.studies.roofline_fit import fit_roofline, profiled_step_time, step_time
+from tests.raising import raises_unknown_name
 
 
 def test_roofline_fit_is_plausible_and_reproduces_measurements():
@@ -26,5 +26,5 @@ def test_bundled_profiles_reproduce_measurements_and_rank_devices():
 
 
 def test_unknown_device_raises():
-    with pytest.raises(UnknownNameError, match="k80"):
+    with raises_unknown_name("device with measured peaks", "k80"):
         step_time(device="k80", workload="resnet50", batch=16)

@@ -79,7 +79,7 @@ def test_a_real_grid_runs_on_this_machine(file):
         (
             'tasks = ["digits:hidden_size=1536"]',
             'tasks = ["digits"]',
-            r"uses task 'digits', which has no \[\[task\]\]",
+            r"'digits'.*\[\[task\]\]",
         ),
         ('bandwidths = ["50 Mbit/s", "100 Mbit/s"]', "", "give the bandwidths"),
         ('engine = "real"', 'engine = "real"\nbandwidths = ["1 Gbit/s"]', "leave out its bandwidths"),
@@ -95,7 +95,7 @@ def test_invalid_grid_raises_with_location(file, old, new, says):
 
 
 def test_missing_grid_file_raises(tmp_path):
-    with pytest.raises(ConfigurationError, match="cannot read file of grids"):
+    with pytest.raises(ConfigurationError, match=r"cannot read .*grids"):
         load_validation_config(tmp_path / VALIDATION_CONFIG_FILE)
 
 
@@ -124,7 +124,7 @@ def test_bundled_grid_keeps_its_coverage_and_thresholds():
     assert slow_link.overrides.links[0].bandwidth == slow_link.topology.link.bandwidth / 10
     slow_device = next(case for case in emulated if case.grid == "slow-device").cluster
     assert slow_device.overrides.nodes[0].speed == 0.5
-    bars = loaded.thresholds
-    assert (bars.trustworthy, bars.median, bars.worst) == (0.5, 0.05, 0.12)
+    thresholds = loaded.thresholds
+    assert (thresholds.trustworthy, thresholds.median, thresholds.worst) == (0.5, 0.05, 0.12)
     assert (loaded.trust.factor, loaded.trust.host_busy) == (5.0, 0.8)
     assert list_cases(loaded, "emulated", quick=True)

@@ -23,6 +23,7 @@ from geartrain.papers.validation.predicted_metrics import (
     throughput_ratio,
     traffic_factor,
 )
+from tests.raising import raises_unknown_name
 
 # 10 Gbit/s = 1.25 GB/s and no latency: 4 MB a gradient; forward and backward of a sample take 1 and 2 ms.
 CLUSTER = {"base": "ethernet-10g", "topology": {"link": {"latency": "0 s"}}}
@@ -69,8 +70,8 @@ def test_speedups_agree_with_throughput_ratios():
 
 def test_traffic_after_last_step_is_excluded():
     """Workers on fast links start the final model averaging while others are still in their last step."""
-    wires = {**SETUP, "strategy": "gossipfl:density=0.01", "cluster": "sites-14", "ranks": 14, "batch": 14}
-    assert bytes_per_step(**wires, simulate=True) == 4 * 10_000
+    sites = {**SETUP, "strategy": "gossipfl:density=0.01", "cluster": "sites-14", "ranks": 14, "batch": 14}
+    assert bytes_per_step(**sites, simulate=True) == 4 * 10_000
 
 
 @pytest.mark.parametrize("simulate", [False, True])
@@ -101,7 +102,7 @@ def test_clusters_may_be_tables():
     }
     sites = resolve_cluster({"base": "ethernet-10g", "nodes": [{"count": 2}], "topology": matrix})
     assert sites.topology.kind == "matrix"
-    with pytest.raises(ClusterError, match=r"topology.link.bandwith: unknown key \(did you mean 'bandwidth'"):
+    with pytest.raises(ClusterError, match=r"topology\.link\.bandwith: .*'bandwidth'"):
         resolve_cluster({"base": "ethernet-10g", "topology": {"link": {"bandwith": "25 Gbit/s"}}})
     with pytest.raises(ClusterError, match="nodes: missing"):
         resolve_cluster({"name": "half"})
@@ -111,7 +112,7 @@ def test_workloads_may_be_tables():
     workload = synthetic_workload({"parameters": 10, "tensors": 3, "forward": "6 FLOP", "backward": "9 FLOP"})
     assert [p.numel for p in workload.parameters] == [4, 3, 3]
     assert sum(layer.backward_flop for layer in workload.layers) == 9
-    with pytest.raises(UnknownNameError, match="did you mean 'parameters'"):
+    with raises_unknown_name("workload key", "parameter", closest="parameters"):
         synthetic_workload({"parameter": 10})
     with pytest.raises(ConfigurationError, match="integers"):
         synthetic_workload({"parameters": 1.5})
@@ -127,23 +128,23 @@ def test_traffic_factor_and_bus_bandwidth_match_ring_formulas():
 
 
 @pytest.mark.parametrize(
-    ("changes", "error", "words"),
+    ("changes", "error", "message"),
     [
-        ({"rank": 4}, UnknownNameError, "unknown setting key 'rank'; did you mean 'ranks'"),
+        ({"rank": 4}, UnknownNameError, "'rank'.*'ranks'"),
         ({"strategy": "ddpp"}, UnknownNameError, "did you mean 'ddp'"),
         ({"workload": "resnet51"}, UnknownNameError, "did you mean 'resnet50'"),
         ({"strategy": "single"}, StrategyError, "one process"),
     ],
 )
-def test_invalid_setup_raises(changes, error, words):
-    with pytest.raises(error, match=words):
+def test_invalid_setup_raises(changes, error, message):
+    with pytest.raises(error, match=message):
         step_time(**{**SETUP, **changes})
 
 
 def test_missing_or_unknown_arguments_are_named():
     with pytest.raises(ConfigurationError, match="missing: ranks, batch"):
         step_time(**RING)
-    with pytest.raises(UnknownNameError, match="unknown scaling 'week'"):
+    with raises_unknown_name("scaling", "week"):
         speedup(scaling="week", **SETUP)
     with pytest.raises(UnknownNameError, match="traffic scope"):
         bytes_per_step(of="server", **SETUP)

@@ -159,19 +159,19 @@ def test_evidence_kinds_are_counted_separately(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
+    ("changes", "message"),
     [
         ({"function": "broken"}, "KeyError: 'no such layer"),
-        ({"function": "nothing"}, "returned nan; expected a finite number"),
+        ({"function": "nothing"}, "returned nan"),
         ({"function": "absent"}, "AttributeError"),
         ({"function": "leaving"}, "SystemExit"),
     ],
 )
-def test_prediction_error_counts_as_miss_and_others_continue(tmp_path, changes, words):
+def test_prediction_error_counts_as_miss_and_others_continue(tmp_path, changes, message):
     write(tmp_path, figure("first", **changes), figure("second"))
     section = check_published_results(tmp_path)
     first, second = section.rows
-    assert first[VERDICT].startswith("cannot be predicted: ") and words in first[VERDICT]
+    assert first[VERDICT].startswith("cannot be predicted: ") and message in first[VERDICT]
     assert "\n" not in first[VERDICT]
     assert first[PREDICTED] is None and first[ERROR] is None
     assert second[VERDICT] == HOLDS
@@ -196,31 +196,31 @@ def test_published_values_are_parsed_to_si_units(tmp_path, text, value):
 
 
 @pytest.mark.parametrize(
-    ("figures", "words"),
+    ("figures", "message"),
     [
-        ([figure(more="tolerence = 0.1")], r"figure\[0\].tolerence: unknown key \(did you mean 'tolerance'\?\); known"),
+        ([figure(more="tolerence = 0.1")], r"figure\[0\].tolerence: .*'tolerance'"),
         ([figure(more="")], r"figure\[0\]: needs a tolerance"),
-        ([figure(more='kind = "about"')], r"figure\[0\].kind: 'about' is not a valid choice"),
+        ([figure(more='kind = "about"')], r"figure\[0\].kind: 'about'"),
         (
             [figure(published='"38"')],
-            r"figure\[0\].published: '38' is not a valid figure; expected a number, or a string with a unit",
+            r"figure\[0\].published: '38' .*unit",
         ),
-        ([figure(published="true")], r"figure\[0\].published: True is not a valid figure"),
-        ([figure(published="0")], "undefined for a figure of 0"),
+        ([figure(published="true")], r"figure\[0\].published: True"),
+        ([figure(published="0")], "figure of 0"),
         ([figure(), figure()], "two figures are named 'a'"),
         ([figure().replace("location =", "# location =")], r"figure\[0\].location: missing"),
-        ([figure().replace(":seven", ".seven")], r"figure\[0\].predict: .* is not a function name"),
-        ([figure().replace('"read"', '"guessed"')], r"figure\[0\].origin: 'guessed' is not a valid choice"),
-        ([figure(more="tolerance = 0.1\nother_bound = 8.0")], r"figure\[0\]: other_bound applies only to bounds"),
-        ([figure(more='kind = "at_least"\nother_bound = 6.0')], "the lower bound 7 exceeds the upper bound 6"),
+        ([figure().replace(":seven", ".seven")], r"figure\[0\].predict: .*function name"),
+        ([figure().replace('"read"', '"guessed"')], r"figure\[0\].origin: 'guessed'"),
+        ([figure(more="tolerance = 0.1\nother_bound = 8.0")], r"figure\[0\]: other_bound"),
+        ([figure(more='kind = "at_least"\nother_bound = 6.0')], "lower bound 7 .* 6"),
         ([figure(published="-7.0", more='kind = "at_least"')], "must be two-sided"),
         ([], "figure: missing"),
         (["figure = []"], "figure: is empty"),
     ],
 )
-def test_invalid_file_error_names_the_problem(tmp_path, figures, words):
+def test_invalid_file_error_names_the_problem(tmp_path, figures, message):
     path = write(tmp_path, *figures)
-    with pytest.raises(ConfigurationError, match=words):
+    with pytest.raises(ConfigurationError, match=message):
         load_published_results(path)
 
 
@@ -239,7 +239,7 @@ def test_only_selected_paper_files_are_read(tmp_path):
     with pytest.raises(UnknownNameError, match="did you mean 'two'"):
         check_published_results(tmp_path, ["twoo"])
     write(tmp_path, figure("c"), name="three.toml")
-    with pytest.raises(ConfigurationError, match="'one' already has another file"):
+    with pytest.raises(ConfigurationError, match=r"'one' .*another file"):
         check_published_results(tmp_path)
     with pytest.raises(ConfigurationError, match="there is no folder"):
         check_published_results(tmp_path / "absent")

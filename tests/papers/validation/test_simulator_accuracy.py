@@ -82,8 +82,8 @@ def test_a_section_shows_every_cell_with_its_error():
         "failed",
     ]
     assert found.rows[0][7] == pytest.approx(0.02) and found.rows[1][7] == -0.5 and found.rows[2][7] is None
-    assert found.missed == 2  # a third of the cells is trustworthy, and one failed
-    assert "g: cells that failed, none: 1 (g: peer_to_peer, digits, 2 workers, ethernet-1g)   MISSED" in found.notes
+    assert found.missed == 2  # a third of the cases is trustworthy, and one failed
+    assert "g: cases that failed, none: 1 (g: peer_to_peer, digits, 2 workers, ethernet-1g)   MISSED" in found.notes
 
 
 def test_json_has_its_keys():
@@ -92,10 +92,10 @@ def test_json_has_its_keys():
     assert (whole["format"], whole["quick"], whole["missed"]) == (1, True, 2)
     emulated = whole["sections"]["emulated"]
     assert list(emulated) == ["title", "columns", "rows", "notes", "missed", "known", "details"]
-    assert list(emulated["details"]) == ["cells", "thresholds", "order"]
-    cell = emulated["details"]["cells"][1]
-    assert list(cell) == KEYS
-    assert (cell["ranks"], cell["trustworthy"], cell["simulated"]["step_time"]) == (3, False, 2.0)
+    assert list(emulated["details"]) == ["cases", "thresholds", "order"]
+    entry = emulated["details"]["cases"][1]
+    assert list(entry) == KEYS
+    assert (entry["ranks"], entry["trustworthy"], entry["simulated"]["step_time"]) == (3, False, 2.0)
     assert emulated["details"]["order"] == [{"group": ["g", "digits", "ethernet-1g", 2], "tau": 1.0}]
 
 
@@ -104,7 +104,7 @@ def test_a_real_cell_is_shown_without_a_verdict():
         "real", FILE, [outcome(2.0, 1.0, on=case(engine="real", judged=False), host_busy=None)]
     )
     assert (found.missed, found.rows[0][-1], found.rows[0][-2]) == (0, "-", None)
-    assert found.details["cells"][0]["trustworthy"] is None
+    assert found.details["cases"][0]["trustworthy"] is None
 
 
 def test_table_shows_units_and_percentages():
@@ -124,7 +124,7 @@ def test_a_section_without_rows_says_why(capsys):
 
 
 def test_row_length_mismatch_raises():
-    with pytest.raises(ValueError, match="a row of 1 values in a table of 2 columns"):
+    with pytest.raises(ValueError, match=r"1 values .* 2 columns"):
         ValidationSection(title="T", columns=("a", "b"), rows=[("x",)])
 
 
@@ -147,11 +147,11 @@ def test_resume_loads_finished_cases(tmp_path, monkeypatch):
     monkeypatch.setattr(CaseRunner, "_run", fake)
     both = [case("ddp"), case("peer_to_peer")]
     first = run_cases(both[:1], tmp_path, False, ProgressLog())
-    told = ProgressLog()
-    second = run_cases(both, tmp_path, True, told)
+    progress_log = ProgressLog()
+    second = run_cases(both, tmp_path, True, progress_log)
     assert ran == ["ddp", "peer_to_peer"]
     assert second.outcomes[0] == first.outcomes[0]
-    assert "(read)" in told.lines[1] and "(read)" not in told.lines[3]
+    assert "(read)" in progress_log.lines[1] and "(read)" not in progress_log.lines[3]
     run_cases([case("ddp", steps=4)], tmp_path, True, ProgressLog())
     assert ran[-1] == "ddp", "of another configuration"
 
@@ -165,7 +165,7 @@ def test_interrupt_keeps_finished_cases(tmp_path, monkeypatch):
     monkeypatch.setattr(CaseRunner, "_run", fake)
     found = run_cases([case("ddp"), case("peer_to_peer")], tmp_path, False, ProgressLog())
     assert found.interrupted and [str(one.case.strategy) for one in found.outcomes] == ["ddp"]
-    assert [path.name for path in (tmp_path / "cells").iterdir()] == [f"{case().name}.json"]
+    assert [path.name for path in (tmp_path / "cases").iterdir()] == [f"{case().name}.json"]
 
 
 def test_unavailable_engine_is_reported(monkeypatch):

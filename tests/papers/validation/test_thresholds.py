@@ -72,54 +72,56 @@ def test_errors_are_fractions_of_measured_step_time():
     assert ValidationCaseResult(case=case(), simulated=step(1.0)).relative_errors_by_phase == {}
 
 
-def threshold_results(*outcomes, **bars):
+def threshold_results(*outcomes, **limits):
     return {
-        bar.what.split(",")[0]: (bar.found, bar.met)
-        for bar in check_thresholds(outcomes, MeasurementReliabilityLimits(), AccuracyThresholds(**bars))
+        check.what.split(",")[0]: (check.found, check.met)
+        for check in check_thresholds(outcomes, MeasurementReliabilityLimits(), AccuracyThresholds(**limits))
     }
 
 
-def cells(*times, **changes):
-    """One cell for each (simulated, measured), each of another strategy."""
+def case_results(*times, **changes):
+    """One case for each (simulated, measured), each of another strategy."""
     return [outcome(*pair, on=case(text), **changes) for text, pair in zip(STRATEGIES, times, strict=False)]
 
 
 def test_thresholds_apply_only_to_trusted_cases():
-    good = cells((1.02, 1.0), (2.08, 2.0), (3.3, 3.0))
+    good = case_results((1.02, 1.0), (2.08, 2.0), (3.3, 3.0))
     bound = outcome(9.0, 4.0, on=case(STRATEGIES[3]), host_busy=0.95)
     assert threshold_results(*good, bound) == {
-        "share of trustworthy cells": (0.75, True),
+        "share of trustworthy cases": (0.75, True),
         "median step-time error": (pytest.approx(0.04), True),
         "worst step-time error": (pytest.approx(0.1), True),
         "no strategies ranked in the wrong order": (0, True),
-        "cells that failed": (0, True),
+        "cases that failed": (0, True),
     }
     assert rank_correlation([*good, bound]) == 1.0
 
 
 def test_large_errors_and_failures_miss_thresholds():
     found = threshold_results(
-        *cells((1.3, 1.0), (1.2, 1.1), (3.0, 3.0)), outcome(on=case(STRATEGIES[3]), failed="lost")
+        *case_results((1.3, 1.0), (1.2, 1.1), (3.0, 3.0)), outcome(on=case(STRATEGIES[3]), failed="lost")
     )
     assert found["median step-time error"] == (pytest.approx(1 / 11), False)
     assert found["worst step-time error"] == (pytest.approx(0.3), False)
     assert found["no strategies ranked in the wrong order"] == (1, False)
-    assert found["cells that failed"] == (1, False)
+    assert found["cases that failed"] == (1, False)
 
 
 def test_no_trusted_cases_misses_thresholds():
-    found = threshold_results(*cells((1.0, 1.0), (2.0, 2.0), host_busy=0.9))
+    found = threshold_results(*case_results((1.0, 1.0), (2.0, 2.0), host_busy=0.9))
     assert [met for _, met in found.values()] == [False, False, False, False, True]
     assert found["median step-time error"][0] is None and found["no strategies ranked in the wrong order"][0] is None
 
 
 def test_worst_case_and_misordered_pairs_are_named():
-    told = [
-        str(bar)
-        for bar in check_thresholds(cells((1.3, 1.0), (1.2, 1.1)), MeasurementReliabilityLimits(), AccuracyThresholds())
+    lines = [
+        str(check)
+        for check in check_thresholds(
+            case_results((1.3, 1.0), (1.2, 1.1)), MeasurementReliabilityLimits(), AccuracyThresholds()
+        )
     ]
-    assert told[2] == "g: worst step-time error, at most 0.12: 0.3 (g: ddp, digits, 2 workers, ethernet-1g)   MISSED"
-    assert told[3].endswith("1 (g: ddp, digits, 2 workers, ethernet-1g and parameter_server)   MISSED")
+    assert lines[2] == "g: worst step-time error, at most 0.12: 0.3 (g: ddp, digits, 2 workers, ethernet-1g)   MISSED"
+    assert lines[3].endswith("1 (g: ddp, digits, 2 workers, ethernet-1g and parameter_server)   MISSED")
 
 
 def test_unjudged_grids_have_no_thresholds():

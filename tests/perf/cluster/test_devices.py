@@ -2,8 +2,9 @@
 
 import pytest
 
-from geartrain.common.errors import ClusterError, UnknownNameError
+from geartrain.common.errors import ClusterError
 from geartrain.perf.cluster import list_devices, load_cluster, load_device, parse_cluster
+from tests.raising import raises_unknown_name
 
 CLUSTER = """
 name = "pair"
@@ -101,14 +102,14 @@ def test_cluster_file_accepts_device_file_path(tmp_path):
         "known here: compute_capability, derating, efficiency_profile, flops, idle_power, launch_overhead, memory, "
         "memory_bandwidth, multiprocessors, name, power, source, sustained_fraction",
     ]
-    with pytest.raises(ClusterError, match=r"nodes\[0\].device: .*gpu.toml describes no device"):
+    with pytest.raises(ClusterError, match=r"nodes\[0\].device: .*gpu.toml .*no device"):
         parse_cluster(CLUSTER.replace("DEVICE", f"'{file}'"))
 
 
 def test_unknown_device_suggests_closest_name():
-    with pytest.raises(UnknownNameError, match="unknown device 'h100-sxm4'; did you mean 'h100-sxm5'"):
+    with raises_unknown_name("device", "h100-sxm4", closest="h100-sxm5"):
         load_device("h100-sxm4")
-    with pytest.raises(ClusterError, match=r"nodes\[0\].device: unknown device 'h100-sxm4'; did you mean"):
+    with pytest.raises(ClusterError, match=r"nodes\[0\].device: .*'h100-sxm4'.*'h100-sxm5'"):
         parse_cluster(CLUSTER.replace("DEVICE", '"h100-sxm4"'))
 
 

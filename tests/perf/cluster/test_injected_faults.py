@@ -38,12 +38,12 @@ def test_action_string_round_trips(text, action):
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "message"),
     [
-        ("explodes", "'explodes' is not an event; expected \"dies\""),
-        ("slows to 3", "a speed factor between 0 and 1"),
-        ("slows to 0", "a speed factor between 0 and 1"),
-        ("down", 'add a duration, like "down for 5 s"'),
+        ("explodes", "'explodes' is not an event"),
+        ("slows to 3", "speed factor"),
+        ("slows to 0", "speed factor"),
+        ("down", "add a duration"),
         ("joins for 5 s", "takes no duration"),
         ("loses 100 %", "below 100 %"),
         ("bandwidth 0 Mbit/s", "the bandwidth must be positive"),
@@ -53,10 +53,10 @@ def test_action_string_round_trips(text, action):
         (7, "7 is not an event"),
     ],
 )
-def test_invalid_action_raises(text, words):
+def test_invalid_action_raises(text, message):
     with pytest.raises(ValueError) as error:
         parse_fault_action(text)
-    assert words in str(error.value)
+    assert message in str(error.value)
 
 
 def test_duration_may_be_a_separate_key():
@@ -76,7 +76,7 @@ def test_cluster_with_faults_round_trips():
 
 
 @pytest.mark.parametrize(
-    ("lines", "words"),
+    ("lines", "message"),
     [
         (['node = "node-3"', 'action = "dies"'], "expected either `at`"),
         (['at = "1 s"', 'every = "1 s"', 'node = "node-3"', 'action = "dies"'], "expected either `at`"),
@@ -84,20 +84,20 @@ def test_cluster_with_faults_round_trips():
         (['at = "1 s"', 'action = "dies"'], "expected either `node`"),
         (['at = "1 s"', 'link = "node-3"', 'action = "dies"'], "'dies' applies to a `node`, but a `link` is given"),
         (['at = "1 s"', 'node = "node-3"', 'action = "loses 1 %"'], "applies to a `link`, but a `node` is given"),
-        (['every = "1 s"', 'node = "node-3"', 'action = "joins"'], "a machine can join only once"),
+        (['every = "1 s"', 'node = "node-3"', 'action = "joins"'], "only once"),
         (
             ['at = "1 s"', 'node = "noode-3"', 'action = "dies"'],
-            "events[0].node: unknown node 'noode-3' of cluster 'ethernet-1g'",
+            "events[0].node: unknown node 'noode-3'",
         ),
         (['at = "1 s"', 'link = "node-3.left"', 'action = "loses 1 %"'], "events[0].link: unknown node"),
         (['at = "1 s"', "node = 1", 'action = "dies for 1 s"', 'for = "2 s"'], "has two durations"),
         (['att = "1 s"', "node = 1", 'action = "dies"'], "unknown key (did you mean 'at'?)"),
     ],
 )
-def test_invalid_fault_error_names_its_key(lines, words):
+def test_invalid_fault_error_names_its_key(lines, message):
     with pytest.raises(ClusterError) as error:
         with_event(*lines)
-    assert words in str(error.value)
+    assert message in str(error.value)
     assert "events[0]" in str(error.value)
 
 

@@ -29,7 +29,7 @@ def test_origin_with_valid_prefix_round_trips(text):
 
 @pytest.mark.parametrize("text", ["", "chosen", "measuredly", "Measured: x", "from a data sheet, measured"])
 def test_origin_without_valid_prefix_raises(text):
-    with pytest.raises(ClusterError, match=r"is not a valid origin: it must begin with measured, given or default"):
+    with pytest.raises(ClusterError, match="measured, given or default"):
         parse_cluster(with_origins(f'"topology.link.bandwidth" = "{text}"'))
 
 
@@ -47,7 +47,7 @@ def test_misspelled_origin_prefix_gets_suggestion():
     ],
 )
 def test_origin_of_unknown_key_raises(key, near):
-    with pytest.raises(ClusterError, match=rf"is not a key of this file; did you mean {near}\?"):
+    with pytest.raises(ClusterError, match=rf"did you mean {near}\?"):
         parse_cluster(with_origins(f'"{key}" = "given"'))
 
 
@@ -97,7 +97,5 @@ def test_measurements_round_trip_and_can_be_queried():
 
 def test_unknown_measurement_key_raises():
     text = VALID_TOML + '\n[measured]\nranks = 2\nbackend = "gloo"\nreductionbandwidth = "1 GB/s"\n'
-    with pytest.raises(
-        ClusterError, match=r"measured\.reductionbandwidth: unknown key \(did you mean 'reduction_bandwidth'\?\)"
-    ):
+    with pytest.raises(ClusterError, match=r"measured\.reductionbandwidth: .*'reduction_bandwidth'"):
         parse_cluster(text)

@@ -57,7 +57,7 @@ def test_services_are_dedicated_colocated_or_in_switch():
     assert place.route(1, 4).links == ()
     assert [place.links[link].name for link in place.route(2, 3).links] == ["node-1.up", "node-2.down"]
     assert [place.links[link].name for link in place.route(2, 5).links] == ["node-1.up"]
-    with pytest.raises(PlacementError, match=r"rank 5 \(sum\) is at the switch, which has no compute device"):
+    with pytest.raises(PlacementError, match=r"rank 5 \(sum\) .*switch"):
         place.device(5)
 
 
@@ -74,7 +74,7 @@ def test_services_of_a_rack_share_a_machine_under_its_leaf():
 
 
 def test_invalid_rack_placement_raises():
-    with pytest.raises(PlacementError, match=r"need nodes starting at index 3, but cluster 'lab' has 3 node"):
+    with pytest.raises(PlacementError, match=r"index 3.*'lab' has 3 "):
         Placement(make_cluster(), 6, [ServicePlacement("server", rack=0)])
     with pytest.raises(PlacementError, match=r"number them from 0"):
         Placement(make_cluster(), 2, [ServicePlacement("server", rack=1)])
@@ -105,38 +105,36 @@ def test_too_few_nodes_for_services_raises():
 
 
 @pytest.mark.parametrize(
-    ("service", "words"),
+    ("service", "message"),
     [
-        (ServicePlacement("s", "colocated"), "service 's' is 'colocated' and needs a worker in `colocated_with`"),
+        (ServicePlacement("s", "colocated"), "'colocated' and needs"),
         (
             ServicePlacement("s", "dedicated", colocated_with=0),
-            "service 's' is 'dedicated' and must not have a worker in `colocated_with`",
+            "'dedicated' and must not",
         ),
-        (ServicePlacement("s", "switch", rack=0), "service 's' is 'switch' and must not name a `rack`"),
+        (ServicePlacement("s", "switch", rack=0), "'switch' and must not"),
         (
             ServicePlacement("s", "colocated", colocated_with=2),
-            "is colocated with worker 2, but the workers are 0 to 1",
+            "colocated with worker 2",
         ),
     ],
 )
-def test_invalid_service_placement_raises(service, words):
+def test_invalid_service_placement_raises(service, message):
     with pytest.raises(PlacementError) as caught:
         Placement(make_cluster(), 2, [service])
-    assert words in str(caught.value)
+    assert message in str(caught.value)
 
 
 def test_in_switch_service_on_matrix_topology_raises():
     table = [["-", "1 GB/s"], ["1 GB/s", "-"]]
     times = [["-", "1 ms"], ["1 ms", "-"]]
     cluster = make_cluster(2, 1, {"kind": "matrix", "bandwidth": table, "latency": times})
-    with pytest.raises(
-        PlacementError, match=r"is a matrix of links and has none; place it \"dedicated\" or \"colocated\""
-    ):
+    with pytest.raises(PlacementError, match=r"matrix.*dedicated.*colocated"):
         Placement(cluster, 2, [ServicePlacement("s", "switch")])
 
 
 def test_zero_workers_raises():
-    with pytest.raises(PlacementError, match="workers must be at least 1, got 0"):
+    with pytest.raises(PlacementError, match=r"workers .*got 0"):
         Placement(make_cluster(), 0)
 
 

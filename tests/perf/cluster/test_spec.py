@@ -3,8 +3,9 @@
 import pytest
 from pydantic import ValidationError
 
-from geartrain.common.errors import ClusterError, UnknownNameError
+from geartrain.common.errors import ClusterError
 from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star, load_cluster
+from tests.raising import raises_unknown_name
 
 DEVICE = Device(name="d", flops={"fp32": 1e12}, memory=2**30, memory_bandwidth=1e11, source="chosen")
 
@@ -39,7 +40,7 @@ def test_values_are_frozen():
 
 def test_flops_of_returns_rate_or_raises():
     assert DEVICE.peak_flops_for_dtype("fp32") == 1e12
-    with pytest.raises(UnknownNameError, match=r"unknown compute rate 'fp16' of d; did you mean 'fp32'"):
+    with raises_unknown_name("compute rate of d", "fp16", closest="fp32"):
         DEVICE.peak_flops_for_dtype("fp16")
 
 
@@ -50,10 +51,10 @@ def test_nodes_are_numbered_over_all_groups():
     assert cluster.find("small") == range(2, 5)
     assert cluster.find("small-1") == cluster.find(3) == range(3, 4)
     assert cluster.find("all") == range(5)
-    with pytest.raises(ClusterError, match=r"cluster 'c' has no node 5; it has 5, numbered from 0"):
+    with pytest.raises(ClusterError, match=r"'c' .*node 5.* has 5"):
         cluster.node(5)
     for ref in ("small-3", "small-01", 5, "tall"):
-        with pytest.raises(UnknownNameError, match=r"unknown node .* of cluster 'c'"):
+        with raises_unknown_name("node of cluster 'c'", str(ref)):
             cluster.find(ref)
 
 

@@ -151,14 +151,14 @@ def test_matrix_has_one_link_per_node_pair():
 
 
 def test_link_overrides_change_bandwidth_and_latency():
-    wires = [
+    link_overrides = [
         {"node": "all", "latency": "20 us"},
         {"node": "node-1", "bandwidth": "80 Mbit/s", "direction": "up"},
         {"node": 2, "latency": "100 us", "direction": "down"},
         {"node": 5, "bandwidth": "1 bit/s"},
     ]
     topology = build_topology(
-        make_cluster({"kind": "star", "link": LINK | {"mtu": "1500 B"}}, overrides={"links": wires}), 3
+        make_cluster({"kind": "star", "link": LINK | {"mtu": "1500 B"}}, overrides={"links": link_overrides}), 3
     )
     rates = {link.name: link.capacity for link in topology.links}
     efficiency = 1448 / 1538
@@ -183,14 +183,14 @@ def test_pair_overrides_apply_per_direction():
 
 @pytest.mark.parametrize("num_nodes", [0, 7])
 def test_node_count_out_of_range_raises(num_nodes):
-    with pytest.raises(ClusterError, match=f"cannot use {num_nodes} nodes of cluster 'c', which has 6"):
+    with pytest.raises(ClusterError, match=f"{num_nodes} nodes .*'c'.* 6"):
         build_topology(make_cluster({"kind": "star", "link": LINK}), num_nodes)
 
 
 def test_large_topology_computes_routes_lazily():
-    wires = [{"node": node, "bandwidth": "1 GB/s"} for node in range(1024)]
+    link_overrides = [{"node": node, "bandwidth": "1 GB/s"} for node in range(1024)]
     topology = build_topology(
-        make_cluster({"kind": "star", "link": LINK}, count="any", overrides={"links": wires}), 1024
+        make_cluster({"kind": "star", "link": LINK}, count="any", overrides={"links": link_overrides}), 1024
     )
     assert len(topology.links) == 2048
     assert not topology._routes

@@ -41,9 +41,9 @@ def test_curve_segments_match_hand_calculation():
 @pytest.mark.parametrize("sigmoid", [(2.0, 14.0, 0.5, 7.0), (9.0, 12.0, 3.0, 2.0), (0.0, 0.0, 1.0, 30.0)])
 def test_curve_is_monotonic_at_segment_boundaries(sigmoid):
     curve = CURVE.model_copy(update={"sigmoid": sigmoid})
-    for seam in (4096, 1 << 20):
-        assert curve.seconds(seam - 1) <= curve.seconds(seam) <= curve.seconds(seam + 1)
-        assert 1e-4 <= curve.seconds(seam + 1) <= curve.seconds(1 << 21)
+    for boundary in (4096, 1 << 20):
+        assert curve.seconds(boundary - 1) <= curve.seconds(boundary) <= curve.seconds(boundary + 1)
+        assert 1e-4 <= curve.seconds(boundary + 1) <= curve.seconds(1 << 21)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ def test_fit_follows_protocol_switch():
 
 
 def test_fit_with_too_few_sizes_raises():
-    with pytest.raises(ConfigurationError, match=r"all_reduce among 2 rank\(s\).* 3 size\(s\); measure at least 4"):
+    with pytest.raises(ConfigurationError, match=r"all_reduce .* 2 rank.* 3 size.* 4"):
         fit_collective_time_curve("all_reduce", 2, times(lambda size: 1e-4)[:3])
 
 

@@ -12,6 +12,7 @@ from geartrain.common.errors import UnknownNameError
 from geartrain.engines.simulated.discrete_event.network import FluidNetwork
 from geartrain.perf.comm.algorithms import COLLECTIVE_COST_FNS, shard_sizes
 from geartrain.perf.comm.collectives import CollectivePlan, choose_algorithm, plan_collective
+from tests.raising import raises_unknown_name
 
 ALL_ALGORITHMS = [(kind, name) for kind, names in COLLECTIVE_COST_FNS.items() for name in names]
 ALPHA = 50e-6
@@ -263,7 +264,7 @@ def test_selected_algorithm_is_fastest_for_small_and_large_sizes(alpha: float, n
 
 
 def test_unknown_name_error_lists_alternatives() -> None:
-    with pytest.raises(UnknownNameError, match="did you mean 'all_reduce'"):
+    with raises_unknown_name("collective", "allreduce", closest="all_reduce"):
         choose_algorithm("allreduce", 4, 100)
     with pytest.raises(UnknownNameError, match=r"algorithm 'tree' of all_gather.*\n.*ring"):
         plan_collective("all_gather", 4, 100, algorithm="tree")

@@ -10,7 +10,6 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from geartrain.common.errors import UnknownNameError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.files import parse_cluster
 from geartrain.perf.cluster.placement import Placement
@@ -26,6 +25,7 @@ from geartrain.perf.comm.transfer_times import (
     transfer_time,
 )
 from tests.perf.comm.concurrent import concurrent_collectives_time
+from tests.raising import raises_unknown_name
 
 ALL_ALGORITHMS = [(kind, name) for kind, names in CHANNEL_ALGORITHMS.items() for name in names]
 NODES = (0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 2, 2)  # three nodes of four ranks
@@ -100,7 +100,7 @@ def test_a_node_has_children_in_one_tree_only(size):
 
 
 def test_unknown_algorithm_raises():
-    with pytest.raises(UnknownNameError, match="multi-channel all_gather algorithm 'double_tree'"):
+    with raises_unknown_name("multi-channel all_gather algorithm", "double_tree"):
         build_channel_pattern("all_gather", "double_tree", (0, 1))
 
 
@@ -124,8 +124,8 @@ def test_simulated_time_and_traffic_match_analytical_model(workers):
 
     logs = SimulatedEngine().run(main, CLUSTER, workers=workers).logs
     place = Placement(CLUSTER, workers)
-    asked = [(kind, numel) for kind in CALLS for numel in numels]
-    for at, (kind, numel) in enumerate(asked):
+    requested = [(kind, numel) for kind in CALLS for numel in numels]
+    for at, (kind, numel) in enumerate(requested):
         seconds, traffic = native_collective_cost(place, kind, 4 * numel, 4)
         ops = [log.ops[at] for log in logs]
         assert ops[0].done - max(op.posted for op in ops) == pytest.approx(seconds, rel=1e-9)

@@ -11,10 +11,10 @@ from geartrain.perf.compute.async_launch import (
 
 
 def run_launches(launches):
-    fronts = HostAndDeviceClocks()
+    clocks = HostAndDeviceClocks()
     for launch in launches:
-        fronts.advance_by_kernel(launch)
-    return fronts
+        clocks.advance_by_kernel(launch)
+    return clocks
 
 
 def test_host_runs_ahead_until_device_catches_up():

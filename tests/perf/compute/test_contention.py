@@ -60,9 +60,9 @@ def test_analytical_model_matches_simulation_under_contention():
         batch=64,
         compute_model=Roofline(),  # synchronous, like the CPUs that contend for memory
     )
-    calm = make_placement(CONTENTION.model_copy(update={"memory_slowdown": 1.0})).cluster
+    no_slowdown = make_placement(CONTENTION.model_copy(update={"memory_slowdown": 1.0})).cluster
     closed = predict(question).step_time
     simulated = simulate(question).step_time
-    before = simulate(replace(question, cluster=calm)).step_time
+    before = simulate(replace(question, cluster=no_slowdown)).step_time
     assert closed == pytest.approx(simulated, rel=0.02)
     assert simulated > 1.05 * before

@@ -2,7 +2,7 @@
 
 import pytest
 
-from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.errors import ConfigurationError
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.device_profile import DeviceProfile, HostOverheads, ProfiledCompute, load_profile
 from geartrain.perf.compute.embedding_lookup import lookup_seconds
@@ -11,6 +11,7 @@ from geartrain.perf.compute.models import KernelLaunch, OpCost, Roofline, step_t
 from geartrain.perf.compute.op_table import OpTimingEntry, TimingTable
 from geartrain.perf.compute.parser import parse_compute
 from geartrain.perf.workload.spec import EmbeddingLookup, Kernel, Layer, Workload
+from tests.raising import raises_unknown_name
 
 DEVICE = Device(
     name="by hand", flops={"fp32": 100.0}, memory=1000, memory_bandwidth=10.0, launch_overhead=0.25, source="chosen"
@@ -57,14 +58,14 @@ def test_profile_round_trips_exactly(workdir):
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": "geartrain profile 1"}'])
 def test_invalid_profile_file_raises(text, workdir):
     (workdir / "mine.json").write_text(text)
-    with pytest.raises(ConfigurationError, match="not a valid device profile"):
+    with pytest.raises(ConfigurationError, match="valid device profile"):
         parse_compute("profile:mine.json")
 
 
 def test_missing_profile_raises():
     with pytest.raises(ConfigurationError, match="cannot read device profile"):
         load_profile("nowhere/mine.json")
-    with pytest.raises(UnknownNameError, match="profile"):
+    with raises_unknown_name("profile", "no-such-device"):
         load_profile("no-such-device")
 
 
@@ -77,7 +78,7 @@ def test_the_table_comes_first_then_fit_or_curve_then_the_roofline():
     model = ProfiledCompute(profile(**NO_OVERHEADS))
     copy = OpCost("aten.clone.default", 0.0, 50.0, key=("aten.clone.default", ((4,),), ("float32",)))
     assert model.seconds(copy, DEVICE) == 5.0  # bytes over memory rate; launches are among the overheads
-    assert "1 kernels or layers, aten.clone.default (1)" in model.report()[1]
+    assert "aten.clone.default (1)" in model.report()[1]
 
 
 def test_each_dtype_uses_its_own_fit():

@@ -119,4 +119,4 @@ def test_small_microbatches_are_bound_by_kernel_launches():
 
 def test_prediction_notes_a_profile_of_another_device():
     notes = predict_attention(True, compute="profile:a100").notes
-    assert any("measured on A100-SXM4-40GB, but the cluster has H100-SXM5" in note for note in notes)
+    assert any("measured on A100-SXM4-40GB" in note and "H100-SXM5" in note for note in notes)

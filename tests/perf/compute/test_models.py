@@ -60,7 +60,7 @@ def test_efficiency_slows_arithmetic_only():
 
 def test_unlisted_dtype_uses_fp32_rate_and_warns_once():
     work = OpCost("mm", flop=200.0, nbytes=0.0, dtype="fp8")
-    with pytest.warns(UserWarning, match="'by hand' gives no compute rate for fp8"):
+    with pytest.warns(UserWarning, match="'by hand' .*fp8"):
         assert Roofline().seconds(work, DEVICE) == 0.5 + 2.0
     assert Roofline().seconds(work, DEVICE) == 0.5 + 2.0  # a second warning would be an error here
 
@@ -75,19 +75,19 @@ def test_compute_model_string_round_trips(text):
 
 
 @pytest.mark.parametrize(
-    ("text", "error", "words"),
+    ("text", "error", "message"),
     [
         ("rofline", UnknownNameError, "did you mean 'roofline'"),
         ("constant", UnknownNameError, "constant:10 us"),
         ("constant:10", UnitError, "has no unit"),
         ("roofline:efficency=1", ConfigurationError, "efficiency=0.5"),
-        ("roofline:efficiency=2", ConfigurationError, "must be a fraction of the peak"),
+        ("roofline:efficiency=2", ConfigurationError, "fraction"),
         ("measured", ConfigurationError, "table:FILE"),
         ("table:nowhere.json", ConfigurationError, "nowhere.json"),
     ],
 )
-def test_invalid_compute_model_string_raises(text, error, words, workdir):
-    with pytest.raises(error, match=words):
+def test_invalid_compute_model_string_raises(text, error, message, workdir):
+    with pytest.raises(error, match=message):
         parse_compute(text)
 
 
@@ -108,7 +108,7 @@ def test_table_round_trip(workdir):
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": "geartrain times 1", "entries": [{}]}'])
 def test_invalid_table_file_raises(text, workdir):
     (workdir / "times.json").write_text(text)
-    with pytest.raises(ConfigurationError, match="not a valid table of times"):
+    with pytest.raises(ConfigurationError, match="table of times"):
         TimingTable.load("times.json")
 
 

@@ -25,9 +25,9 @@ def test_every_constant_has_an_origin(name):
     profile = load_profile(name)
     data = json.loads(profile.to_json())
     parts = {"device", "curves", "fits", "overheads", "cache", "cache_rate"}
-    places = [f"{part}.{key}" for part in parts if isinstance(data[part], dict) for key in data[part]]
-    places += [part for part in parts if isinstance(data[part], (int, float))]
-    assert {place for place in places if find_provenance(place, profile.origins) is None} == set()
+    keys = [f"{part}.{key}" for part in parts if isinstance(data[part], dict) for key in data[part]]
+    keys += [part for part in parts if isinstance(data[part], (int, float))]
+    assert {place for place in keys if find_provenance(place, profile.origins) is None} == set()
     assert all(text.startswith(tuple(f"{word}: " for word in PROVENANCE_PREFIXES)) for text in profile.origins.values())
 
 

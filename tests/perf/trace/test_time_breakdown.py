@@ -8,7 +8,7 @@ from tests.perf.trace.logs import KEY, op, rank, record, straggler_run
 
 
 def time_components(one):
-    return one.compute, one.wait, one.exposed_communication, one.hidden_communication, one.wire
+    return one.compute, one.wait, one.exposed_communication, one.hidden_communication, one.communication
 
 
 def test_stall_is_split_when_last_rank_arrives():
@@ -36,7 +36,7 @@ def test_transfer_overlapped_with_compute_is_hidden():
 
 def test_overlapping_transfers_count_once():
     ops = [op(("g", n), 1.0 + n, 5.0 + n, peers=(0,)) for n in range(3)]
-    assert compute_run_time_breakdown(record(rank(0, ops=ops))).ranks[0].total.wire == 6.0
+    assert compute_run_time_breakdown(record(rank(0, ops=ops))).ranks[0].total.communication == 6.0
 
 
 def test_stall_without_operation_is_unattributed_wait():
@@ -80,15 +80,15 @@ def test_wait_is_attributed_to_rank_that_never_posted():
     other = rank(2, ops=[op(KEY, 1.0, -1.0, peers=(0, 1, 2))])
     result = compute_run_time_breakdown(record(log, rank(1), other))
     assert result.wait_seconds_by_rank_pair() == {(0, 1): 8.0}
-    assert result.ranks[0].total.wire == 0.0
+    assert result.ranks[0].total.communication == 0.0
 
 
 def test_rank_posting_after_completion_causes_no_wait():
     peers = (0, 1, 2)
     root = rank(0, ops=[op(KEY, 3.0, 4.0, peers=peers)])
     early = rank(1, ops=[op(KEY, 1.0, 4.0, peers=peers)], blocked=[BlockedInterval(1.0, 4.0, KEY, "")])
-    tardy = rank(2, ops=[op(KEY, 9.0, 9.5, peers=peers)])
-    total = compute_run_time_breakdown(record(root, early, tardy)).ranks[1].total
+    late_rank = rank(2, ops=[op(KEY, 9.0, 9.5, peers=peers)])
+    total = compute_run_time_breakdown(record(root, early, late_rank)).ranks[1].total
     assert (total.wait, total.exposed_communication) == (2.0, 1.0)
 
 

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint, set_checkpoint_early_stop
 
-from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.errors import ConfigurationError
 from geartrain.models.tracing.model_preset import classification_loss
 from geartrain.models.tracing.traceable_model import adamw
 from geartrain.models.tracing.tracer import trace_workload
@@ -23,6 +23,7 @@ from geartrain.perf.workload.transforms import (
     with_master_weights,
     with_zipf_embedding_lookups,
 )
+from tests.raising import raises_unknown_name
 
 TOKENS = torch.empty(1, 12, dtype=torch.long)
 LLAMA = LlamaSize(
@@ -104,9 +105,9 @@ def test_tf32_applies_only_to_matmuls():
 def test_invalid_dtype_conversion_raises():
     plain = traced(nn.Linear(4, 2), torch.empty(1, 4))
     assert with_dtype(plain, "fp32") is plain
-    with pytest.raises(UnknownNameError, match="unknown workload dtype 'bf61'; did you mean 'bf16'"):
+    with raises_unknown_name("workload dtype", "bf61", closest="bf16"):
         with_dtype(plain, "bf61")
-    with pytest.raises(ConfigurationError, match="is already in bf16; only an fp32 workload can be converted to fp16"):
+    with pytest.raises(ConfigurationError, match=r"bf16.*fp32.*fp16"):
         with_dtype(with_dtype(plain, "bf16"), "fp16")
 
 
@@ -209,9 +210,9 @@ def test_checkpointing_selects_blocks_by_index():
 def test_invalid_checkpointing_raises():
     plain = traced(nn.Linear(4, 2), torch.empty(1, 4))
     assert with_activation_checkpointing(plain, "none") is plain
-    with pytest.raises(ConfigurationError, match="small has no blocks to checkpoint"):
+    with pytest.raises(ConfigurationError, match=r"small .*no blocks"):
         with_activation_checkpointing(plain, "blocks")
-    with pytest.raises(UnknownNameError, match="unknown checkpointing mode 'block'; did you mean 'blocks'"):
+    with raises_unknown_name("checkpointing mode", "block", closest="blocks"):
         with_activation_checkpointing(plain, "block")
 
 

@@ -36,10 +36,10 @@ def with_fake_gpus(work: Callable[..., Any], *args: Any, devices: FakeGpuSpec = 
             os._exit(0)  # the child must never return to pytest
     os.close(writing)
     with os.fdopen(reading, "rb") as file:
-        told = file.read()
+        payload = file.read()
     _, status = os.waitpid(pid, 0)
-    assert told, f"the process ended with {os.waitstatus_to_exitcode(status)}"
-    succeeded, result = pickle.loads(told)
+    assert payload, f"the process ended with {os.waitstatus_to_exitcode(status)}"
+    succeeded, result = pickle.loads(payload)
     assert succeeded, result
     return result
 

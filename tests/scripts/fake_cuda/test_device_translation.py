@@ -16,7 +16,7 @@ pytestmark = pytest.mark.multi
 def test_all_device_spellings_resolve_to_cuda():
     def work(rank):
         torch.cuda.set_device(1)
-        asked = [
+        requested = [
             torch.zeros(2, device="cuda:0"),
             torch.zeros(2, device=0),
             torch.zeros(2, device="cuda"),
@@ -30,13 +30,13 @@ def test_all_device_spellings_resolve_to_cuda():
             nn.Linear(2, 2, device="cuda").weight,
         ]
         with torch.device("cuda:0"):
-            asked.append(torch.ones(2))
+            requested.append(torch.ones(2))
         torch.set_default_device("cuda")
-        asked.append(torch.ones(2))
-        return [str(tensor.device) for tensor in asked], all(tensor.is_cuda for tensor in asked)
+        requested.append(torch.ones(2))
+        return [str(tensor.device) for tensor in requested], all(tensor.is_cuda for tensor in requested)
 
-    places, all_cuda = with_fake_gpus(work)
-    assert places == [f"cuda:{index}" for index in (0, 0, 1, 0, 1, 0, 0, 0, 0, 0, 1, 0, 1)]
+    devices, all_cuda = with_fake_gpus(work)
+    assert devices == [f"cuda:{index}" for index in (0, 0, 1, 0, 1, 0, 0, 0, 0, 0, 1, 0, 1)]
     assert all_cuda
 
 
@@ -111,8 +111,8 @@ def test_a_model_that_is_moved_keeps_shared_weights_and_its_parameters():
         model(torch.randn(4, 3, device=0)).sum().backward()
         optimizer.step()
         twin = copy.deepcopy(model)
-        places = {str(tensor.device) for tensor in (*twin.state_dict().values(), model[0].weight.grad)}
-        return places, {str(tensor.device) for tensor in model.cpu().state_dict().values()}
+        devices = {str(tensor.device) for tensor in (*twin.state_dict().values(), model[0].weight.grad)}
+        return devices, {str(tensor.device) for tensor in model.cpu().state_dict().values()}
 
     assert with_fake_gpus(work) == ({"cuda:0"}, {"cpu"})
 

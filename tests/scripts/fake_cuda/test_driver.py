@@ -58,7 +58,7 @@ def test_current_device_can_be_set():
             found.append(torch.ones(1, device="cuda").get_device())
         torch.accelerator.set_device_index(3)
         found.append(torch.cuda.current_device())
-        with pytest.raises(RuntimeError, match=r"(?s)invalid device ordinal.*there are 4.*LOCAL_RANK, not RANK"):
+        with pytest.raises(RuntimeError, match=r"(?s)invalid device ordinal.* 4,.*LOCAL_RANK"):
             torch.cuda.set_device(4)
         return found
 

@@ -11,25 +11,25 @@ from tests.scripts.fake_cuda.child_process import with_fake_gpus
 @pytest.mark.multi
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
 @pytest.mark.parametrize(
-    ("ask", "words"),
+    ("ask", "expected"),
     [
         (lambda: torch.nested.nested_tensor([torch.ones(2)], device="cuda") * 2, ["old layout", "torch.jagged"]),
         (lambda: torch.cuda.ExternalStream(7), ["another CUDA library", "torch.cuda.Stream()"]),
     ],
 )
-def test_unsupported_feature_reports_line_and_workaround(ask, words):
+def test_unsupported_feature_reports_line_and_workaround(ask, expected):
     def work(rank):
         with pytest.raises(ScriptError) as caught:
             ask()
         return str(caught.value)
 
     text = with_fake_gpus(work)
-    for word in [*words, "test_unsupported.py:", "change:"]:
+    for word in [*expected, "test_unsupported.py:", "change:"]:
         assert word in text, text
 
 
 @pytest.mark.parametrize(
-    ("said", "words"),
+    ("error_text", "expected"),
     [
         ("ModuleNotFoundError: No module named 'flash_attn'", "scaled_dot_product_attention"),
         ("ModuleNotFoundError: No module named 'triton'", "own operations"),
@@ -39,7 +39,7 @@ def test_unsupported_feature_reports_line_and_workaround(ask, words):
         ("ModuleNotFoundError: No module named 'flask'", ""),
     ],
 )
-def test_custom_kernel_error_suggests_workaround(said, words):
-    text = suggest_workaround(said)
-    assert words in text
-    assert bool(text) == bool(words)
+def test_custom_kernel_error_suggests_workaround(error_text, expected):
+    text = suggest_workaround(error_text)
+    assert expected in text
+    assert bool(text) == bool(expected)

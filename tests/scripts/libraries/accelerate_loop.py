@@ -7,7 +7,7 @@ from accelerate import Accelerator
 from accelerate.utils import broadcast_object_list, set_seed
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-from values import tell
+from values import print_values
 
 accelerator = Accelerator(cpu=not torch.cuda.is_available(), gradient_accumulation_steps=2)
 set_seed(0)
@@ -33,7 +33,7 @@ def epoch(number):
             schedule.step()
             optimizer.zero_grad()
         mean = accelerator.reduce(loss.detach(), "mean").item()
-        tell(me, number, step, f"{mean:.6f}", f"{schedule.get_last_lr()[0]:.6f}")
+        print_values(me, number, step, f"{mean:.6f}", f"{schedule.get_last_lr()[0]:.6f}")
     model.eval()
     seen = 0
     for inputs, labels in data:
@@ -41,7 +41,7 @@ def epoch(number):
             found = model(inputs).argmax(1)
         found, labels = accelerator.gather_for_metrics((found, labels))
         seen += len(labels)
-    tell(me, number, "seen", seen)
+    print_values(me, number, "seen", seen)
 
 
 epoch(0)
@@ -51,6 +51,6 @@ epoch(1)
 accelerator.load_state(folder)
 epoch(1)
 with accelerator.split_between_processes(list(range(9))) as mine:
-    tell(me, "share", len(mine))
-tell(me, "weights", f"{sum(p.abs().sum().item() for p in model.parameters()):.5f}")
+    print_values(me, "share", len(mine))
+print_values(me, "weights", f"{sum(p.abs().sum().item() for p in model.parameters()):.5f}")
 accelerator.end_training()

@@ -6,7 +6,7 @@ import lightning
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-from values import tell
+from values import print_values
 
 fabric = lightning.Fabric(accelerator="auto", strategy="ddp", devices=int(os.environ["WORLD_SIZE"]))
 fabric.launch()
@@ -26,6 +26,6 @@ for epoch in range(2):
             optimizer.step()
             optimizer.zero_grad()
         mean = fabric.all_reduce(loss.detach()).item()
-        tell(fabric.global_rank, epoch, step, f"{mean:.6f}")
+        print_values(fabric.global_rank, epoch, step, f"{mean:.6f}")
 shares = fabric.all_gather(torch.tensor([fabric.global_rank], device=fabric.device))
-tell(fabric.global_rank, "ranks", shares.flatten().tolist())
+print_values(fabric.global_rank, "ranks", shares.flatten().tolist())

@@ -4,7 +4,7 @@ import tempfile
 
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments, set_seed
-from values import tell
+from values import print_values
 
 set_seed(0)
 config = GPT2Config(vocab_size=64, n_positions=16, n_embd=16, n_layer=2, n_head=2, bos_token_id=0, eos_token_id=0)
@@ -28,13 +28,13 @@ def train(folder, steps, resume):
         disable_tqdm=True,
     )
     with args.main_process_first():
-        tell(args.process_index, "of", args.world_size)
+        print_values(args.process_index, "of", args.world_size)
     trainer = Trainer(GPT2LMHeadModel(config), args, train_dataset=rows[:64], eval_dataset=rows[64:])
     trainer.train(resume_from_checkpoint=resume)
     for entry in trainer.state.log_history:
         for name in ("loss", "eval_loss", "grad_norm"):
             if name in entry:
-                tell(args.process_index, entry["step"], name, f"{entry[name]:.6f}")
+                print_values(args.process_index, entry["step"], name, f"{entry[name]:.6f}")
     args.distributed_state.wait_for_everyone()
 
 

@@ -10,7 +10,7 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import OmegaConf
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from values import tell
+from values import print_values
 
 ConfigStore.instance().store(
     "config",
@@ -36,9 +36,9 @@ def main(config):
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        tell(rank, step, f"{loss.item():.6f}")
-    tell(rank, os.path.basename(os.getcwd()), config.rank, HydraConfig.get().job.name)
-    tell(rank, OmegaConf.to_container(config.optimizer))
+        print_values(rank, step, f"{loss.item():.6f}")
+    print_values(rank, os.path.basename(os.getcwd()), config.rank, HydraConfig.get().job.name)
+    print_values(rank, OmegaConf.to_container(config.optimizer))
     dist.destroy_process_group()
 
 

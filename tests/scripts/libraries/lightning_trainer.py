@@ -8,7 +8,7 @@ import torch
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-from values import tell
+from values import print_values
 
 
 class Data(lightning.LightningDataModule):
@@ -32,7 +32,7 @@ class Classifier(lightning.LightningModule):
 
     def training_step(self, batch, position):
         loss = nn.functional.cross_entropy(self.net(batch[0]), batch[1])
-        tell(self.global_rank, self.current_epoch, position, f"{loss.item():.6f}")
+        print_values(self.global_rank, self.current_epoch, position, f"{loss.item():.6f}")
         return loss
 
     def validation_step(self, batch, position):
@@ -59,6 +59,6 @@ trainer = lightning.Trainer(
 )
 model = Classifier()
 trainer.fit(model, Data())
-tell(trainer.global_rank, "best", f"{float(best.best_model_score):.6f}")
+print_values(trainer.global_rank, "best", f"{float(best.best_model_score):.6f}")
 (results,) = trainer.validate(model, Data(), ckpt_path="best", verbose=False)
-tell(trainer.global_rank, "validated", f"{results['val_loss']:.6f}")
+print_values(trainer.global_rank, "validated", f"{results['val_loss']:.6f}")

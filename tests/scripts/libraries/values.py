@@ -3,7 +3,7 @@
 import sys
 
 
-def tell(*words: object) -> None:
+def print_values(*words: object) -> None:
     """Print a line in a single write, so that it does not interleave with other processes."""
     sys.stdout.write(" ".join(["value", *map(str, words)]) + "\n")
     sys.stdout.flush()

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.multi
 
 def test_run_stops_before_memory_is_exhausted(simulate, monkeypatch):
     monkeypatch.setattr(host_guard, "available_memory_bytes", chain([2**24], repeat(2**20)).__next__)
-    with pytest.raises(RunError, match=r"1 MiB of 16 MiB is left\n.*shapes_only=True"):
+    with pytest.raises(RunError, match=r"(?s)1 MiB of 16 MiB.*shapes_only=True"):
         simulate("import time; time.sleep(20)", ranks=1, real_clock=True)
 
 

@@ -129,7 +129,7 @@ with torch.no_grad():
         PREAMBLE.format(backend="nccl") + text, cluster=cluster, fake_cuda=True, compute=ConstantCompute(2e-3)
     )
     total = compute_run_time_breakdown(record).ranks[0].total
-    one = total.wire / 8
+    one = total.communication / 8
     assert total.exposed_communication == pytest.approx(one)
     assert total.hidden_communication == pytest.approx(7 * one)
 
@@ -147,11 +147,11 @@ with profile(activities=[ProfilerActivity.CPU, ProfilerActivity.CUDA]) as found:
 print("aten::_ctc_loss" in [event.key for event in found.key_averages()])
 """
     simulate(text, ranks=1, cluster=CLUSTER, fake_cuda=True, compute=ConstantCompute(1e-6))
-    printed, complaints = capfd.readouterr()
+    printed, errors = capfd.readouterr()
     on_cpu, on_gpu, seen = printed.splitlines()
     assert on_cpu == on_gpu
     assert seen == "True"
-    assert "Failed to record" not in complaints
+    assert "Failed to record" not in errors
 
 
 @pytest.mark.slow

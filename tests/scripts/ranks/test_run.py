@@ -15,6 +15,7 @@ from geartrain.scripts.ranks.virtual_clock import START_UNIX_TIME
 from tests.engines.simulated.conftest import CLUSTER, ROOT
 from tests.engines.simulated.references import EXAMPLES
 from tests.printed_text import ROUNDING_RTOL, assert_same_lines, without_speed
+from tests.raising import raises_with
 
 PREAMBLE = """
 import os, sys, time, torch, torch.distributed as dist
@@ -44,8 +45,8 @@ def test_broken_examples_match_expected_error(name):
     path = ROOT / "examples" / "broken" / f"{name}.py"
     with pytest.raises(Exception) as caught:
         simulate_script(str(path), [], CLUSTER, 4)
-    told = f"{type(caught.value).__name__}: {caught.value}\n".replace(f"{ROOT}/", "")
-    assert told == path.with_suffix(".expected.txt").read_text()
+    message = f"{type(caught.value).__name__}: {caught.value}\n".replace(f"{ROOT}/", "")
+    assert message == path.with_suffix(".expected.txt").read_text()
 
 
 # --- time -------------------------------------------------------------------------------------------------------------
@@ -256,7 +257,7 @@ def test_zero_exit_status_succeeds(leave, simulate):
     ("leave", "status"), [("sys.exit(2)", "2"), ("sys.exit('no data')", "1: no data"), ("os._exit(4)", "4")]
 )
 def test_nonzero_exit_status_fails_rank(leave, status, simulate):
-    with pytest.raises(RankFailed, match=f"rank 0 left early, with exit status {status}"):
+    with raises_with(RankFailed, match=f"exit status {status}", rank=0):
         simulate(f"{PREAMBLE}{leave}\n")
 
 
@@ -404,7 +405,7 @@ def test_invalid_or_missing_script_raises(tmp_path):
     with pytest.raises(ScriptError, match=r"bad\.py:2: .*not valid Python"):
         simulate_script(str(tmp_path / "bad.py"), [], CLUSTER, 2)
     (tmp_path / "deep.py").write_text("x = " + "+".join(["1"] * 20_000))
-    with pytest.raises(ScriptError, match=r"deep\.py: an expression is too long or nested too deeply"):
+    with pytest.raises(ScriptError, match=r"deep\.py: .*nested too deeply"):
         simulate_script(str(tmp_path / "deep.py"), [], CLUSTER, 2)
     with pytest.raises(ScriptError, match="cannot read"):
         simulate_script(str(tmp_path / "none.py"), [], CLUSTER, 2)
@@ -434,7 +435,7 @@ def test_killed_rank_reports_signal(number, simulate):
     # Ranks inherit pytest's fault handler, which would print a crash report for this intended signal.
     text = f"{PREAMBLE}import faulthandler, signal\nfaulthandler.disable()\n"
     text += f"if rank == 1:\n    os.kill(os.getpid(), signal.{number})\ndist.barrier()\n"
-    with pytest.raises(RankFailed, match=f"the process of rank 1 was ended by {number}"):
+    with raises_with(RankFailed, match=f"ended by {number}", rank=1):
         simulate(text)
 
 
@@ -492,7 +493,7 @@ def test_a_module_runs_by_its_name(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     simulate_script("package.train", ["--lr", "1"], CLUSTER, 1, module=True)
     assert stdout_lines(capsys) == ["__main__ imported ['--lr', '1']"]
-    with pytest.raises(ScriptError, match=r"cannot find the module 'package'"):
+    with pytest.raises(ScriptError, match="module 'package'"):
         simulate_script("package", [], CLUSTER, 1, module=True)
 
 

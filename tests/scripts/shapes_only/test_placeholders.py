@@ -111,7 +111,7 @@ def test_memory_by_category_and_out_of_memory(tmp_path):
     assert "1 of 512 ran" in " ".join(str(run).split())
 
     largest = r"64 GiB +activations +train.py:6 \(4 tensors\)\n +4 GiB +parameters +train.py:3"
-    with pytest.raises(RunError, match=rf"requested at train.py:6 in step 1\n  largest allocations:\n +{largest}"):
+    with pytest.raises(RunError, match=rf"(?s)train.py:6 in step 1\n.*allocations:\n +{largest}"):
         gt.simulate(script, [2**18], gpu="h100", shapes_only=True)
     with pytest.raises(ConfigurationError, match="no effect"):
         gt.simulate(script, share_ranks=False)

@@ -344,7 +344,7 @@ class Scheduler:
 
     def call_at(self, when: float, callback: Callable[[], None]) -> None:
         """Schedule `callback` for virtual time `when` (>= now). It runs on whichever thread is active."""
-        assert when >= self.now, f"an event at {when} would lie before now = {self.now}"
+        assert when >= self.now, f"an event at {when} is earlier than now = {self.now}"
         self._sequence += 1
         heapq.heappush(self._queue, (when, -1, self._sequence, callback, 0))
 

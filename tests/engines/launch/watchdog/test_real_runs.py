@@ -15,6 +15,7 @@ from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
 from tests.engines import programs
+from tests.raising import raises_with
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 ROOT = Path(__file__).parents[4]
@@ -22,8 +23,8 @@ TIMEOUT = 2.0
 
 
 def run(main, services=0) -> RunRecord:
-    places = [ServicePlacement("server")] * services
-    return RealEngine(timeout=TIMEOUT).run(main, load_cluster("ethernet-1g"), workers=2, services=places)
+    placements = [ServicePlacement("server")] * services
+    return RealEngine(timeout=TIMEOUT).run(main, load_cluster("ethernet-1g"), workers=2, services=placements)
 
 
 def script(tmp_path, text, **options):
@@ -33,7 +34,7 @@ def script(tmp_path, text, **options):
 
 
 def test_a_rank_that_returns_early_is_named():
-    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) ended while others wait for it") as caught:
+    with raises_with(RankFailed, match="ended while", rank=1) as caught:
         run(programs.returns_early)
     text = str(caught.value)
     assert "rank 0 (worker)  waits in all_reduce #0" in text
@@ -52,7 +53,7 @@ def test_a_rank_that_returns_early_is_named():
     ids=["after the start", "before the start"],
 )
 def test_a_script_that_ends_early_is_named(text, tmp_path):
-    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) ended while others wait for it"):
+    with raises_with(RankFailed, match="ended while", rank=1):
         script(tmp_path, text)
 
 
@@ -73,14 +74,14 @@ def test_receive_cycle_raises_deadlock_error():
 )
 def test_a_script_that_hangs_in_a_call_of_its_own_is_blamed(text, line, tmp_path):
     start = 'dist.init_process_group("gloo")\nif dist.get_rank() == 0:\n    dist.barrier()\n'
-    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) has made no progress for") as caught:
+    with raises_with(RankFailed, match="no progress", rank=1) as caught:
         script(tmp_path, f"{start}{text}\n")
     assert "rank 0 (worker)  waits in barrier" in str(caught.value) and line in str(caught.value)
 
 
 def test_thread_blocking_exit_is_detected(tmp_path):
     text = 'import os, queue, threading\nif os.environ["RANK"] == "1":\n'
-    with pytest.raises(RankFailed, match=r"rank 1 \(worker\) has made no progress for(.*\n)+.*rank 0 .*has ended"):
+    with raises_with(RankFailed, match="(?s)no progress.*rank 0 .*has ended", rank=1):
         script(tmp_path, f"{text}    threading.Thread(target=queue.Queue().get).start()\n")
 
 
@@ -101,10 +102,10 @@ def test_long_unicode_source_line_is_truncated(tmp_path):
     ],
 )
 def test_a_server_that_hangs_is_blamed(how, says):
-    begun = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(RankFailed, match=rf"rank 2 \(server\) .*{says}") as caught:
         run(programs.FailingProgram(how, rank=2), services=1)
-    assert time.monotonic() - begun < 15
+    assert time.monotonic() - started < 15
     assert (caught.value.rank, caught.value.step) == (2, 3)
 
 

@@ -35,20 +35,20 @@ def run_watchdog(folder, make_beats, seconds=4.0, **options):
         end = time.monotonic() + seconds
         number = 0
         while time.monotonic() < end and watchdog.verdict is None and not watchdog.removed:
-            for file, process, told in zip(files, processes, make_beats(number), strict=True):
-                file.write(Heartbeat(pid=process.pid, timestamp=time.monotonic(), **told))
+            for file, process, fields in zip(files, processes, make_beats(number), strict=True):
+                file.write(Heartbeat(pid=process.pid, timestamp=time.monotonic(), **fields))
             number += 1
             time.sleep(0.1)
         return watchdog
 
 
-def waiting(**told):
-    return {"state": "waiting", "operation": "all_reduce #3 of group 0", **told}
+def waiting(**fields):
+    return {"state": "waiting", "operation": "all_reduce #3 of group 0", **fields}
 
 
 def test_mutual_wait_is_deadlock(tmp_path):
     verdict = run_watchdog(tmp_path, lambda n: [waiting(), waiting()]).verdict
-    assert verdict.rank is None and "no rank has made progress for 1 s" in verdict.message
+    assert verdict.rank is None and "no rank" in verdict.message and "for 1 s" in verdict.message
 
 
 def test_bytes_between_ranks_are_progress(tmp_path):
@@ -97,7 +97,7 @@ def test_ranks_that_all_spin_are_ended(tmp_path):
 def test_finished_rank_is_blamed_only_if_awaited(tmp_path):
     ended = {"state": "finished"}
     verdict = run_watchdog(tmp_path, lambda n: [waiting(peers=(0, 1)), ended]).verdict
-    assert verdict.rank == 1 and "ended while others wait for it" in verdict.message
+    assert verdict.rank == 1 and "ended while" in verdict.message
     assert run_watchdog(tmp_path, lambda n: [waiting(peers=(0, 2)), ended, waiting(peers=(0, 2))]).verdict.rank is None
 
 

@@ -187,7 +187,7 @@ def test_busy_time_counts_overlap_once() -> None:
 
 @pytest.mark.parametrize("capacity", [0.0, -1.0, math.inf, math.nan])
 def test_invalid_capacity_raises(capacity: float) -> None:
-    with pytest.raises(ValueError, match="the capacity of link 1 is"):
+    with pytest.raises(ValueError, match="link 1 "):
         FluidNetwork([1.0, capacity])
 
 

@@ -44,10 +44,10 @@ def sleep(kernel: Scheduler, seconds: float) -> None:
 def test_smallest_time_runs_first_and_ties_go_to_the_lower_rank():
     order: list[tuple[str, float]] = []
 
-    def body(name: str, naps: list[float]) -> Callable[[Scheduler], None]:
+    def body(name: str, durations: list[float]) -> Callable[[Scheduler], None]:
         def steps(kernel: Scheduler) -> None:
-            for nap in naps:
-                sleep(kernel, nap)
+            for duration in durations:
+                sleep(kernel, duration)
                 order.append((name, kernel.current_thread().now))
 
         return steps
@@ -94,18 +94,18 @@ def test_an_event_does_not_move_a_clock_back():
 def test_scheduler_time_never_decreases():
     seen: list[float] = []
 
-    def body(nap: float) -> Callable[[Scheduler], None]:
+    def body(duration: float) -> Callable[[Scheduler], None]:
         def steps(kernel: Scheduler) -> None:
             for turn in range(20):
-                kernel.current_thread().now += nap * (turn % 3)
+                kernel.current_thread().now += duration * (turn % 3)
                 kernel.run_earlier_events()
                 seen.append(kernel.now)
-                sleep(kernel, nap)
+                sleep(kernel, duration)
                 seen.append(kernel.now)
 
         return steps
 
-    run(*(body(nap) for nap in (0.3, 0.7, 0.11)))
+    run(*(body(duration) for duration in (0.3, 0.7, 0.11)))
     assert seen == sorted(seen)
 
 
@@ -250,13 +250,13 @@ def test_exception_in_background_task_fails_rank():
     def main(ctx: Context) -> None:
         def fails() -> None:
             ctx.clock.sleep(1.0)
-            raise ValueError("in the lane")
+            raise ValueError("in the background")
 
         if ctx.rank == 1:
             ctx.spawn(fails, "helper")
         ctx.clock.sleep(5.0)
 
-    with pytest.raises(RankFailed, match="rank 1, background task helper, raised ValueError: in the lane") as caught:
+    with pytest.raises(RankFailed, match=r"helper.*ValueError: in the background") as caught:
         simulated(main)
     assert caught.value.rank == 1
 
@@ -273,9 +273,9 @@ def test_daemon_task_ends_with_run_without_leaking_threads():
 
 def test_background_tasks_overlap_in_virtual_time():
     def main(ctx: Context) -> float:
-        lanes = [ctx.spawn(lambda: ctx.clock.sleep(2.0), f"lane{k}") for k in range(3)]
-        for lane in lanes:
-            lane.join()
+        tasks = [ctx.spawn(lambda: ctx.clock.sleep(2.0), f"task{k}") for k in range(3)]
+        for task in tasks:
+            task.join()
         return ctx.clock.now()
 
     assert simulated(main).results == [2.0, 2.0]
