@@ -159,7 +159,7 @@ def test_timers_run_in_order_between_threads():
     assert order == [("first", 1.0), "between", ("second", 2.0)]
     kernel = Scheduler(FluidNetwork([1.0]), lambda *_: GeartrainError())
     kernel.now = 3.0
-    with pytest.raises(AssertionError, match="before now"):
+    with pytest.raises(AssertionError, match="earlier than now"):
         kernel.call_at(2.0, lambda: None)
 
 
