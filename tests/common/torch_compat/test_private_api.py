@@ -43,7 +43,7 @@ def test_untested_torch_versions_raise():
     for tried in ("2.13.0+cpu", "2.15.0"):
         check_torch_version(tried)
     for other in ("2.12.1", "2.16.0a0+git1234", "3.0.0"):
-        with pytest.raises(ConfigurationError, match=r"PyTorch 2\.10 to 2\.15.*this is PyTorch " + re.escape(other)):
+        with pytest.raises(ConfigurationError, match=r"PyTorch 2\.13 to 2\.15.*this is PyTorch " + re.escape(other)):
             check_torch_version(other)
 
 

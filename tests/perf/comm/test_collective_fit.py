@@ -6,7 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from geartrain.calibration import calibrate
+from geartrain.calibration.measurement import simulate_collectives
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import Placement, load_cluster
@@ -119,6 +119,6 @@ def test_simulator_matches_analytical_model_with_curve():
 def test_calibration_predictions_ignore_curves():
     """A curve models the time an all-reduce adds to compute, not its time after a barrier."""
     times = (CollectiveTime(kind="all_reduce", size=1 << 14, time=1.0, min_time=1.0),)
-    (plain,) = calibrate.simulate_collectives(with_measured(collectives=times))
-    (curved,) = calibrate.simulate_collectives(with_measured(collectives=times, curves=(CURVE,)))
+    (plain,) = simulate_collectives(with_measured(collectives=times))
+    (curved,) = simulate_collectives(with_measured(collectives=times, curves=(CURVE,)))
     assert curved == plain and plain.simulated_seconds != CURVE.seconds(1 << 14)
