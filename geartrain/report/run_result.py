@@ -92,7 +92,7 @@ class RunSetup(BaseModel):
     max_steps: Count = 0
     seed: int = 0
     seed_varies: bool = False
-    lr_scale: NonNegative | None = None
+    lr_scale: float | None = None
     effect: str = "exact"
     steps_per_period: Count = 1
     warmup_steps: Count = 1
