@@ -82,7 +82,7 @@ def test_unknown_section_is_rejected(only):
         ("--only emulated --files nowhere", "nowhere/emulated-grid.toml"),
         ("--only published --files nowhere", "'nowhere'"),
         ("--resume nowhere", "'nowhere'"),
-        ("--out a --resume b", "--out a"),
+        ("--out a --resume b", 'out="a" and resume="b"'),
     ],
 )
 def test_invalid_folders_are_rejected(args, named, workdir):
