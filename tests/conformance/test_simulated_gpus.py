@@ -50,6 +50,11 @@ def test_attach_with_point_to_point_messages(assert_gpu_matches_cpu):
     assert_gpu_matches_cpu("attach", ["ddp:exchange=ring", "pc_asgd:delay=1"])
 
 
+def test_trainer_with_unbatched_messages(assert_gpu_matches_cpu):
+    """Every rank begins with a receive, which would deadlock if the messages went through NCCL."""
+    assert_gpu_matches_cpu("trainer", ["peer_to_peer", "peer_to_peer:kind=broadcast", "streams:rounds=1"])
+
+
 @pytest.mark.extended
 def test_attachable_strategies(assert_gpu_matches_cpu):
     assert_gpu_matches_cpu("attach", [name for name in NAMES if is_attachable(name)])

@@ -124,7 +124,7 @@ class _ParameterSlice:
         return sliced
 
 
-class ShardOptimizer(OptimizerStep):
+class FlatShardOptimizer(OptimizerStep):
     """Runs the task's optimizer on flat shards of the parameters.
 
     The optimizer is built for the real model and then moved to the slices, so each slice keeps the hyperparameters

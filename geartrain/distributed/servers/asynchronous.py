@@ -38,7 +38,7 @@ from torch import Tensor
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.collectives.groups import new_world_group
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
-from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, shard_layout
+from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer, shard_layout
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 from geartrain.training.core.context import Context
@@ -197,7 +197,7 @@ class AsyncServerStrategy(Strategy):
         """Return the server's gradient batching and staleness rules, or raise `StrategyError` if they cannot be met."""
 
     @abstractmethod
-    def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
+    def make_server_optimizer(self, optimizer: FlatShardOptimizer, num_workers: int) -> ServerOptimizer:
         """Create the server's update rule from the task's `optimizer`, whose only shard is the flat model."""
 
     @property
@@ -218,7 +218,7 @@ class AsyncServerStrategy(Strategy):
             return AsyncServerWorker(ctx, task, config.grads_per_update, self.make_stale_weights_buffer(ctx))
         model, layout, flat = build_flat_model(ctx, task)
         gradient = torch.zeros_like(flat)
-        optimizer = ShardOptimizer(task, model, layout, shards={0: (flat, gradient)}, scope="model")
+        optimizer = FlatShardOptimizer(task, model, layout, shards={0: (flat, gradient)}, scope="model")
         return AsyncServerService(config, ctx, flat, self.make_server_optimizer(optimizer, ctx.num_workers))
 
 

@@ -24,7 +24,7 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.collectives.groups import new_world_group
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, sum_in_fixed_order
+from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer, sum_in_fixed_order
 from geartrain.distributed.parallel.checkpointing_worker import BlockCheckpointing, checkpointed_timing_task
 from geartrain.distributed.servers.partition import PartitionFn, ServerPartition
 from geartrain.distributed.servers.synchronous_cost import sync_server_step_cost
@@ -186,7 +186,9 @@ class SyncServerService(Service):
         self._rack_gradients = {chunk: self._per_rack_gradient_buffers(chunk) for chunk in self._owned}
         shards = {chunk: (self._values[chunk], self._worker_gradients[chunk][0]) for chunk in self._owned}
         norm_group = _grad_norm_group(ctx, task, partition)
-        self._optimizer = ShardOptimizer(task, model, layout, shards, partition.optimizer_split_granularity, norm_group)
+        self._optimizer = FlatShardOptimizer(
+            task, model, layout, shards, partition.optimizer_split_granularity, norm_group
+        )
         self._needs_all_gradients = reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None
         self._num_summed = 0  # Chunks summed in this step, whether owned or relayed.
         self._events = ctx.queue()

@@ -14,7 +14,7 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.distributed.gradient_exchange.sharded_optimizer import (
-    ShardOptimizer,
+    FlatShardOptimizer,
     merge_shard_states,
     shard_layout,
     shard_sizes,
@@ -63,7 +63,7 @@ class PeerToPeer(Strategy):
 
     Here g_i is the gradient of worker i, and weight_i its fraction of the global batch.
 
-    The paper's description fits either variant.
+    Alqahtani and Demirbas (2019) describe a peer-to-peer system in terms that fit either variant.
 
     Args:
         kind: "sharded": each worker is the server of a contiguous slice; "broadcast": every worker sends its full
@@ -91,9 +91,10 @@ class PeerToPeer(Strategy):
     paper = DDP.paper
     needs_dense_gradients = True
     attach_unsupported_reason = (
-        "each worker updates one shard of the model with its own optimizer, but yours would update all of it"
+        "with kind=sharded each worker updates one shard of the model, but your optimizer would update all of it; "
+        "both kinds also order their messages in a way that NCCL does not support"
     )
-    on_resize = "equal"
+    on_resize = "equal"  # except for the shards of the optimizer state, which `reshard_state` merges
     search_space = {
         "kind": ("sharded", "broadcast"),
         "sends": ("one_at_a_time", "all_at_once"),
@@ -257,6 +258,8 @@ def _exchange(
     rank = group.rank()
     size = group.size()
     works: list[dist.Work] = []
+    # Every rank begins with a receive, which would deadlock under NCCL. The trainer sends such messages through gloo
+    # (see `RecordingGroup`), but a user's loop does not, so this strategy is not attachable.
     # In each round, every worker has a different target, so that no link receives two messages.
     for distance in range(1, size):
         source = (rank - distance) % size
@@ -289,7 +292,7 @@ class _ShardedWorker(Stateful, Worker):
         self._received = [torch.empty_like(local_shard) for _ in range(ctx.num_workers)]
         self._received[ctx.rank] = self._gradients[ctx.rank]
         shards = {ctx.rank: (local_shard, self._received[ctx.rank])}
-        self._optimizer = ShardOptimizer(task, self.model, layout, shards, "element", ctx.workers)
+        self._optimizer = FlatShardOptimizer(task, self.model, layout, shards, "element", ctx.workers)
 
     def step(self, batches: Batches) -> StepResult:
         ctx = self._ctx

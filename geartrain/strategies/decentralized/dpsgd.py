@@ -1,11 +1,11 @@
 """D-PSGD: each worker averages its model with its neighbors' and applies its own gradient.
 
-    combine then adapt   x_i(k+1) = sum_j T_ji x_j(k) - lr * g_i(x_i(k))          X <- X T - lr G(X): D-PSGD
+    combine then adapt   x_i(k+1) = sum_j W_ji x_j(k) - lr * g_i(x_i(k))          X <- X W - lr G(X): D-PSGD
                          models are sent while gradients are computed
-    adapt then combine   x_i(k+1) = sum_j T_ji (x_j(k) - lr * g_j(x_j(k)))        X <- (X - lr G(X)) T: cannot overlap
+    adapt then combine   x_i(k+1) = sum_j W_ji (x_j(k) - lr * g_j(x_j(k)))        X <- (X - lr G(X)) W: cannot overlap
     result               the mean of all models, by one all-reduce at the end
 
-T is the mixing matrix of a graph, see `geartrain.distributed.averaging.gossip_graphs`. Delay-by-one is the uniform
+W is the mixing matrix of a graph, see `geartrain.distributed.averaging.gossip_graphs`. Delay-by-one is the uniform
 graph, combine then adapt:
 
     x_i(k+1) = mean_j x_j(k) - lr * g_i(x_i(k))           an all-reduce of *models*, overlapped with compute
@@ -85,10 +85,10 @@ class _MixingCost:
 class DPSGD(Strategy):
     """Decentralized parallel SGD: models are averaged synchronously over a graph.
 
-        x_i <- sum_j T_ji x_j - lr * g_i(x_i)        combine then adapt
-        x_i <- sum_j T_ji (x_j - lr * g_j(x_j))      adapt then combine
+        x_i <- sum_j W_ji x_j - lr * g_i(x_i)        combine then adapt
+        x_i <- sum_j W_ji (x_j - lr * g_j(x_j))      adapt then combine
 
-    Here g_i is the gradient of worker i, x_i its model, and T_ji the averaging weight that it gives to worker j.
+    Here g_i is the gradient of worker i, x_i its model, and W_ji the averaging weight that it gives to worker j.
 
     Args:
         graph: "ring": a worker averages with its two neighbors, with weights 1/3; "random_ring": the same, in a new
@@ -108,13 +108,13 @@ class DPSGD(Strategy):
         T = t_grad + alpha + deg S/B + t_apply           adapt then combine
         T = max(t_grad, t_allreduce(S)) + t_apply        delay-by-one
 
-    Here alpha is the latency of a message, B the link bandwidth, t_grad the time of forward and backward, t_apply the
-    time of an update, and deg the number of neighbors.
+    Here T is the step time, alpha the latency of a message, B the link bandwidth, t_grad the time of forward and
+    backward, t_apply the time of an update, and deg the number of neighbors.
 
-    Use it with many workers on a network with high latency or low bandwidth: the traffic per worker does not grow with
-    their number, and workers wait only for their neighbors, so a delay spreads by one neighbor per step. On a fixed
-    ring of more than about 16 workers, models agree slowly; `random_ring` costs the same and is better. If workers
-    differ in speed, use `adpsgd`.
+    Use it with many workers on a network with high latency or low bandwidth: on a ring, the traffic per worker does not
+    grow with their number, and workers wait only for their neighbors, so a delay spreads by one neighbor per step. On a
+    fixed ring of more than about 16 workers, models agree slowly; `random_ring` costs the same and is better. If
+    workers differ in speed, use `adpsgd`.
 
     Example:
         >>> str(DPSGD(graph="random_ring"))
@@ -319,6 +319,7 @@ class _DPSGDHooks(GradientSyncHooks):
     """
 
     owns_step = True
+    sums_gradients = True  # over the replica group only; see `gradient_group`
     saved = ("_step",)
 
     def __init__(self, strategy: DPSGD, replica_group: ReplicaGroup, ctx: Context, loop: TrainingLoop) -> None:
@@ -405,7 +406,7 @@ class _AttachedDPSGDHooks(_DPSGDHooks):
     signal the start of a step, so the model exchange starts with the first gradient.
     """
 
-    sums_gradients = False  # each replica group has its own model
+    sums_gradients = False  # outside `TaskWorker`, True would promise that all replicas stay equal
 
     def _flat_model(self, loop: TrainingLoop, layouts: Sequence[BucketLayout]) -> list[Tensor]:
         self._copy = FlatTensors(trainable_parameters(loop.model))

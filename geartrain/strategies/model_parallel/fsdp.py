@@ -23,9 +23,11 @@ class FSDP(ReshardOptions, ShardedPreset):
                     reduce-scatter: each worker gets its shard of the sum       overlapped with the preceding block
         w <- w - lr * g                                                         on each worker's shard
 
-    Differs from the paper: nothing; it runs on PyTorch's `fully_shard`. Blocks come from the task's `split_points()` or
-    the model's structure. Parameters shared between blocks, such as an embedding tied to the LM head, stay unsharded
-    throughout a step.
+    Differs from the paper: it runs on PyTorch's `fully_shard`, but with our own all-gather and reduce-scatter, which
+    also overlap with compute on a CPU. Gradients are summed and then divided by the number of samples or tokens, rather
+    than averaged over workers; see `ParallelWorker`. Blocks come from the task's `split_points()` or the model's
+    structure. Parameters shared between blocks, such as an embedding tied to the LM head, are gathered once per
+    micro-batch and kept until its backward pass ends.
 
     Costs, per worker and micro-batch, for M bytes of parameters sharded across S workers: 2 M (S - 1)/S for all-gathers
     and M (S - 1)/S for reduce-scatters. Between C replicas: 2 M/S (C - 1)/C per step. Mixed-precision workloads gather

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
-from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer
+from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer
 from geartrain.distributed.servers.asynchronous import (
     AsyncServerConfig,
     AsyncServerStrategy,
@@ -112,7 +112,7 @@ class APAM(AsyncServerStrategy):
             return None
         return ModelHistory(self.max_delay, ctx.rng("delays"))
 
-    def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
+    def make_server_optimizer(self, optimizer: FlatShardOptimizer, num_workers: int) -> ServerOptimizer:
         return _AMSGradServerOptimizer(self, optimizer)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
@@ -209,7 +209,7 @@ class _AMSGradServerOptimizer(Stateful):
 
     saved = ("_rule", "_task_optimizer")
 
-    def __init__(self, strategy: APAM, task_optimizer: ShardOptimizer) -> None:
+    def __init__(self, strategy: APAM, task_optimizer: FlatShardOptimizer) -> None:
         flat, self.gradient = task_optimizer.shards[0]
         self._rule = AMSGradUpdateRule(strategy, flat, self.gradient)
         self._task_optimizer = task_optimizer

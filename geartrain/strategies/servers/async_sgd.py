@@ -8,7 +8,7 @@ from typing import Literal
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
-from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer
+from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer
 from geartrain.distributed.servers.asynchronous import (
     AsyncServerConfig,
     AsyncServerStrategy,
@@ -92,7 +92,7 @@ class AsyncSGD(AsyncServerStrategy):
         )
         return config.check(self, num_workers)
 
-    def make_server_optimizer(self, optimizer: ShardOptimizer, num_workers: int) -> ServerOptimizer:
+    def make_server_optimizer(self, optimizer: FlatShardOptimizer, num_workers: int) -> ServerOptimizer:
         max_staleness = self.server_config(num_workers).staleness_bound(num_workers)
         return _StalenessScaledUpdate(self, optimizer, max_staleness)
 
@@ -134,7 +134,7 @@ class _StalenessScaledUpdate(Stateful):
 
     saved = ("_optimizer", "_updates")
 
-    def __init__(self, strategy: AsyncSGD, optimizer: ShardOptimizer, max_staleness: int) -> None:
+    def __init__(self, strategy: AsyncSGD, optimizer: FlatShardOptimizer, max_staleness: int) -> None:
         self._strategy = strategy
         self._optimizer = optimizer
         self._max_staleness = max_staleness

@@ -1,14 +1,17 @@
 """`StepHooks`, the callbacks through which a strategy takes part in a training step.
 
+    before_forward   the step begins (not in a user's loop)   start sending the weights, for gossip
     on_grad_ready    a gradient has been accumulated          inside backward; must not block
+    observe          the step's loss is known                 schedules that adapt to the loss
     after_backward   the step's last backward pass has ended  may block; runs before gradient clipping
     before_step      the loop has called optimizer.step()
-    step             replaces the optimizer step              delayed and sharded updates
-    after_step       the weights have been updated            model averaging, gossip
+    step             replaces the optimizer step              delayed and sharded updates, gossip
+    after_step       the weights have been updated            periodic model averaging
 
-A strategy that synchronizes gradients overrides the first two, usually through `bucketed_hooks`. One that synchronizes
-weights overrides `after_step`. One that decides which update to apply, and when, sets `owns_step` and overrides `step`;
-the loop then gets an `OptimizerWrapper`, because an optimizer hook cannot cancel a step.
+A strategy that synchronizes gradients overrides `on_grad_ready` and `after_backward`, usually through `bucketed_hooks`.
+One that averages the updated weights overrides `after_step`. One that decides which update to apply, and when, sets
+`owns_step` and overrides `step`; a user's loop then gets an `OptimizerWrapper`, because an optimizer hook cannot cancel
+a step.
 
 `HookedWorker.step` calls the hooks when training a `Task`, and `HookDispatcher` calls them in a user's loop.
 """
@@ -76,9 +79,11 @@ class StepHooks(Stateful):
     optimizer and the attributes listed in `saved`; see `Stateful`.
 
     Attributes:
-        owns_step: If True, the loop's `optimizer.step()` is redirected to `step`.
-        sums_gradients: Whether all workers apply `sum_i weight_i * g_i`. `TaskWorker` then scales the loss by the batch
-            weight, which saves a pass over the gradients, and `loop.batch_weight()` returns 1.
+        owns_step: If True, `optimizer.step()` in a user's loop is redirected to `step`.
+        sums_gradients: Whether the strategy needs only the weighted gradients `weight_i * g_i`, which it sums over
+            `gradient_group`. `TaskWorker` then scales the loss by the batch weight, which saves a pass over the
+            gradients, and `loop.batch_weight()` returns 1. Hooks for a user's loop or for sharded replicas may set it
+            only if that group is all workers, because there it also means that the replicas stay equal.
     """
 
     owns_step: bool = False
@@ -137,7 +142,10 @@ class StepHooks(Stateful):
         return
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        """Replace the optimizer step if `owns_step` is set. `optimizer_step()` runs the original step."""
+        """Replace the optimizer step. `optimizer_step()` runs the original step.
+
+        Training a task always calls this. A user's loop calls it only if `owns_step` is set.
+        """
         optimizer_step()
 
     def after_step(self) -> None:
@@ -145,7 +153,7 @@ class StepHooks(Stateful):
         return
 
     def step_metrics(self) -> Mapping[str, float]:
-        """Return named values to log for the step that just ended."""
+        """Return named values to log for the step that just ended. May be a collective, so call on all workers."""
         return {}
 
     def apply_pending_updates(self) -> None:

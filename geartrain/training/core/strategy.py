@@ -103,6 +103,9 @@ OnResize = Literal["equal", "own", "parts", "refused"]
 class Equivalence:
     """Declares that a special case of a strategy must produce the same weights as another strategy.
 
+    Unless both strategies are exact, nothing is claimed for a task that clips gradients or counts items such as tokens:
+    a worker that updates its own replica clips and normalizes only its own gradient.
+
     Attributes:
         special_case: The strategy with the options for which the equivalence holds.
         relation: "equals" means bitwise equal on integer-valued data and with two workers. "close" means bitwise equal

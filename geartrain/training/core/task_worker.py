@@ -1,4 +1,10 @@
-"""`TaskWorker`, the default `Worker`. It holds the whole model and runs the step in `training_step.py`."""
+"""`TaskWorker`, the default `Worker`. It holds the whole model and runs the step in `training_step.py`.
+
+A worker whose loss is not finite raises an error. If the strategy sums gradients, that worker also adds NaN to one
+element of its gradient. The NaN reaches one weight of each worker that shares the sum, where the trainer finds it after
+the step. So these workers stop together, without an extra message. Under gossip or local updates the others do not
+learn of it in that step, and the engine ends them.
+"""
 
 from __future__ import annotations
 
@@ -78,9 +84,11 @@ class TaskWorker(HookedWorker):
         hooks = attach(ctx, loop)
         self.step_hooks = hooks
         self._deferring_hooks = hooks if isinstance(hooks, DefersUpdates) else None
-        if not hooks.sums_gradients:  # replicas that may diverge must start out equal
+        gradient_group = hooks.gradient_group(ctx)
+        self._backward.group = gradient_group
+        # Replicas that may diverge must start out equal. Under gossip, a sum covers only some of the workers.
+        if not hooks.sums_gradients or gradient_group is not ctx.workers:
             check_same_weights(model, ctx)
-        self._backward.group = hooks.gradient_group(ctx)
 
         self._hook_handles = []
         if hooks.needs_grad_hooks:
@@ -110,7 +118,7 @@ class TaskWorker(HookedWorker):
         """Compute the gradients and return the loss, or None if another worker's last loss was non-finite."""
         loss = self._task.compute_loss(self.model, batch)
         if self._deferring_hooks is not None:
-            # The previous step's NaN reaches the weights only now, after the trainer has looked for it.
+            # The previous update was deferred, so a NaN in it was not yet in the weights when the trainer looked.
             self._deferring_hooks.apply_update_to(self._nonfinite_flag_param)
             if not self._ctx.uses_meta_tensors and is_nonfinite(self._nonfinite_flag_param):
                 return None
@@ -144,8 +152,7 @@ class TaskWorker(HookedWorker):
         return self._backward.backward(loss, microbatch, microbatch.weight)
 
     def _signal_nonfinite_loss(self, loss: Tensor) -> None:
-        # `loss - loss` is 0, or NaN if the loss is not finite. It travels with the gradients into one weight of every
-        # worker, so all of them stop in the same step, without an extra message and without waiting for the device.
+        # `loss - loss` is 0, or NaN if the loss is not finite. Unlike an `if`, it does not wait for the device.
         self.step_hooks.signal_nonfinite_loss(self._nonfinite_flag_param, loss - loss)
 
     def _on_grad_ready(self, parameter: Any) -> None:

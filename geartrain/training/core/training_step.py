@@ -1,7 +1,8 @@
 """The training step: forward, backward, gradient synchronization and the optimizer step.
 
-Read `HookedWorker.step` first. Data-parallel strategies and all parallel layouts run it. They differ in how a worker
-computes its gradients, which is up to the subclass, and in what it communicates, which is up to the `StepHooks`.
+Read `HookedWorker.step` first. Most data-parallel strategies and all parallel layouts run it. They differ in how a
+worker computes its gradients, which is up to the subclass, and in what it exchanges with other model replicas, which is
+up to the `StepHooks`.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ class HookedWorker(Worker):
         hooks.before_forward()
 
         # Communication can begin inside backward: DDP's `hooks.on_grad_ready` starts an all-reduce whenever a bucket
-        # of gradients is complete.
+        # of gradients is complete. Under FSDP and the other layouts, the gradients come back reduced and normalized,
+        # and the hooks do nothing unless a `replicate` strategy is given.
         backward = self._forward_backward(batch)
         if backward is None:
             return StepResult(None, batch.num_samples, updates=0)
@@ -94,6 +96,7 @@ class HookedWorker(Worker):
         self._after_update()
 
         # Reading the loss makes the host wait for the device, so it comes after all the work has been launched.
+        # (`ParallelWorker` has already waited once, for the totals that normalize its gradients.)
         loss = self._read_loss(backward.worker_loss)
         if loss is not None and not math.isfinite(loss):
             # The trainer is about to raise on this worker, and the others may still need its part of the exchange.
@@ -108,6 +111,9 @@ class HookedWorker(Worker):
     @abstractmethod
     def _forward_backward(self, batch: Batch) -> BackwardResult | None:
         """Compute the gradients of `batch`, in micro-batches if needed.
+
+        `TaskWorker` leaves their reduction to the hooks. `ParallelWorker` also reduces and normalizes them and checks
+        for a float16 overflow, which makes the host wait for the device.
 
         Returns None to abandon the step, if forward reveals that another worker's previous loss was not finite.
         """

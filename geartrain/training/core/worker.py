@@ -60,7 +60,11 @@ class Worker(ABC):
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
-        """A tensor whose first element becomes NaN when any worker's loss is non-finite; see `is_nonfinite`."""
+        """A tensor whose first element becomes NaN when another worker's loss is non-finite; see `is_nonfinite`.
+
+        By default it is a parameter, which the NaN reaches with the gradients. A worker that learns of the loss in
+        another way may return any tensor.
+        """
         return find_nonfinite_flag_param(self.model)
 
     @abstractmethod

@@ -485,6 +485,14 @@ def test_nonfinite_loss_raises(text):
     assert (caught.value.rank, caught.value.step) == (1, 2)
 
 
+@pytest.mark.parametrize("order", ["combine_then_adapt", "adapt_then_combine"])
+def test_nonfinite_loss_ends_the_run_before_it_reaches_distant_workers(order):
+    main = Trainer(strategy=DPSGD(order=order), task=InfiniteLossTask(rank=1, step=2), steps=8, batch=10)
+    with pytest.raises(NonFiniteLossError) as caught:
+        SimulatedEngine(ConstantCompute(20e-6)).run(main, CLUSTER, workers=5)
+    assert (caught.value.rank, caught.value.step) == (1, 2)
+
+
 def test_statistics_in_buffers_are_averaged_at_the_end():
     class Counting(CurveFitTask):
         def build_model(self, seed):

@@ -132,7 +132,7 @@ class DifferentInitTask(CurveFitTask):
         return model
 
 
-@pytest.mark.parametrize("text", ALL)
+@pytest.mark.parametrize("text", [*ALL, "dpsgd", "adpsgd", "streams:rounds=1"])
 def test_different_weights_at_the_start_are_detected(text):
     with pytest.raises(StrategyError, match=r"1, 2 .*different weights"):
         run(SimulatedEngine(), StepRunner(parse(text), DifferentInitTask(), 2, 9), 3)

@@ -2,7 +2,7 @@
 
 `assign_fsdp_units` makes each large block a unit, and puts the remaining parameters in the unit of the root module.
 `ShardedModel` shards the units. `fully_shard` then runs the all-gathers and reduce-scatters from its own hooks, and the
-worker only calls `prepare_backward`, `forward` and `finish_gradient_reduction`.
+worker only calls `begin_microbatch`, `forward` and `finish_gradient_reduction`.
 
 The options of a block's `BlockPlan` select the ZeRO stage:
 
@@ -428,8 +428,8 @@ class ShardedModel:
             module.set_modules_to_forward_prefetch(following)
             module.set_modules_to_backward_prefetch(preceding[::-1])
 
-    def prepare_backward(self, *, is_last: bool) -> None:
-        """Configure FSDP's gradient sync and resharding for a micro-batch. `is_last` marks the last one of the step."""
+    def begin_microbatch(self, *, is_last: bool) -> None:
+        """Configure how the next backward pass reduces and reshards. `is_last` marks the last one of the step."""
         self._queue.is_last_backward = is_last
         if self._fsdp_modules:
             # After a "last" backward, FSDP waits for its reductions and resets its state. A pipeline has other
@@ -448,7 +448,7 @@ class ShardedModel:
     def finish_gradient_reduction(self) -> set[Tensor]:
         """Wait until all gradients are reduced, and return the parameters that got a gradient on this rank."""
         if not self._queue.is_last_backward:  # a pipeline, which has not reduced anything yet
-            self.prepare_backward(is_last=True)
+            self.begin_microbatch(is_last=True)
             if self._fsdp_modules:
                 run_fsdp_post_backward(self._root)
         self._replicated.wait()

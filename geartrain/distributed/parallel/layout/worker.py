@@ -22,7 +22,8 @@ The training step is `HookedWorker.step`, which calls `_forward_backward` here:
 
 Unlike in PyTorch's FSDP, gradients are summed over ranks, not averaged. Each micro-batch's loss is multiplied by its
 `BatchLoss.weight`, and the sum is divided by the total weight at the end. This gives the gradient of one process on the
-global batch, even if ranks have different numbers of samples or tokens.
+global batch, even if ranks have different numbers of samples or tokens. (`TaskBackward` gets the same result
+by counting the tokens before backward, because its strategies may send a gradient as soon as it exists.)
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ from geartrain.distributed.parallel.pipeline_state_dict import load_stage_state_
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.layout import MeshAxes, ParallelLayout, exclude_axes
 from geartrain.training.core.backward import weighted_backward
+from geartrain.training.core.buckets import is_gradient_unused
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import NoOpHooks, TaskLoop
 from geartrain.training.core.initial_sync import check_same_digest
@@ -84,16 +86,16 @@ class _StepTotals:
 
     Attributes:
         loss: The weighted mean of their losses.
-        weight: The sum of their `BatchLoss.weight`.
+        item_weight: The sum of their `BatchLoss.weight`: their items divided by the samples of the global batch.
         items: How many items, such as tokens, the loss averages. 0 if the task does not count them.
-        batch_weight: Their fraction of the global batch's samples.
+        sample_fraction: The sum of their `Batch.weight`: their fraction of the global batch's samples.
         unused_parameters: This rank's parameters that none of them used.
     """
 
     loss: float
-    weight: float
+    item_weight: float
     items: float
-    batch_weight: float
+    sample_fraction: float
     unused_parameters: list[nn.Parameter]
 
 
@@ -260,7 +262,7 @@ class ParallelWorker(HookedWorker):
         # This also undoes the float16 loss scale, and detects an overflow.
         self._optimizer.normalize_gradients(self._gradient_divisor(totals))
         if self._normalizes_per_replica:
-            self._replica_batch_weight = totals.batch_weight
+            self._replica_batch_weight = totals.sample_fraction
 
         worker_loss: Tensor | float
         if loss is not None and self._pipeline is None:
@@ -271,7 +273,7 @@ class ParallelWorker(HookedWorker):
             worker_loss = totals.loss
             items = None
             if totals.items:
-                items = totals.items * batch.weight / totals.batch_weight
+                items = totals.items * batch.weight / totals.sample_fraction
         return BackwardResult(
             replica_loss=torch.tensor(totals.loss, device=self._ctx.device),
             worker_loss=worker_loss,
@@ -283,11 +285,11 @@ class ParallelWorker(HookedWorker):
         """Run forward and backward on each micro-batch, accumulating gradients."""
         if self._pipeline is not None:
             # The schedule interleaves micro-batches, so all reductions wait for `finish_gradient_reduction`.
-            self._sharded.prepare_backward(is_last=False)
+            self._sharded.begin_microbatch(is_last=False)
             self._pipeline.run(microbatches)
             return
         for microbatch in microbatches:
-            self._sharded.prepare_backward(is_last=microbatch is microbatches[-1])
+            self._sharded.begin_microbatch(is_last=microbatch is microbatches[-1])
             loss = self._sharded.forward(partial(self._weighted_loss, self.model, microbatch))
             weighted_backward(loss, 1.0)  # the loss is already weighted
 
@@ -326,7 +328,7 @@ class ParallelWorker(HookedWorker):
         message = torch.tensor([*sums, checksum, *used_flags], dtype=dtype, device=self._ctx.device)
         if group.size() > 1:
             dist.all_reduce(message, group=group)
-        weighted_loss, weight, items, batch_weight, checksum_sum, *use_counts = message.tolist()
+        weighted_loss, item_weight, items, sample_fraction, checksum_sum, *use_counts = message.tolist()
 
         if checksum_sum != checksum * group.size():
             raise StrategyError(
@@ -337,21 +339,24 @@ class ParallelWorker(HookedWorker):
         for parameter, count in zip(parameters, use_counts, strict=True):
             if parameter is not None and count == 0:
                 unused_parameters.append(parameter)
-        mean_loss = weighted_loss / (weight or 1.0)  # the weight is 0 if no sample has a labeled token
-        return _StepTotals(mean_loss, weight, items, batch_weight, unused_parameters)
+        mean_loss = weighted_loss / (item_weight or 1.0)  # the weight is 0 if no sample has a labeled token
+        return _StepTotals(mean_loss, item_weight, items, sample_fraction, unused_parameters)
 
     def _gradient_divisor(self, totals: _StepTotals) -> float:
         """Return the number that turns the weighted sum of the gradients into their mean."""
         if not self._normalizes_per_replica:
             # Without an item count, the weights are fractions of the global batch and sum to 1, up to rounding.
-            return totals.weight if totals.items else 1.0
+            return totals.item_weight if totals.items else 1.0
         if self._exchange_peers is None:  # each replica applies its own gradient, as under DiLoCo
-            return totals.weight
+            return totals.item_weight
         # These replicas average their gradients by batch weight, so each item must weigh the same in all of them.
-        sums = torch.tensor([totals.weight, totals.batch_weight], dtype=torch.float64, device=self._ctx.device)
+        # With G_r the weighted sum of replica r, and f_r its sample fraction, the strategy computes
+        #     sum_r f_r * G_r / divisor_r,   which must equal   sum(f) * sum(G) / sum(item_weight).
+        # So divisor_r = f_r * sum(item_weight) / sum(f). Over all replicas, the f_r sum to 1.
+        sums = torch.tensor([totals.item_weight, totals.sample_fraction], dtype=torch.float64, device=self._ctx.device)
         dist.all_reduce(sums, group=self._exchange_peers)
-        weight, batch_weight = sums
-        return totals.batch_weight * float(weight / batch_weight)
+        item_weight, sample_fraction = sums
+        return totals.sample_fraction * float(item_weight / sample_fraction)
 
     def _after_update(self) -> None:
         self._optimizer.zero_grad()  # free the gradients before an evaluation or a checkpoint
@@ -421,9 +426,19 @@ class ParallelWorker(HookedWorker):
                 shard.copy_(values.view_as(shard))
 
     def _clear_unused_gradients(self, parameters: Sequence[nn.Parameter]) -> None:
-        # The strategy's exchange may have given these a gradient again. It is all zeros unless another replica used it.
+        # The strategy's exchange may have given these a gradient again.
         for parameter in parameters:
-            if parameter.grad is not None and not local_tensor(parameter.grad).any():
+            if parameter.grad is None:
+                continue
+            shard = local_tensor(parameter.grad)
+            if self._normalizes_per_replica:
+                # Another replica may have used the parameter, and applies its gradient even if this shard of it is
+                # zero, as for embedding rows that no token selected.
+                is_unused = is_gradient_unused(shard)
+            else:
+                # No replica used it. Compression may still send what it held back in earlier steps.
+                is_unused = not shard.any()
+            if is_unused:
                 parameter.grad = None
 
     def _clip_sharded_gradients(self) -> None:

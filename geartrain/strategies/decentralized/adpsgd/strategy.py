@@ -49,7 +49,7 @@ from geartrain.distributed.averaging.replica_groups import (
 )
 from geartrain.distributed.collectives.surviving_ranks import average_over_survivors, find_survivors
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
-from geartrain.distributed.gradient_exchange.sharded_optimizer import ShardOptimizer, shard_layout
+from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer, shard_layout
 from geartrain.perf.capture.meta_ops import copy_or_simulate_copy
 from geartrain.strategies.decentralized.adpsgd.pairwise_averaging import (
     NO_PARTNERS,
@@ -60,6 +60,7 @@ from geartrain.strategies.decentralized.adpsgd.pairwise_averaging import (
 )
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
+from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.shardability import OptimizerScope
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.strategy_api import Batches, Context, Count, Requirements, StepResult, Strategy, Task, Worker
@@ -217,13 +218,14 @@ class _ADPSGDWorker(Worker):
         self._ctx = ctx
         self._replica_group = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
         self.model = task.build_model(ctx.seed).to(ctx.device)
+        check_same_weights(self.model, ctx)
         self._backward = TaskBackward(task, self.model, self._replica_group.members)
         layout = shard_layout(self.model, 1, "even")
         self._snapshot = flatten_parameters(layout)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)  # `step` does the all-reduce
         self._shared = SharedModel(ctx, self._snapshot.clone())
         shards = {0: (self._shared.flat, self._buckets.flat_buffers[0])}
-        self._update = ShardOptimizer(task, self.model, layout, shards, "model")
+        self._update = FlatShardOptimizer(task, self.model, layout, shards, "model")
         self._steps_since_average = 0
         self._step_limit = strategy.steps_per_average
         self._averager = self._make_averager()

@@ -71,10 +71,10 @@ class ShardedHeadWorker(ParallelWorker):
 
     def _run_microbatches(self, microbatches: Sequence[Batch]) -> None:
         (batch,) = microbatches
-        self._sharded.prepare_backward(is_last=False)
+        self._sharded.begin_microbatch(is_last=False)
         features = self._split_forward.run_backbone(batch)
         gradients = self._run_head_on_sub_batches(features, batch)
-        self._sharded.prepare_backward(is_last=True)
+        self._sharded.begin_microbatch(is_last=True)
         if features.requires_grad:
             run_backward(features, torch.cat(gradients))
 

@@ -38,6 +38,34 @@ def test_lossy_strategy_keeps_tensor_parallel_copies_equal(text):
     assert_all_close(states, states[0])
 
 
+class OptionalEmbedding(torch.nn.Module):
+    """Adds an embedding to the samples whose token is not negative, and does not use it if there are none."""
+
+    def __init__(self):
+        super().__init__()
+        self.embedding = torch.nn.Embedding(4, 6)
+        self.blocks = residual_mlp(2)
+
+    def forward(self, x, tokens):
+        if (tokens >= 0).any():
+            x = x + self.embedding(tokens.clamp(min=0)) * (tokens >= 0).unsqueeze(1)
+        return self.blocks(x)
+
+
+@pytest.mark.parametrize("text", ["ddp", "pipe_sgd", "local_sgd:warmup=9", "daso:period=2", "dpsgd"])
+def test_zero_gradient_shard_is_not_taken_for_an_unused_parameter(text):
+    """Only one replica uses the embedding, and only its first row, so the gradient of the second shard is zero."""
+    inputs = torch.randn(12, 6, generator=torch.Generator().manual_seed(1))
+    samples = list(zip(inputs, [-1, -1, 0, 0] * 3, strict=True))
+    recipe = Recipe(OptionalEmbedding, samples, lambda model, pair: model(*pair).square().mean(), steps=3)
+
+    def decaying_sgd(model):
+        return torch.optim.SGD(model.parameters(), lr=0.1, weight_decay=0.1)
+
+    sharded = recipe.train(gt.Parallel(dp_shard=2, replicate=parse(text)), 4, optimizer=decaying_sgd)
+    assert_all_close(sharded, recipe.train(text, 2, optimizer=decaying_sgd)[0])
+
+
 def test_replicas_that_differ_resume_exactly(tmp_path):
     def losses(steps, checkpoints):
         strategy, task = gt.Parallel(dp_shard=2, replicate=gt.DiLoCo(period=2)), mlp_recipe(residual_mlp).task()
