@@ -11,8 +11,13 @@ from geartrain.common.errors import StrategyError
 from geartrain.models.workloads import get_workload
 from geartrain.perf.cluster import Cluster
 from geartrain.run.predict.run_spec import RunSpec
-from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch, default_memory_limit
-from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator
+from geartrain.strategies.cost_cache import CostCache
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.strategies.model_parallel.layout_search.evaluator import (
+    EvaluatedLayout,
+    LayoutEvaluator,
+    default_tensor_budget,
+)
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace, divisors
 
@@ -23,11 +28,12 @@ class LayoutExperiment:
     def __init__(self, workload: str, cluster: Cluster, ranks: int, batch: int, limit_gib: int | None = None) -> None:
         model = get_workload(workload, cluster.nodes[0].device)
         self._spec = RunSpec(workload=model, cluster=cluster, strategy=Parallel(), ranks=ranks, batch=batch)
-        self._limit = limit_gib * 2**30 if limit_gib else default_memory_limit(self._spec.placement())
+        self._limit = limit_gib * 2**30 if limit_gib else default_tensor_budget(self._spec.placement())
 
     def new_evaluator(self) -> LayoutEvaluator:
         spec = self._spec
-        return LayoutEvaluator(spec.workload, spec.placement(), spec.batch, spec.framework_compute_model, self._limit)
+        costs = CostCache(spec.workload)
+        return LayoutEvaluator(costs, spec.placement(), spec.batch, spec.framework_compute_model, self._limit)
 
     @property
     def limit_gib(self) -> int:

@@ -7,13 +7,14 @@ from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
+from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.graph.pipeline_comm_cost import is_heterogeneous_cluster
 from geartrain.planning.auto_parallel_summary import describe_gain_over_uniform_layout
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanCandidate
 from geartrain.strategies.model_parallel.dt_fm.strategy import DTFM
 from geartrain.strategies.model_parallel.galvatron.strategy import Galvatron
-from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch, default_memory_limit
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
 from geartrain.strategies.model_parallel.osdp.strategy import OSDP
 from geartrain.strategies.model_parallel.parallel import Parallel
@@ -89,8 +90,8 @@ class AutoParallelSearchRunner:
 
     def _run_search(self, search: LayoutSearch) -> PlanCandidate | None:
         spec = self._spec
-        limit = default_memory_limit(self._placement)
-        evaluator = LayoutEvaluator(spec.workload, self._placement, spec.batch, spec.framework_compute_model, limit)
+        compute_model = with_contention(spec.framework_compute_model, self._placement)
+        evaluator = LayoutEvaluator(self._predict.costs, self._placement, spec.batch, compute_model)
         self._predict.progress(f"{spec.cluster.name} with {spec.ranks} worker(s): the search of {search.name}")
         problem = "none of its layouts fits with a safe margin"
         try:
@@ -107,7 +108,6 @@ class AutoParallelSearchRunner:
                 for order in search.search_device_placements(pipeline, evaluator):
                     strategies.append(replace(pipeline, rank_order=order))
 
-        # The evaluator counts tensors against a budget. Only a full prediction decides whether a layout fits.
         candidates = []
         for strategy in strategies:
             prediction = self._predict(strategy, spec.ranks, spec.batch)

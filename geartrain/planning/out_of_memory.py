@@ -8,10 +8,10 @@ from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.common.options import Option, join_options
 from geartrain.common.units import format_memory
 from geartrain.perf.cluster import typical_cluster
+from geartrain.perf.rank_memory import RankMemory
 from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
-from geartrain.run.predict.memory import RankMemory
 from geartrain.run.predict.memory_remedy import larger_world_sizes
 from geartrain.run.predict.what_if import with_unlimited_nodes
 

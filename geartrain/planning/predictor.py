@@ -1,4 +1,4 @@
-"""Cached predictions for the planner, with the reason for each rejected configuration."""
+"""Predictions for the planner, with the reason for each rejected configuration."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.planning.types import PlanRequest
 from geartrain.run.predict.analytical import predict
 from geartrain.run.predict.prediction import Prediction
+from geartrain.run.predict.simulated_cost import simulate_step_cost
+from geartrain.strategies.cost_cache import CostCache
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.training.core.strategy import Strategy
@@ -16,34 +18,29 @@ ProgressFn = Callable[[str], None]
 
 
 class Predictor:
-    """Computes and caches the predicted step cost of each training configuration that the planner tries.
+    """Builds the `Prediction` of each training configuration that the planner tries, or records why there is none.
 
     Args:
         request: The plan request.
-        progress: Receives a message before each new prediction.
+        progress: Receives a message before each prediction.
 
     Attributes:
+        costs: The step costs so far, which the layout searches of a plan share.
         rejected: Rejection reason by candidate.
     """
 
     def __init__(self, request: PlanRequest, progress: ProgressFn = lambda message: None) -> None:
         self.request = request
         self.progress = progress
-        self._cache: dict[tuple[Strategy, int, int], Prediction | None] = {}
+        self.costs = CostCache(request.workload, simulate_step_cost)
         self.rejected: dict[str, str] = {}
-
-    def __call__(self, strategy: Strategy, ranks: int, batch: int) -> Prediction | None:
-        """Return the predicted step cost, or None if the configuration is invalid."""
-        key = (strategy, ranks, batch)
-        if key not in self._cache:
-            self._cache[key] = self._predict(*key)
-        return self._cache[key]
 
     def record_rejection(self, candidate: object, reason: str) -> None:
         """Record why the planner excludes a training configuration, unless it already has a reason."""
         self.rejected.setdefault(str(candidate), reason)
 
-    def _predict(self, strategy: Strategy, ranks: int, batch: int) -> Prediction | None:
+    def __call__(self, strategy: Strategy, ranks: int, batch: int) -> Prediction | None:
+        """Return the predicted step cost, or None if the configuration is invalid."""
         self.progress(f"{self.request.cluster.name} with {ranks} worker(s) and {batch} samples: {strategy}")
         try:
             if not self.request.optimizer_allows_tensor_sharding and _shards_within_tensors(strategy, ranks):
@@ -51,7 +48,7 @@ class Predictor:
                     strategy, f"it splits tensors, which {self.request.workload.recipe.optimizer} updates whole"
                 )
                 return None
-            return predict(self.request.run_spec(strategy, ranks, batch))
+            return predict(self.request.run_spec(strategy, ranks, batch), self.costs)
         except ConfigurationError as error:
             self.record_rejection(strategy, str(error).splitlines()[0])
             return None

@@ -20,6 +20,7 @@ from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel, Roofline
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads, with_framework_timing
 from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework
+from geartrain.perf.rank_memory import rank_memory
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.trace.run_files import to_jsonable
 from geartrain.perf.trace.step_times import WARMUP_STEPS
@@ -27,7 +28,6 @@ from geartrain.perf.workload.spec import Workload
 from geartrain.report.run_result import RunResult, RunSetup
 from geartrain.run.engines import EngineFactory
 from geartrain.run.options import RunOptions
-from geartrain.run.predict.memory import rank_memory
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.run.run import Run
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch

@@ -13,12 +13,12 @@ from geartrain.common.options import Option
 from geartrain.common.output_files import check_output_files
 from geartrain.common.resource_limits import check_can_start_ranks
 from geartrain.common.units import format_time
+from geartrain.perf.rank_memory import RankMemory
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import pretty_json, write_trace
 from geartrain.perf.trace.summary import summarise, summary_table
 from geartrain.perf.trace.time_breakdown import RunBreakdown, compute_run_time_breakdown
 from geartrain.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
-from geartrain.run.predict.memory import RankMemory
 from geartrain.scripts.diagnosis import gpu_memory
 from geartrain.scripts.diagnosis.results import StepDiagnosis
 

@@ -19,6 +19,7 @@ from geartrain.planning.search import plan
 from geartrain.planning.types import PlanCandidate
 from geartrain.run.predict.analytical import predict
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
+from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import with_options
 from tests.planning import builders
@@ -53,6 +54,17 @@ def test_search_is_close_to_exhaustive_optimum(rate):
     assert found.best.step_time <= 1.01 * min(times.values())
     assert found.best.ranks == 4
     assert found.best.analytical == predict(request.run_spec(found.best.strategy, 4, 8))
+
+
+def test_prediction_reuses_the_cost_that_a_layout_search_evaluated(monkeypatch):
+    request = builders.plan_request(batch=8)
+    layout = gt.Parallel(dp_shard=4)
+    spec = request.run_spec(layout, 4, 8)
+    expected = predict(spec)
+    predictor = Predictor(request)
+    LayoutEvaluator(predictor.costs, spec.placement(), 8, spec.framework_compute_model).evaluate(layout)
+    monkeypatch.setattr(gt.Parallel, "cost", lambda *arguments: pytest.fail("the cost was computed twice"))
+    assert predictor(layout, 4, 8) == expected
 
 
 def test_plan_ranks_one_candidate_per_strategy():

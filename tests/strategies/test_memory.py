@@ -7,7 +7,7 @@ from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.memory import total_bytes, worker_memory
-from geartrain.run.predict.memory import rank_memory
+from geartrain.perf.rank_memory import rank_memory
 from geartrain.strategies import parse
 
 CLUSTER = load_cluster("ethernet-10g")

@@ -9,11 +9,11 @@ from typing import Any
 
 from geartrain.common.errors import GeartrainError
 from geartrain.perf.graph.framework_profiles import with_framework_options
+from geartrain.perf.rank_memory import most_memory_constrained_rank
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
 from geartrain.planning.run_tables.columns import CsvRow, RunSettings
 from geartrain.planning.run_tables.row_spec import build_run_spec
 from geartrain.run.predict.analytical import predict
-from geartrain.run.predict.memory import most_memory_constrained_rank
 
 _CACHE_FRIENDLY_ORDER = ("model", "seq", "precision", "attention", "framework", "device", "gpus", "tp", "pp")
 

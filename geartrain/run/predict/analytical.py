@@ -11,20 +11,26 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.step_cost import Cost
 from geartrain.run.predict import metrics
-from geartrain.run.predict.memory import rank_memory
 from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.run_spec import RunSpec
 from geartrain.run.predict.simulated_cost import simulate_step_cost
 from geartrain.strategies import parse
+from geartrain.strategies.cost_cache import CostCache, EvaluatedStrategy
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
-from geartrain.training.core.strategy import check_batch_size
+from geartrain.training.core.strategy import Strategy
 
 
-def predict(spec: RunSpec) -> Prediction:
-    """Predict a step with the analytical model. Raises `ConfigurationError` if the run is invalid."""
+def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:
+    """Predict a step with the analytical model. Raises `ConfigurationError` if the run is invalid.
+
+    Args:
+        spec: The run.
+        costs: The costs of earlier runs that differ from `spec` only in strategy, workers and batch.
+    """
     placement = spec.placement()
-    cost = estimate_step_cost(spec, placement)
-    memory = rank_memory(cost, placement)
+    evaluated = _evaluate(spec, placement, costs)
+    cost = _framework_cost(spec, evaluated)
+    memory = evaluated.memory
     simulated = not spec.strategy.has_analytical_model
     overhead = metrics.loop_and_overlap_overhead(spec, placement, cost.hidden_communication, simulated=simulated)
     memory_pressure = metrics.memory_pressure_overhead(spec, memory, cost.step_time)
@@ -50,7 +56,7 @@ def predict(spec: RunSpec) -> Prediction:
         messages_per_rank=sum(traffic.messages for traffic in workers) / len(workers),
         max_bytes_sent=max(traffic.nbytes for traffic in cost.sent),
         memory=memory,
-        fits=all(usage.fits for usage in memory),
+        fits=evaluated.fits,
         throughput=spec.batch / step_time,
         mfu=metrics.mfu(spec, placement, step_time),
         efficiency=scaling_efficiency(spec, step_time - memory_pressure, compute - memory_pressure),
@@ -70,16 +76,22 @@ def estimate_step_cost(spec: RunSpec, placement: Placement) -> Cost:
 
     Strategies without an analytical model are simulated for a few steps.
     """
+    return _framework_cost(spec, _evaluate(spec, placement, None))
+
+
+def _evaluate(spec: RunSpec, placement: Placement, costs: CostCache | None) -> EvaluatedStrategy[Strategy]:
+    if costs is None:
+        costs = CostCache(spec.workload, simulate_step_cost)
     compute_model = with_contention(spec.framework_compute_model, placement)
-    cost_args = (spec.workload, placement, spec.batch, compute_model)
-    strategy = spec.resolve_strategy(placement, compute_model)
-    check_batch_size(strategy, spec.ranks, spec.batch)  # planning may add DP replicas
-    if strategy.has_analytical_model:
-        cost = strategy.cost(*cost_args)
-    else:
-        cost = simulate_step_cost(strategy, *cost_args)
+    strategy = spec.strategy_for_framework(placement, compute_model)
+    return costs.evaluate(strategy, placement, spec.batch, compute_model)
+
+
+def _framework_cost(spec: RunSpec, evaluated: EvaluatedStrategy[Strategy]) -> Cost:
+    """Return the cost at the speed of the run's framework, with a note on what a layout search chose."""
+    cost = evaluated.cost
     if isinstance(spec.strategy, LayoutSearch):
-        cost = replace(cost, notes=(f"{spec.strategy.name} chose {strategy}", *cost.notes))
+        cost = replace(cost, notes=(f"{spec.strategy.name} chose {evaluated.strategy}", *cost.notes))
     return cost.scale_times(spec.framework_profile.time_scale)
 
 

@@ -12,8 +12,8 @@ from geartrain.common.options import Option
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads
+from geartrain.perf.rank_memory import RankMemory, most_memory_constrained_rank
 from geartrain.perf.workload.spec import Kernel, Workload
-from geartrain.run.predict.memory import RankMemory, most_memory_constrained_rank
 from geartrain.run.predict.run_spec import RunSpec
 
 _MEMORY_PRESSURE_RANGE = (0.88, 0.94)

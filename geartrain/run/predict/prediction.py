@@ -14,13 +14,13 @@ from rich.table import Table
 from geartrain.common.options import Option, join_options, on_command_line
 from geartrain.common.terminal_text import wrap_command
 from geartrain.common.units import format_memory, format_size
+from geartrain.perf.rank_memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.perf.trace.table_format import build_table, choose_time_unit
 from geartrain.report.number_format import format_dollars, format_duration, format_number
 from geartrain.report.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.run.predict import assumptions
 from geartrain.run.predict.bottleneck_types import BottleneckExplanation, MemoryRemedy
-from geartrain.run.predict.memory import MemoryVerdict, RankMemory, most_memory_constrained_rank
 from geartrain.run.predict.metrics import ENERGY_NOTES
 from geartrain.run.predict.run_spec import RunSpec
 

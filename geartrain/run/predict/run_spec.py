@@ -67,7 +67,12 @@ class RunSpec:
         return with_framework_timing(self.compute_model, self.framework_profile, self.cluster.nodes[0].device)
 
     def resolve_strategy(self, placement: Placement, compute_model: ComputeModel) -> Strategy:
-        """Return the strategy as the framework runs it, with its model- and cluster-dependent options resolved.
+        """Return `strategy_for_framework` with its model- and cluster-dependent options resolved."""
+        strategy = self.strategy_for_framework(placement, compute_model)
+        return strategy.resolve_options(self.workload, placement, self.batch, compute_model)
+
+    def strategy_for_framework(self, placement: Placement, compute_model: ComputeModel) -> Strategy:
+        """Return the strategy as the framework runs it. Its model- and cluster-dependent options may be unresolved.
 
         Raises:
             StrategyError: If only geartrain implements the strategy, but another framework was requested.
@@ -78,7 +83,7 @@ class RunSpec:
             strategy = self._as_parallel_layout(strategy.resolve_options(*args))
         if self.framework and hasattr(strategy, "framework"):
             strategy = replace(cast(Parallel, strategy), framework=self.framework_spec_string)
-        return strategy.resolve_options(*args)
+        return strategy
 
     def _as_parallel_layout(self, resolved: Strategy) -> Parallel:
         if isinstance(resolved, ParallelPreset):

@@ -9,13 +9,13 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.timing_only import TimingOnlyTask
+from geartrain.perf.rank_memory import rank_memory
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.step_times import WARMUP_STEPS, busiest_rank_bytes, mean_step_statistics
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 from geartrain.perf.workload.spec import Workload
 from geartrain.run.predict import metrics
 from geartrain.run.predict.analytical import estimate_step_cost, scaling_efficiency
-from geartrain.run.predict.memory import rank_memory
 from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.run_spec import RunSpec
 from geartrain.training.core.strategy import check_supports_meta

@@ -9,10 +9,10 @@ from typing import Any
 from geartrain.common.options import Option
 from geartrain.common.units import format_memory
 from geartrain.perf.memory import total_bytes
+from geartrain.perf.rank_memory import RankMemory, most_memory_constrained_rank
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.script_memory import PlaceholderEffect, short_source_line
 from geartrain.report.result import Paragraph
-from geartrain.run.predict.memory import RankMemory, most_memory_constrained_rank
 
 _MAX_LISTED_LINES = 3
 _MIN_LISTED_FRACTION = 0.005

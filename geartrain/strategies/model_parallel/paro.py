@@ -10,7 +10,7 @@ from typing import Literal, get_args
 from geartrain.common.errors import StrategyError
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
+from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, fit_with_fewest_microbatches
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Equivalence, Paper, Roles
@@ -93,7 +93,7 @@ class PaRO(CheckpointOptions, LayoutSearch):
             has_global_collectives = 1 < group_size < workers and sharding[2] != "I" and sharding != "IIG"
             candidates = chunk_counts if has_global_collectives else [0]
             layout = self.build_sharding_layout(sharding, group_size, workers // group_size)
-            fitting = evaluator.fit_with_fewest_microbatches(replace(layout, two_level_chunks=candidates[0]), counts)
+            fitting = fit_with_fewest_microbatches(replace(layout, two_level_chunks=candidates[0]), counts, evaluator)
             if fitting:
                 for chunks in candidates[1:]:
                     evaluator.evaluate(replace(fitting, two_level_chunks=chunks))

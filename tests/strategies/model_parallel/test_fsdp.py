@@ -13,7 +13,7 @@ from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.memory import total_bytes
-from geartrain.run.predict.memory import MemoryUsage
+from geartrain.perf.rank_memory import MemoryUsage
 from geartrain.run.run import Run
 from geartrain.strategies import parse
 from tests.conformance.cases import SIMULATED

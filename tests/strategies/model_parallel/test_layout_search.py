@@ -9,13 +9,16 @@ import pytest
 
 import geartrain as gt
 from geartrain.common.errors import InsufficientMemoryError, StrategyError
+from geartrain.perf.cluster import Cluster
+from geartrain.run.predict.analytical import predict
+from geartrain.run.predict.run_spec import RunSpec
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.layout_search.knapsack import PerLayerKnapsackSolver
 from tests.conformance.cases import real_engine
 from tests.conformance.harness import CLUSTER
 from tests.distributed.parallel.layout.test_layouts import InTurn
 from tests.distributed.parallel.reference import assert_all_close, mlp_recipe, residual_mlp
-from tests.strategies.model_parallel.layout_searches import linked_by, nodes_of, peak_bytes, small_llama
+from tests.strategies.model_parallel.layout_searches import DEVICE, linked_by, nodes_of, peak_bytes, small_llama
 
 NAMES = ["osdp", "paro", "galvatron", "dt_fm"]
 
@@ -123,6 +126,37 @@ def test_error_gives_a_limit_that_would_fit(name):
         parse(f"{name}:memory_limit=1kB").search(*arguments)
     needed = caught.value.required_bytes
     assert parse(f"{name}:memory_limit={needed}B").search(*arguments).peak_bytes <= needed
+
+
+def on_gpus(strategy, memory):
+    """Return a run of the small model on four GPUs, which also need memory for CUDA and for each process group."""
+    nodes = [{"count": 2, "device": {**DEVICE, "memory": memory, "compute_capability": "8.0"}, "devices_per_node": 2}]
+    cluster = Cluster(name="test", source="chosen", nodes=nodes, topology=nodes_of(2).cluster.topology)
+    return RunSpec(workload=small_llama()[1], cluster=cluster, strategy=parse(str(strategy)), ranks=4, batch=8)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_what_a_search_finds_to_fit_also_fits_in_a_prediction(name):
+    outcomes = set()
+    for mebibytes in (900, 1100, 1500, 1900, 2400, 4000):
+        try:
+            prediction = predict(on_gpus(name, mebibytes * 2**20))
+        except InsufficientMemoryError as error:
+            assert error.required_bytes > error.available_bytes
+            outcomes.add("refused")
+        else:
+            outcomes.add(prediction.verdict)
+    assert outcomes == {"refused", "fits"}
+
+
+def test_search_accepts_what_a_prediction_finds_to_fit():
+    memory = 1100 * 2**20  # enough for one process group, but not for three
+    assert predict(on_gpus("parallel", memory)).verdict == "fits"
+    assert predict(on_gpus("osdp", memory)).verdict == "fits"
+
+
+def test_explicit_memory_limit_replaces_the_rule_of_predictions():
+    assert not predict(on_gpus("osdp:memory_limit=1GiB", 600 * 2**20)).fits
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,11 @@ from geartrain.strategies.model_parallel.dt_fm.placement_cost import (
     pairwise_latency_and_bandwidth,
 )
 from geartrain.strategies.model_parallel.layout_search.base import PipelineLayoutSearch
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
+from geartrain.strategies.model_parallel.layout_search.evaluator import (
+    LayoutEvaluator,
+    fit_with_fewest_microbatches,
+    fit_with_gradient_accumulation,
+)
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.training.core.strategy import Equivalence, Paper
 
@@ -102,7 +106,7 @@ class DTFM(PipelineLayoutSearch):
                 continue
             for checkpoint in list(checkpoints):
                 layout = self.base_layout(pp=pp, dp_shard=0, schedule=schedule, activation_checkpoint=checkpoint)
-                fitting = evaluator.fit_with_fewest_microbatches(layout, valid)
+                fitting = fit_with_fewest_microbatches(layout, valid, evaluator)
                 if fitting:
                     layouts.append(fitting)
                     break
@@ -117,7 +121,7 @@ class DTFM(PipelineLayoutSearch):
         if pp == 1:
             return []
         layout = self.base_layout(pp=pp, dp_shard=0, schedule=self.schedule or "1f1b", activation_checkpoint="full")
-        fitting = evaluator.fit_with_gradient_accumulation(replace(layout, num_microbatches=num_microbatches))
+        fitting = fit_with_gradient_accumulation(replace(layout, num_microbatches=num_microbatches), evaluator)
         return [fitting] if fitting else []
 
     def search_device_placements(self, strategy: Parallel, evaluator: LayoutEvaluator) -> list[tuple[int, ...]]:

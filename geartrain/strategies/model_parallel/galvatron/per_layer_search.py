@@ -41,7 +41,7 @@ class PerLayerSearch:
         switch_seconds = self._switch_seconds()
 
         # Each stage's solver knows the fastest plan for every memory budget, up to the limit.
-        memory_limit = self._evaluator.memory_limit
+        memory_limit = self._evaluator.tensor_budget
         self._solvers = []
         for stage in range(costs.base.pp):
             seconds, nbytes = self._stage_costs(stage)
@@ -91,7 +91,7 @@ class PerLayerSearch:
                 costs = [table[layer.template] for layer in layers]
                 stage_seconds.append(sum(cost.seconds for cost in costs))
                 stage_bytes.append(sum(cost.bytes_by_stage[stage] for cost in costs))
-            if max(stage_bytes) <= self._evaluator.memory_limit:
+            if max(stage_bytes) <= self._evaluator.tensor_budget:
                 estimates[choice] = self._pipeline_seconds(stage_seconds)
 
         layer_names = []
@@ -132,7 +132,7 @@ class PerLayerSearch:
         while (low < high).any():
             middle = (low + high + 1) // 2
             strategy = self._build_strategy(zero_stage, self._best_parallelism_by_layer(middle.tolist()))
-            fits = np.less_equal(self._peak_bytes_by_stage(strategy), self._evaluator.memory_limit)
+            fits = np.less_equal(self._peak_bytes_by_stage(strategy), self._evaluator.tensor_budget)
             high = np.where(fits, high, np.maximum(low, middle - 1))
             low = np.where(fits, middle, low)
         return self._build_strategy(zero_stage, self._best_parallelism_by_layer(low.tolist()))

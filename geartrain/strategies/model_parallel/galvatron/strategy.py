@@ -12,7 +12,7 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.galvatron.layer_costs import LayerCostModel
 from geartrain.strategies.model_parallel.galvatron.per_layer_search import PerLayerSearch
 from geartrain.strategies.model_parallel.layout_search.base import PipelineLayoutSearch
-from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator
+from geartrain.strategies.model_parallel.layout_search.evaluator import LayoutEvaluator, with_balanced_pipeline_stages
 from geartrain.training.core.strategy import Equivalence, Paper
 
 _MAX_COUNTS_PER_DEGREE = 5
@@ -73,7 +73,7 @@ class Galvatron(PipelineLayoutSearch):
         """Search for each layer's parallelism with `pp` pipeline stages and increasing numbers of micro-batches."""
         schedule = self.schedule if pp > 1 else "1f1b"
         base = self.base_layout(pp=pp, schedule=schedule)
-        costs = LayerCostModel(evaluator.with_balanced_pipeline_stages(base), evaluator, extended=self.extended)
+        costs = LayerCostModel(with_balanced_pipeline_stages(base, evaluator), evaluator, extended=self.extended)
         candidates = self.candidate_microbatch_counts(evaluator.batch)
         possible = [count for count in candidates if costs.list_parallelism_choices(count)]
         # Prefer counts that fill the pipeline. If there is none, take the largest, which zero bubble cannot run.

@@ -11,9 +11,11 @@ from geartrain.common.errors import InsufficientMemoryError, StrategyError
 from geartrain.common.units import format_memory
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.memory import TIGHT_MEMORY_FRACTION, usable_memory
+from geartrain.perf.memory import TIGHT_MEMORY_FRACTION
+from geartrain.perf.rank_memory import most_memory_constrained_rank
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
+from geartrain.strategies.cost_cache import CostCache
 from geartrain.strategies.model_parallel.layout_search.evaluator import EvaluatedLayout, LayoutEvaluator
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.search_space import divisors
@@ -32,7 +34,7 @@ class LayoutSearch(PrecisionOptions, Strategy):
     """A strategy that resolves to the fastest `Parallel` layout that its search finds within a memory limit.
 
     Args:
-        memory_limit: bytes of tensors per device; none: the usable memory of the cluster's devices.
+        memory_limit: bytes of tensors per device; none: what `predict` finds to fit, and not just tightly.
         num_microbatches: micro-batches per step; none: search.
         framework: the training framework whose kernels the search assumes.
     """
@@ -74,18 +76,17 @@ class LayoutSearch(PrecisionOptions, Strategy):
             StrategyError: If the options leave no candidate for this model, batch and number of workers.
         """
         self.roles(placement.num_workers)
-        limit = self.memory_limit or default_memory_limit(placement)
-        evaluator = LayoutEvaluator(workload, placement, batch, compute_model, limit)
+        evaluator = LayoutEvaluator(CostCache(workload), placement, batch, compute_model, self.memory_limit)
         self.propose_layouts(evaluator)
-        best = evaluator.best
-        if best is not None:
-            return best
-        if not evaluator.results:
+        if evaluator.best is not None:
+            return evaluator.best
+        if evaluator.smallest is None:
             raise StrategyError(
                 f"{self} has no layout of {workload.name} for {placement.num_workers} worker(s) and a batch of "
                 f"{batch}.\n  give a batch that is a multiple of workers x num_microbatches, or fewer stages"
             )
-        required = min(result.peak_bytes for result in evaluator.results.values())
+        required = evaluator.smallest.peak_bytes
+        limit = self.memory_limit or _room_for_tensors(evaluator.smallest)
         raise InsufficientMemoryError(
             f"the smallest layout that {self.name} finds needs {format_memory(required)} per device, "
             f"{format_memory(required - limit)} more than the limit.\n"
@@ -167,9 +168,7 @@ class PipelineLayoutSearch(LayoutSearch):
         return [pp for pp in divisors(evaluator.placement.num_workers) if pp <= max_stages]
 
 
-def default_memory_limit(placement: Placement, num_process_groups: int = 3) -> int:
-    """Return the bytes of tensors that fit on the smallest device, with a margin for errors of the prediction."""
-    devices = [placement.device(rank) for rank in placement.representative_ranks]
-    smallest = min(devices, key=lambda device: device.memory)
-    margin = round((1 - TIGHT_MEMORY_FRACTION) * smallest.memory)
-    return usable_memory(smallest, num_process_groups) - margin
+def _room_for_tensors(layout: EvaluatedLayout) -> int:
+    """Return the bytes of tensors above which the fullest device of `layout` is tight."""
+    rank = most_memory_constrained_rank(layout.memory)
+    return int(TIGHT_MEMORY_FRACTION * rank.limiting_usage.capacity) - sum(rank.overhead.values())
