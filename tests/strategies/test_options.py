@@ -83,11 +83,44 @@ def test_checkpointing_without_sharding_changes_no_weight(name, workers, mode):
     torch.testing.assert_close(checkpointed, plain, rtol=0, atol=0)
 
 
-def test_ddp_recomputes_blocks_and_leaves_the_model_unwrapped():
+OVERLAPPING = ["dear:modules_per_bucket=1,", "bytescheduler:partition_size=40B,", "mg_wfbp:"]
+
+
+@pytest.mark.parametrize("prefix", OVERLAPPING)
+@pytest.mark.parametrize("mode", ["full", "selective"])
+def test_checkpointing_changes_no_weight_of_overlapping_strategies(prefix, mode):
+    def train(mode):
+        task = mlp_recipe(noisy_model).task(max_grad_norm=None)  # clipping would keep updates from being deferred
+        strategy = f"{prefix}activation_checkpoint={mode}"
+        return gt.train(task, strategy=strategy, workers=2, batch=8, steps=3, engine="simulated").model.state_dict()
+
+    torch.testing.assert_close(train(mode), train("none"), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("prefix", OVERLAPPING)
+def test_overlapping_strategies_predict_checkpointing(prefix):
+    prefix = prefix.replace("40B", "4MB")
+    plain = predict(f"{prefix}activation_checkpoint=none")
+    checkpointed = predict(f"{prefix}activation_checkpoint=full")
+    assert checkpointed.compute > plain.compute
+
+
+def test_deferred_updates_reject_selective_checkpointing_unless_the_optimizer_is_element_wise():
+    task = mlp_recipe(noisy_model).task(optimizer=lambda model: torch.optim.Adafactor(model.parameters()))
+
+    def program(ctx):
+        with pytest.raises(StrategyError, match="Adafactor"):
+            parse("dear:activation_checkpoint=selective").bind(ctx, task)
+
+    SIMULATED.run(program, CLUSTER, workers=2)
+
+
+@pytest.mark.parametrize("name", ["ddp", "dear", "bytescheduler", "mg_wfbp"])
+def test_workers_recompute_blocks_and_leave_the_model_unwrapped(name):
     task = mlp_recipe(noisy_model).task()
 
     def program(ctx):
-        worker = parse("ddp:activation_checkpoint=full").bind(ctx, task)
+        worker = parse(f"{name}:activation_checkpoint=full").bind(ctx, task)
         worker.step(task.batches(ctx.rank, ctx.num_workers, 8, 0))
         worker.close()
         block = worker.model[0]
@@ -115,6 +148,7 @@ def test_server_workers_recompute_blocks_and_get_the_same_weights():
     assert checkpointed_calls > plain_calls
 
 
-def test_step_hooks_reject_checkpointing_instead_of_ignoring_it():
+@pytest.mark.parametrize("name", ["ddp", "dear", "bytescheduler", "mg_wfbp"])
+def test_step_hooks_reject_checkpointing_instead_of_ignoring_it(name):
     with pytest.raises(StrategyError, match="activation_checkpoint"):
-        gt.DDP(activation_checkpoint="full").attach(None, None)
+        parse(f"{name}:activation_checkpoint=full").attach(None, None)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
+from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.layout.activation_checkpointing import apply_activation_checkpointing
 from geartrain.distributed.parallel.side_effects import preserve_numeric_attributes, preserved_buffers
 from geartrain.models.tasks.timing_only import TimingOnlyTask
@@ -17,6 +18,7 @@ from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
 from geartrain.perf.layout import ActivationCheckpoint, single_rank_layout
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.shardability import is_optimizer_shardable
 from geartrain.training.core.task_worker import TaskWorker
 from geartrain.training.core.worker import StepResult
 from geartrain.training.task.batch import Batches
@@ -38,6 +40,15 @@ class CheckpointingWorker(TaskWorker):
         mode: ActivationCheckpoint,
     ) -> None:
         super().__init__(ctx, task, attach, num_microbatches=num_microbatches)
+        # A deferred update runs inside a block's forward pass. Selective checkpointing would save the optimizer's
+        # matmuls there, and hand them to the recomputation as the block's own.
+        updates_inside_blocks = self._deferring_hooks is not None
+        optimizer = self._optimizer.optimizer
+        if mode == "selective" and updates_inside_blocks and not is_optimizer_shardable(optimizer, "element"):
+            raise StrategyError(
+                "activation_checkpoint=selective needs an element-wise optimizer if updates are deferred to the next "
+                f"forward pass, but got {type(optimizer).__name__}.\n  give activation_checkpoint=full, or use ddp"
+            )
         self._checkpointing = BlockCheckpointing(task, self.model, mode, ctx.device)
 
     def step(self, batches: Batches) -> StepResult:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal, get_args
 
 from geartrain.distributed import cost_terms
@@ -17,10 +17,10 @@ from geartrain.distributed.cost_terms import (
     sum_traffic,
 )
 from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
-from geartrain.distributed.parallel.checkpointing_worker import CheckpointingWorker, checkpointed_timing_task
 from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
-from geartrain.strategies.options import AccumulationOptions, CheckpointOptions
+from geartrain.strategies.checkpointing import CheckpointingStrategy
+from geartrain.strategies.options import AccumulationOptions
 from geartrain.training.core.buckets import BucketLayout
 from geartrain.training.core.strategy import Paper
 from geartrain.training.strategy_api import (
@@ -30,10 +30,7 @@ from geartrain.training.strategy_api import (
     Requirements,
     Size,
     StepHooks,
-    Strategy,
-    StrategyError,
     Task,
-    TaskWorker,
     TrainingLoop,
     Worker,
     bucketed_hooks,
@@ -43,7 +40,7 @@ AllReduceAlgorithm = Literal["native", "ring", "halving_doubling", "tree", "hier
 
 
 @dataclass(frozen=True, kw_only=True)
-class WholeModelStrategy(AccumulationOptions, CheckpointOptions, Strategy):
+class WholeModelStrategy(AccumulationOptions, CheckpointingStrategy):
     """Base class of `DDP` and `Single`, whose workers train the task's whole model in the ordinary training step."""
 
     @property
@@ -52,21 +49,7 @@ class WholeModelStrategy(AccumulationOptions, CheckpointOptions, Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker:
         num_microbatches = self.num_microbatches if self.num_microbatches > 1 else None
-        if self.activation_checkpoint == "none":
-            return TaskWorker(ctx, task, self.attach, num_microbatches=num_microbatches)
-        attach = replace(self, activation_checkpoint="none").attach
-        if not ctx.uses_meta_tensors:
-            return CheckpointingWorker(ctx, task, attach, num_microbatches, self.activation_checkpoint)
-        timing_task = checkpointed_timing_task(task, self.activation_checkpoint)
-        return TaskWorker(ctx, timing_task, attach, num_microbatches=num_microbatches)
-
-    def _reject_checkpointing_in_attach(self) -> None:
-        """Raise `StrategyError` if `activation_checkpoint` is set, which step hooks cannot apply."""
-        if self.activation_checkpoint != "none":
-            raise StrategyError(
-                f"{self.name}: activation_checkpoint={self.activation_checkpoint} applies only if {self.name} builds "
-                "the model.\n  in your own loop, use torch.utils.checkpoint; with replicate=, give it to parallel"
-            )
+        return self._build_worker(ctx, task, num_microbatches)
 
 
 @dataclass(frozen=True, kw_only=True)

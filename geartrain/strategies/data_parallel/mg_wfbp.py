@@ -19,6 +19,8 @@ from geartrain.distributed.gradient_exchange.grad_reduce import AsyncGradReducer
 from geartrain.distributed.gradient_exchange.tensor_fusion import fuse_tensors
 from geartrain.perf.capture.op_cost import ComputeTimeFn
 from geartrain.perf.comm.transfer_times import native_collective_cost
+from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
 from geartrain.training.core.strategy import Paper
@@ -29,7 +31,6 @@ from geartrain.training.strategy_api import (
     GradientSyncHooks,
     Requirements,
     StepHooks,
-    Strategy,
     TrainingLoop,
     bucketed_hooks,
 )
@@ -41,7 +42,7 @@ _NUM_TIMING_REPEATS = 5
 
 
 @dataclass(frozen=True, kw_only=True)
-class MGWFBP(Strategy):
+class MGWFBP(CheckpointingStrategy):
     """Merged-gradient wait-free backpropagation.
 
         measured:  when the gradient of each tensor k is ready, and the time a + b n of a message of n bytes
@@ -85,6 +86,7 @@ class MGWFBP(Strategy):
     on_resize = "equal"
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        self._reject_checkpointing_in_attach()
         if ctx.num_workers == 1:
             return bucketed_hooks(ctx, loop, lambda layouts: BucketExchange(), bucket_size=None, overlap=False)
         return _MGWFBPHooks(ctx, loop)
@@ -95,6 +97,7 @@ class MGWFBP(Strategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
+        workload = checkpointed_workload(workload, self.activation_checkpoint)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)
         if placement.num_workers == 1:
             memory = cost_terms.worker_memory(workload, compute.max_local_batch_size, gradients="moved")

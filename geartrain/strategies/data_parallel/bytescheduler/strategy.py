@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateHooks
+from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.bytescheduler.cost import priority_schedule_cost
 from geartrain.strategies.data_parallel.bytescheduler.reducer import PriorityReducer
 from geartrain.strategies.data_parallel.ddp import DDP
@@ -20,14 +22,13 @@ from geartrain.training.strategy_api import (
     Requirements,
     Size,
     StepHooks,
-    Strategy,
     Task,
     TrainingLoop,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class ByteScheduler(Strategy):
+class ByteScheduler(CheckpointingStrategy):
     """All-reduces gradients in partitions, first layers first, and overlaps the rest with the next forward.
 
         backward    split each layer's gradient into partitions
@@ -69,6 +70,7 @@ class ByteScheduler(Strategy):
     credit: Count = 4
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        self._reject_checkpointing_in_attach()
         if ctx.num_workers == 1:
             return NoOpHooks()
         return DeferredUpdateHooks(ctx, loop, PriorityReducer(ctx, loop, self.partition_size, self.credit))
@@ -82,6 +84,7 @@ class ByteScheduler(Strategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
+        workload = checkpointed_workload(workload, self.activation_checkpoint)
         if placement.num_workers == 1:
             return Single().cost(workload, placement, batch, compute_model)
         return priority_schedule_cost(workload, placement, batch, compute_model, self.partition_size, self.credit)

@@ -46,6 +46,8 @@ from geartrain.distributed.gradient_exchange.deferred_update_cost import (
     layer_indices_by_bucket,
 )
 from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateHooks
+from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
+from geartrain.strategies.checkpointing import CheckpointingStrategy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.dear.cost import (
     DeARBucketTimes,
@@ -69,7 +71,6 @@ from geartrain.training.strategy_api import (
     Requirements,
     Size,
     StepHooks,
-    Strategy,
     StrategyError,
     Task,
     TrainingLoop,
@@ -81,7 +82,7 @@ _MAX_TUNED_BUCKET_BYTES = 10**8
 
 
 @dataclass(frozen=True, kw_only=True)
-class DeAR(Strategy):
+class DeAR(CheckpointingStrategy):
     """Overlaps a reduce-scatter with backward, and the all-gather and update with the next forward.
 
         backward        reduce-scatter each group of modules as soon as its gradients are ready
@@ -147,6 +148,7 @@ class DeAR(Strategy):
             raise StrategyError("dear: tune=true needs a bucket_size to start from, between 1 MB and 100 MB")
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
+        self._reject_checkpointing_in_attach()
         if ctx.num_workers == 1:
             return NoOpHooks()
         return _DeARHooks(self, ctx, loop)
@@ -166,6 +168,7 @@ class DeAR(Strategy):
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
+        workload = checkpointed_workload(workload, self.activation_checkpoint)
         if placement.num_workers == 1:
             return Single().cost(workload, placement, batch, compute_model)
         compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model)

@@ -1,0 +1,37 @@
+"""The base class that adds activation checkpointing to a strategy that is defined by its step hooks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from geartrain.distributed.parallel.checkpointing_worker import CheckpointingWorker, checkpointed_timing_task
+from geartrain.strategies.options import CheckpointOptions
+from geartrain.training.strategy_api import Context, Strategy, StrategyError, Task, TaskWorker, Worker
+
+
+@dataclass(frozen=True, kw_only=True)
+class CheckpointingStrategy(CheckpointOptions, Strategy):
+    """Base class of strategies that train the whole model in the ordinary step, with optional checkpointing.
+
+    A subclass calls `_reject_checkpointing_in_attach` in `attach`, and applies `checkpointed_workload` in `cost`.
+    """
+
+    def bind(self, ctx: Context, task: Task) -> Worker:
+        return self._build_worker(ctx, task, num_microbatches=None)
+
+    def _build_worker(self, ctx: Context, task: Task, num_microbatches: int | None) -> Worker:
+        if self.activation_checkpoint == "none":
+            return TaskWorker(ctx, task, self.attach, num_microbatches=num_microbatches)
+        attach = replace(self, activation_checkpoint="none").attach
+        if not ctx.uses_meta_tensors:
+            return CheckpointingWorker(ctx, task, attach, num_microbatches, self.activation_checkpoint)
+        timing_task = checkpointed_timing_task(task, self.activation_checkpoint)
+        return TaskWorker(ctx, timing_task, attach, num_microbatches=num_microbatches)
+
+    def _reject_checkpointing_in_attach(self) -> None:
+        """Raise `StrategyError` if `activation_checkpoint` is set, which step hooks cannot apply."""
+        if self.activation_checkpoint != "none":
+            raise StrategyError(
+                f"{self.name}: activation_checkpoint={self.activation_checkpoint} applies only if {self.name} builds "
+                "the model.\n  in your own loop, use torch.utils.checkpoint; with replicate=, give it to parallel"
+            )
