@@ -161,7 +161,7 @@ def test_compare_simulates_workload_string(workdir, capsys):
     with pytest.raises(SystemExit) as exit_info:
         main([*words, "--json"])
     assert not exit_info.value.code
-    (result,) = json.loads(capsys.readouterr().out)
+    (result,) = json.loads(capsys.readouterr().out)["runs"]
     # Gradients are sent in fp32. With two workers, each sends the full size once.
     assert result["bytes_sent_per_rank"] == pytest.approx(4 * COUNTS["llama"], rel=0.01)
 

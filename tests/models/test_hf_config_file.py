@@ -82,8 +82,9 @@ def test_only_the_user_can_cause_a_download_and_only_of_the_config(load, tmp_pat
     (tmp_path / "config.json").write_text(json.dumps(QWEN2))
     download = Mock(return_value=tmp_path / "config.json")
     monkeypatch.setattr("huggingface_hub.hf_hub_download", download)
-    with pytest.raises(ConfigurationError, match="--trust"):
+    with pytest.raises(ConfigurationError) as error:
         check_saved_task_is_trusted("hf:somebody/remote")
+    assert [option.name for option in error.value.options] == ["trust"]
     assert hf_workload("somebody/remote").layers == load(QWEN2).layers
     download.assert_called_once_with("somebody/remote", "config.json")
 

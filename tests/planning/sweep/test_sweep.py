@@ -5,7 +5,6 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, UnitError
 from geartrain.perf.cluster import load_cluster
-from geartrain.report.result import Paragraph, as_text
 
 ALEXNET = {"workload": "alexnet", "cluster": "ethernet-10g"}
 
@@ -38,13 +37,8 @@ def test_report_shows_winners_and_failures(found):
     ]
 
 
-def test_flags_become_argument_names_except_in_code():
-    shown = [Paragraph("give --batch-per-worker"), Paragraph("geartrain compare --batch 8", "code")]
-    assert as_text(shown) == "give batch_per_worker=...\ngeartrain compare --batch 8"
-
-
 def test_save_and_report(found, tmp_path):
-    names = {path.name for path in found.save(tmp_path / "out").iterdir()}
+    names = {path.name for path in found.save(tmp_path / "out").glob("[!.]*")}
     assert names == {"curves.svg", "map.svg", "index.html", "sweep.csv", "sweep.json"}
     assert "Fastest strategy" in found.report(tmp_path / "page.html").read_text()
 
@@ -55,7 +49,12 @@ def test_save_and_report(found, tmp_path):
         (5, {}, ConfigurationError, "vary is 5, of type int; give what varies and its values"),
         ({"links.bandwidth": [1, 2]}, {}, UnitError, "takes a rate with its unit"),
         ({"batch": [8, 16]}, {"batch": 8}, ConfigurationError, "leave out batch and batch_per_worker"),
-        ({"workers": [2, 4]}, {"cluster": [load_cluster("ethernet-1g")]}, ConfigurationError, "cluster is ["),
+        (
+            {"workers": [2, 4]},
+            {"cluster": [load_cluster("ethernet-1g"), "ethernet-10g"]},
+            ConfigurationError,
+            "one cluster",
+        ),
         ({"strategy.periods": [2, 4]}, {}, ConfigurationError, "has an option 'periods'"),
     ],
 )

@@ -96,6 +96,7 @@ def test_sync_batch_norm_with_activation_checkpointing_matches_plain_loop(make_b
     assert_matches_plain_loop(lambda: network(make_block()), DATA, cross_entropy, strategies, sync_batch_norm=True)
 
 
+@pytest.mark.filterwarnings("ignore:.*no compute rate for bf16")  # the cluster has V100s
 def test_autocast_matches_plain_loop():
     expected, _ = plain_losses(network, DATA, torch.autocast("cpu", torch.bfloat16)(cross_entropy))
     result = compare(make_task(autocast=torch.bfloat16, shuffle=False), workers=1).results[0]
