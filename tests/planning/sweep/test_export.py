@@ -45,7 +45,7 @@ def two_axes(tmp_path_factory):
 def test_save_writes_the_expected_files(one_axis, two_axes):
     names = {"index.html", "curves.svg", "sweep.json", "sweep.csv"}
     assert {path.name for path in one_axis[1].glob("[!.]*")} == names
-    assert {path.name for path in two_axes[1].iterdir()} == names | {"map.svg"}
+    assert {path.name for path in two_axes[1].glob("[!.]*")} == names | {"map.svg"}
 
 
 @pytest.mark.parametrize("which", ["one_axis", "two_axes"])
