@@ -198,7 +198,8 @@ def check_not_user_files(folder: Path, names: Iterable[str]) -> None:
     if taken:
         raise TaskError(
             f"{str(folder)!r} has files that geartrain did not write, where it would write its own "
-            f"({_format_names(taken)})\n  give another folder, or move them"
+            f"({_format_names(taken)})\n  give another folder, or move them; "
+            f"if they are copied results, also copy the hidden file {RECORD_FILE}"
         )
 
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from geartrain.common.errors import TaskError
+from geartrain.common.options import Option
 from geartrain.common.output_files import (
     check_not_user_files,
     check_output_files,
@@ -27,7 +28,7 @@ from geartrain.perf.trace.run_files import RUN_FILE, to_jsonable
 from geartrain.report.accuracy import ExtraSection, accuracy_view
 from geartrain.report.comparison_figures import LineStyles, loss_figures, scaling_figures, step_breakdown_figure
 from geartrain.report.fault_timeline import fault_figure
-from geartrain.report.loader import read_runs
+from geartrain.report.loader import REPORT_FILE, read_runs
 from geartrain.report.number_format import format_workers
 from geartrain.report.prediction_error import compare_paired_runs
 from geartrain.report.ranking import ranking_figure
@@ -45,8 +46,6 @@ from geartrain.report.timeline import max_intervals_per_timeline
 from geartrain.report.trials import group_runs
 from geartrain.report.verdict import Verdict, rank_runs
 from geartrain.report.views import FigureView
-
-REPORT_FILE = "report.html"
 
 _BOTTLENECK_FRACTION = 0.5
 """Fraction of the step time above which a phase counts as the bottleneck."""
@@ -106,6 +105,8 @@ def write_report(
     page_is_named = bool(out) and not page.is_dir()
     if page.is_dir():
         page = page / REPORT_FILE
+    if page.suffix not in (".html", ".htm"):
+        raise TaskError("{}: give a file that ends in .html, or an existing folder", Option("out", str(page)))
 
     # The folder of a section need not have runs.
     section_folders = {section.folder for section in sections}

@@ -234,6 +234,9 @@ def _rank_by_time_to_target(rivals: Sequence[Trial], reached: Sequence[Trial]) -
             reasons.append(f"{best.strategy} {reaches}, {runner_up}.")
         else:
             reasons.append(f"Next is {runner_up}.")
+    if outcome == "winner" and not all(run.covers_period for run in best.runs):
+        outcome = "not checked"
+        headline = f"{best.strategy} {reaches}, but within its first period; set a harder target"
     if outcome == "winner" and best.runs[0].memory_shortage:
         outcome = "no winner"
         headline = f"{best.strategy} {reaches}, but does not fit in memory"

@@ -15,6 +15,7 @@ from geartrain.engines.base import Engine
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE, log_files, software_versions
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.report.loader import REPORT_FILE
 from geartrain.report.run_result import RunResult, RunSetup
 from geartrain.run.engines import EngineFactory, create_engines
 from geartrain.run.measurements import with_measurements
@@ -225,6 +226,7 @@ def save_result(result: RunResult, options: RunOptions, logs: Mapping[str, bytes
     if options.out is None:
         return result
     try:
+        remove_outputs(options.out, [REPORT_FILE])  # it shows the earlier result
         return result.write(options.out, logs)
     except OutputError as error:
         if not options.in_comparison:

@@ -135,3 +135,14 @@ def test_reports_and_exports_replace_only_their_own_files(tmp_path, name):
     write_output()
     write_output()
     assert (tmp_path / name).exists()
+
+
+def test_report_never_replaces_a_file_of_another_kind_and_does_not_outlive_its_run(tmp_path):
+    train(tmp_path, 1)
+    write(tmp_path / "code.py", "theirs")
+    with pytest.raises(TaskError):
+        gt.write_report(tmp_path, out=tmp_path / "code.py", overwrite=True)
+    assert (tmp_path / "code.py").read_text() == "theirs"
+    page = gt.write_report(tmp_path)
+    train(tmp_path, 2, resume=True)
+    assert not page.exists()

@@ -54,6 +54,7 @@ def reaching(run, *times):
         ([SLOW, TIED, FAST], "no winner", ("ddp", "ring", "servers")),
         ([SLOW, FAST.replace(memory_shortage="a rank needs more")], "no winner", ("ddp", "servers")),
         ([*reaching(FAST, None), *reaching(SLOW, None)], "no winner", ("ddp", "servers")),
+        ([*reaching(FAST, 2.0), *reaching(UNSYNCHRONIZED, 1.0)], "not checked", ("diloco", "ddp")),
         ([FAST], "not checked", ("ddp",)),
         ([FAST, FAILED], "not checked", ("ddp",)),
         ([FAILED], "not checked", ()),

@@ -177,6 +177,7 @@ def compare(
     import_torch_with_gc_paused()
     import geartrain as gt
     from geartrain.cli.launch import run_on_rank_zero
+    from geartrain.common.output_files import check_output_files
     from geartrain.report.loader import GRID_FILE
     from geartrain.run.compare.learning_curves import check_plot_path
     from geartrain.run.compare.output_folder import restore_arguments
@@ -211,13 +212,15 @@ def compare(
             arguments = restore_arguments(resume, {name: arguments[name] for name in arguments if name in given})
         if plot:
             check_plot_path(plot)
+            check_output_files([plot], overwrite or resumes)
             if arguments.get("workload"):
                 raise ConfigurationError("--plot draws the loss, which a workload does not have; give --task")
         comparison = gt.compare(
             **arguments,
             out=folder,
             resume=resumes,
-            overwrite=overwrite,
+            # Without a folder, --overwrite is meant for the figure.
+            overwrite=overwrite and (folder is not None or plot is None),
             jobs=jobs,
             timeout=timeout,
             max_restarts=max_restarts,

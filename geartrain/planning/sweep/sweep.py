@@ -22,7 +22,9 @@ from geartrain.run.predict.run_spec import RunSpec
 from geartrain.run.predict.simulated import simulate
 from geartrain.run.run import expand_run_grid, to_run_specs
 from geartrain.training.core.strategy_format import format_options
+from geartrain.training.core.strategy_parser import split_name_and_options
 
+DEFAULT_WORKERS = 8
 DEFAULT_STRATEGIES = "ddp,parameter_server,dear"
 """The strategies that `sweep` predicts by default."""
 
@@ -38,7 +40,7 @@ def sweep(
     task: TaskLike | None = None,
     cluster: ClusterLike = "ethernet-10g",
     strategies: StrategyLike | Iterable[StrategyLike] = DEFAULT_STRATEGIES,
-    workers: int = 8,
+    workers: int | None = None,
     batch: int | None = None,
     batch_per_worker: int | None = None,
     compute: str | ComputeModel | None = None,
@@ -55,7 +57,7 @@ def sweep(
             "workers", "batch", "batch_per_worker", "strategy.OPTION", "links.bandwidth", "device.flops", or any other
             key of a cluster file. One or two strings like "workers=2..64" work too.
         workload, task, cluster, strategies, workers, batch, compute, batch_split: Values for the parameters that are
-            not varied; see `geartrain.Run`.
+            not varied; see `geartrain.Run`. The default is 8 workers.
         batch_per_worker: Local batch size, as an alternative to `batch`. Default: 32.
         framework: Training framework to predict for; see `geartrain.Run`.
         simulate: Simulate each point on meta tensors instead of using the analytical models.
@@ -141,7 +143,7 @@ def prepare_sweep(
     task: TaskLike | None,
     cluster: ClusterLike | Iterable[ClusterLike],
     strategies: StrategyLike | Iterable[StrategyLike],
-    workers: int,
+    workers: int | None,
     batch: int | None,
     batch_per_worker: int | None,
     compute: str | ComputeModel | None,
@@ -152,6 +154,10 @@ def prepare_sweep(
     """Validate a sweep's arguments, with `vary` in command-line syntax. Raises `ConfigurationError` if invalid."""
     axes = [parse_sweep_axis(text) for text in vary]
     _check_axes(axes, batch, batch_per_worker)
+    if workers is None:
+        workers = DEFAULT_WORKERS
+    elif any(axis.key == "ranks" for axis in axes):
+        raise ConfigurationError("the number of workers is varied: leave out {}", Option("workers"))
     base_specs = to_run_specs(
         expand_run_grid(
             workload=workload,
@@ -170,7 +176,7 @@ def prepare_sweep(
         raise ConfigurationError("a sweep takes one {}; vary its values with {}", Option("cluster"), Option("vary"))
     for axis in axes:
         check_axis(axis, base_specs[0].cluster)
-        _check_swept_option_exists(axis, base_specs)
+        _check_swept_option(axis, base_specs)
     return PreparedSweep(base_specs=base_specs, axes=axes, batch=batch, simulated=simulated)
 
 
@@ -217,17 +223,24 @@ def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: 
         raise ConfigurationError("batch and batch_per_worker depend on each other: vary one of them")
 
 
-def _check_swept_option_exists(axis: SweepAxis, base_specs: Sequence[RunSpec]) -> None:
-    """Raise `ConfigurationError` if the axis varies an option that none of the strategies has."""
+def _check_swept_option(axis: SweepAxis, base_specs: Sequence[RunSpec]) -> None:
+    """Raise `ConfigurationError` if the axis varies an option that no strategy has, or that a strategy also sets."""
+    if not axis.key.startswith(STRATEGY_OPTION_PREFIX):
+        return
     name = axis.key.removeprefix(STRATEGY_OPTION_PREFIX)
-    if axis.key.startswith(STRATEGY_OPTION_PREFIX) and not any(
-        name in format_options(spec.strategy) for spec in base_specs
-    ):
-        known = sorted({key for spec in base_specs for key in format_options(spec.strategy)})
+    known: set[str] = set()
+    for spec in base_specs:
+        known.update(format_options(spec.strategy))
+        _, given = split_name_and_options(str(spec.strategy))
+        if name in given:
+            raise ConfigurationError(
+                "{}: {} also sets {}; leave it out there", Option("vary", axis.key), str(spec.strategy), name
+            )
+    if name not in known:
         raise ConfigurationError(
             "{}: none of {} has an option {!r}\n  they have {}",
             Option("vary", axis.key),
-            ", ".join(str(q.strategy) for q in base_specs),
+            ", ".join(str(spec.strategy) for spec in base_specs),
             name,
-            ", ".join(known) or "none",
+            ", ".join(sorted(known)) or "none",
         )

@@ -55,6 +55,8 @@ def test_save_and_report(found, tmp_path):
             ConfigurationError,
             "one cluster",
         ),
+        ({"workers": [2, 4]}, {"workers": 16}, ConfigurationError, "leave out workers"),
+        ({"strategy.period": [2, 4]}, {"strategies": "diloco:period=7"}, ConfigurationError, "diloco:period=7"),
         ({"strategy.periods": [2, 4]}, {}, ConfigurationError, "has an option 'periods'"),
     ],
 )
