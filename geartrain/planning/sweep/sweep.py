@@ -69,13 +69,15 @@ def sweep(
         >>> len(found.grid.points)
         2
     """
+    if workers is not None:
+        workers = arguments.resolve_worker_count(workers)
     prepared_sweep = prepare_sweep(
         _format_sweep_axes(vary),
         workload=workload,
         task=task,
         cluster=cluster,
         strategies=strategies,
-        workers=arguments.resolve_worker_count(workers),
+        workers=workers,
         batch=batch,
         batch_per_worker=batch_per_worker,
         compute=compute,
