@@ -106,7 +106,7 @@ def make_section(title, columns, rows, *, notes=(), missed=0, **details):
     }
 
 
-def write_validation(folder, cells=None):
+def write_validation(folder, cases=None):
     """Write a validation with an accurate, an inaccurate, a host-bound and a failed entry."""
     for engine, scale in (("simulated", 1.0), ("emulated", 1.2)):
         record = make_record(3, scale=scale)
@@ -125,7 +125,7 @@ def write_validation(folder, cells=None):
         [["ddp", 0.104, -0.04, "yes"], ["single", None, None, "failed"]],
         notes=["a sentence", "alike: worst error: 0.3   MISSED"],
         missed=1,
-        cells=defaults if cells is None else cells,
+        cases=defaults if cases is None else cases,
     )
     network = make_section("The network alone", ("check", "error", "holds"), [["fair", 1e-12, True]])
     content = {"format": 1, "missed": 1, "sections": {"network": network, "emulated": runs}}
