@@ -30,6 +30,7 @@ from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointMa
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME
+from geartrain.training.core.parameter_guard import ParameterGuard
 from geartrain.training.core.protocols import EndsEarly, EvaluatesAcrossWorkers, PreparesData
 from geartrain.training.core.strategy import (
     OnLostWorker,
@@ -268,6 +269,7 @@ class _WorkerLoop:
             if isinstance(worker, PreparesData):
                 worker.prepare_data(self._batches)
         self._early_ending_worker = worker if isinstance(worker, EndsEarly) else None
+        self._guard = ParameterGuard(ctx, trainer.strategy, trainer.task, worker)
         self._nonfinite_flag_param = worker.nonfinite_flag_param
         self._rng_stream, _ = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
         self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
@@ -323,7 +325,7 @@ class _WorkerLoop:
             losses=self._losses,
             samples=self._samples,
             metrics=metrics,
-            notes=list(self._worker.notes),
+            notes=[*self._worker.notes, *self._guard.notes],
             evaluations=list(monitor.evaluations.items()),
             time_to_target=monitor.time_to_target,
             nonfinite_step=nonfinite_step,
@@ -339,6 +341,7 @@ class _WorkerLoop:
         """Complete the training, save the final model if requested, and return its metrics on the evaluating worker."""
         trainer = self._trainer
         self._worker.finish()
+        self._guard.finish()
         if trainer.weights_folder:
             write_final_weights(self._ctx, self._worker, trainer.weights_folder)
         if not trainer.evaluate:
@@ -365,7 +368,7 @@ class _WorkerLoop:
             # with another layout, where saved generator states would not.
             seed_rng(derive_seed(ctx.seed, self._rng_stream, f"step {step}"))
         with self._batch_norm_mode:
-            result = self._worker.step(self._batches)
+            result = self._guard.step(step, self._batches)
 
         values: dict[str, Any] = {"loss": result.loss, "samples": result.samples}
         if result.items is not None:

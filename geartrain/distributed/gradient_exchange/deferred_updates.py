@@ -27,6 +27,7 @@ from geartrain.training.core.buckets import (
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.shardability import reject_lbfgs
+from geartrain.training.task.parameter_watch import strategy_writes
 from geartrain.training.user_loop.parameter_order import (
     ForwardParameterUseTracker,
     group_consecutive_by_size,
@@ -194,7 +195,8 @@ class DeferredUpdateReducer(ABC):
         current_options = [dict(group) for group in groups]
         for group, options in zip(groups, self._hyperparameters, strict=True):
             group.update(options)
-        step_in_place(self._optimizer)
+        with strategy_writes(parameter for parameter, _ in gradients):
+            step_in_place(self._optimizer)
         for group, options in zip(groups, current_options, strict=True):
             group.update(options)
 

@@ -45,7 +45,7 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.shardability import OptimizerScope
 from geartrain.training.core.strategy import Roles, Strategy
 from geartrain.training.core.task_backward import TaskBackward
-from geartrain.training.core.worker import Service, StepResult, Worker
+from geartrain.training.core.worker import FROZEN_ACCESS, Service, StepResult, Worker
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 
@@ -274,6 +274,8 @@ class AsyncServerWorker(Worker):
         grads_per_update: Number of gradients in one server update.
         history: If given, supplies an older model for each gradient.
     """
+
+    parameter_access = FROZEN_ACCESS
 
     def __init__(self, ctx: Context, task: Task, grads_per_update: int, history: ModelHistory | None = None) -> None:
         self._ctx = ctx

@@ -34,6 +34,7 @@ from geartrain.training.core.buckets import Bucket, GradientBuckets, flatten_par
 from geartrain.training.core.optimizer_step import blocked_overlap_warnings, reason_update_needs_all_gradients
 from geartrain.training.core.shardability import check_optimizer_shardable
 from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.core.worker import FROZEN_ACCESS
 from geartrain.training.strategy_api import Batches, Context, Service, StepResult, Strategy, Task, Worker
 
 _ChunkHandler = Callable[[int], list[dist.Work]]
@@ -89,6 +90,8 @@ class SyncServerStrategy(Strategy):
 
 class SyncServerWorker(Worker):
     """Worker that pushes gradients to synchronous servers and pulls new values, chunk by chunk."""
+
+    parameter_access = FROZEN_ACCESS
 
     def __init__(
         self, ctx: Context, task: Task, partition_fn: PartitionFn, activation_checkpoint: ActivationCheckpoint

@@ -25,6 +25,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from geartrain.common.torch_compat import DispatchMode, FakeTensor
+from geartrain.common.torch_compat.data_attribute import count_foreach_write
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.compute_accounting import OpCostSequence
@@ -162,6 +163,7 @@ class _EmulatedTimingMode(DispatchMode):
                 return NotImplemented
         start_time = time.monotonic()
         result = func(*args, **kwargs) if kwargs else func(*args)
+        count_foreach_write(func, args)
         if compute_accounting.is_op_timing_paused():
             self._accelerator.exclude_host_time(time.monotonic() - start_time)
             return result

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, FakeTensor, OpOverload
+from geartrain.common.torch_compat.data_attribute import count_foreach_write
 from geartrain.engines.simulated.discrete_event.scheduler import Scheduler, SimThread, SimulationStopped
 from geartrain.engines.simulated.op_cost_cache import RepeatedOpCostCache
 from geartrain.perf.capture import compute_accounting
@@ -200,6 +201,7 @@ class OpTimingMode(DispatchMode):
         if not isinstance(func, OpOverload):
             return self.run_higher_order_op(func, args, kwargs or {})
         result = func(*args, **kwargs) if kwargs else func(*args)
+        count_foreach_write(func, args)
         if self.suspended:
             return result
         op_cost = self._cost(func, args, kwargs, result)

@@ -27,7 +27,7 @@ def train_in_one_process(task: Task, steps: int, batch: int, seed: int, *, pertu
     scheduler = task.build_scheduler(optimizer)
     batches = task.batches(0, 1, batch, seed)
     with fork_rng(seed):
-        for _ in range(steps):
+        for step in range(steps):
             if perturb:
                 _perturb_weights(model)
             model.zero_grad()
@@ -37,6 +37,9 @@ def train_in_one_process(task: Task, steps: int, batch: int, seed: int, *, pertu
             optimizer.step()
             if scheduler:
                 scheduler.step()
+            if task.after_step is not None:
+                with torch.no_grad():
+                    task.after_step(model, step)
     return copy_weights(model)
 
 

@@ -48,6 +48,7 @@ class WeightCaptureTask(Task):
         self._task = task
         self.name = task.name
         self.static_graph = task.static_graph
+        self.after_step = task.after_step
         self.max_grad_norm = task.max_grad_norm
         self.autocast = task.autocast
         self.sync_batch_norm = task.sync_batch_norm

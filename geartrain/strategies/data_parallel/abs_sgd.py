@@ -23,6 +23,7 @@ from geartrain.training.core.backward import cache_op_costs_if_static_graph, wei
 from geartrain.training.core.buckets import find_nonfinite_flag_param, trainable_parameters
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper
+from geartrain.training.core.worker import FROZEN_ACCESS
 from geartrain.training.strategy_api import (
     Batches,
     Context,
@@ -251,6 +252,8 @@ class _BackgroundAllReduces:
 
 class _ABSSGDWorker(Worker):
     """Accumulates micro-batches in one gradient buffer while the other buffer is all-reduced."""
+
+    parameter_access = FROZEN_ACCESS
 
     def __init__(self, strategy: ABSSGD, ctx: Context, task: Task) -> None:
         self._strategy = strategy

@@ -26,6 +26,7 @@ from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.buckets import BucketLayout, GradientBuckets, flatten_parameters
 from geartrain.training.core.shardability import OptimizerScope
 from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.core.worker import FULL_ACCESS
 from geartrain.training.strategy_api import (
     Batches,
     BucketExchange,
@@ -276,6 +277,7 @@ class _ShardedWorker(Stateful, Worker):
     """Worker that owns one shard of the parameters: it sums their gradients, updates them and sends them to all."""
 
     saved = ("model", "_optimizer", "_backward")
+    parameter_access = FULL_ACCESS
 
     def __init__(self, strategy: PeerToPeer, ctx: Context, task: Task) -> None:
         self._strategy = strategy

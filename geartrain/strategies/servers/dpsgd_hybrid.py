@@ -26,6 +26,7 @@ from geartrain.training.core.buckets import GradientBuckets, clear_unused_gradie
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.strategy import Paper
 from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.core.worker import FROZEN_ACCESS
 from geartrain.training.strategy_api import (
     Batches,
     Context,
@@ -172,6 +173,7 @@ class _HogwildWorker(Stateful, Worker):
     """
 
     saved = ("model", "_optimizer", "_backward", "_pulled", "_steps")
+    parameter_access = FROZEN_ACCESS
 
     def __init__(self, strategy: DPSGDHybrid, ctx: Context, task: Task, node_group: dist.ProcessGroup) -> None:
         self._ctx = ctx

@@ -27,6 +27,7 @@ from geartrain.training.core.optimizer_step import OptimizerStep, reason_update_
 from geartrain.training.core.protocols import DefersUpdates
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.core.training_step import BackwardResult, HookedWorker
+from geartrain.training.core.worker import FROZEN_ACCESS, FULL_ACCESS, ParameterAccess
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
@@ -84,6 +85,13 @@ class TaskWorker(HookedWorker):
         hooks = attach(ctx, loop)
         self.step_hooks = hooks
         self._deferring_hooks = hooks if isinstance(hooks, DefersUpdates) else None
+        if self._deferring_hooks is not None:
+            # The forward pass may read parameters whose update is still pending.
+            self.parameter_access = ParameterAccess(after_step="all", freeze=True)
+        elif hooks.owns_step:
+            self.parameter_access = FROZEN_ACCESS
+        else:
+            self.parameter_access = FULL_ACCESS
         gradient_group = hooks.gradient_group(ctx)
         self._backward.group = gradient_group
         # Replicas that may diverge must start out equal. Under gossip, a sum covers only some of the workers.

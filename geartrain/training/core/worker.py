@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from torch import Tensor, nn
 
@@ -44,6 +44,31 @@ class StepResult:
         return self.samples if self.items is None else self.items
 
 
+WritableParameters = Literal["all", "frozen", "none"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ParameterAccess:
+    """What a task may do to the parameters of `Worker.model`. `ParameterGuard` stops a run that does more.
+
+    Attributes:
+        forward: The parameters that the forward pass and the loss may write to.
+        after_step: Those that `Task.after_step` may write to.
+        freeze: Whether a trained parameter may be frozen during the run, and unfrozen again.
+    """
+
+    forward: WritableParameters = "none"
+    after_step: WritableParameters = "none"
+    freeze: bool = False
+
+
+FULL_ACCESS = ParameterAccess(forward="all", after_step="all", freeze=True)
+"""For a worker whose optimizer updates the model's own parameters, once in each step."""
+
+FROZEN_ACCESS = ParameterAccess(forward="frozen", after_step="frozen", freeze=True)
+"""For a worker that holds the whole model, but overwrites the trained parameters, such as with those of a server."""
+
+
 class Worker(ABC):
     """Base class for running a strategy on a training rank. Create all state in the constructor.
 
@@ -53,10 +78,12 @@ class Worker(ABC):
     Attributes:
         model: The model being trained.
         notes: Remarks for the user on how the strategy was applied to this model, such as layers left unsplit.
+        parameter_access: What the task may do to the parameters. By default, it may only read them.
     """
 
     model: nn.Module
     notes: tuple[str, ...] = ()
+    parameter_access: ParameterAccess = ParameterAccess()
 
     @property
     def nonfinite_flag_param(self) -> Tensor:

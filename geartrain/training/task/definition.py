@@ -25,6 +25,7 @@ from geartrain.training.task.batch import Batch, Batches, SplitFn
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.kind import TaskKind
 from geartrain.training.task.loss import BatchLoss
+from geartrain.training.task.parameter_watch import guarded_forward
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
@@ -83,6 +84,9 @@ class Task(CloudpickleMixin):
         metrics: Maps the model and a batch of `eval_data` to `{name: mean}`, the main metric first. Batches are
             weighted by their samples, or by `count` where a value is `(mean, count)`.
         lr_scheduler: Maps the optimizer to a scheduler, which is stepped after every optimizer step.
+        after_step: Called with the model and the index of the step after every optimizer step, without gradients.
+            It may change parameters in place, as for a moving average or a weight constraint. Under a sharded layout
+            they are DTensors.
         max_grad_norm: Clip gradients to this 2-norm, taken over the entire model.
         collate_fn: Merges a list of samples into a batch, which may be any pytree, as for `DataLoader`.
         shuffle: Whether to reshuffle a map-style `train_data` in each epoch.
@@ -130,6 +134,7 @@ class Task(CloudpickleMixin):
         }
     )
     static_graph: bool = False
+    after_step: Callable[[Any, int], object] | None = None
     max_grad_norm: float | None = None
     autocast: torch.dtype | None = None
     sync_batch_norm: bool = False
@@ -146,6 +151,7 @@ class Task(CloudpickleMixin):
         eval_data: Any = None,
         metrics: Callable[[Any, Any], Mapping[str, Any]] | None = None,
         lr_scheduler: Callable[[Optimizer], LRScheduler] | None = None,
+        after_step: Callable[[Any, int], object] | None = None,
         max_grad_norm: float | None = None,
         collate_fn: Callable[[list[Any]], Any] | None = None,
         shuffle: bool = True,
@@ -185,6 +191,8 @@ class Task(CloudpickleMixin):
             "static_graph": static_graph or self.static_graph,
             "lower_is_better": self.lower_is_better | set(lower_is_better),
         }
+        if after_step is not None:  # otherwise a subclass may define it as a method
+            attributes["after_step"] = after_step
         for key, value in attributes.items():
             object.__setattr__(self, key, value)  # a subclass may be a frozen dataclass of options
 
@@ -260,13 +268,14 @@ class Task(CloudpickleMixin):
     def compute_loss(self, model: nn.Module, batch: Batch) -> BatchLoss:
         """Run the forward pass under autocast, and return the mean loss with its weight in the global batch."""
         if self.autocast is None:
-            return BatchLoss.from_output(self.batch_loss(model, batch), batch)
+            with guarded_forward(model):
+                return BatchLoss.from_output(self.batch_loss(model, batch), batch)
         tensors = batch.tensors()
         if tensors:
             device = tensors[0].device
         else:
             device = next(model.parameters()).device
-        with self.autocast_context(device):
+        with guarded_forward(model), self.autocast_context(device):
             return BatchLoss.from_output(self.batch_loss(model, batch), batch)
 
     def autocast_context(self, device: torch.device) -> AbstractContextManager[Any]:
@@ -430,6 +439,7 @@ _REQUIRED_ARGUMENT_RULES: dict[str, _ValidationRule] = {
 _OPTIONAL_ARGUMENT_RULES: dict[str, _ValidationRule] = {
     "metrics": (lambda v: _is_function_with_arity(v, 2), "a function (model, batch) -> {name: value}"),
     "lr_scheduler": (lambda v: _is_function_with_arity(v, 1), "a function (optimizer) -> LRScheduler"),
+    "after_step": (lambda v: _is_function_with_arity(v, 2), "a function (model, step) that updates the model in place"),
     "collate_fn": (callable, "a function (list of samples) -> batch"),
     "split_batch": (lambda v: _is_function_with_arity(v, 3), "a function (batch, start, stop) -> batch"),
     "max_grad_norm": (lambda v: isinstance(v, int | float) and v is not True and v > 0, "a positive number, or None"),

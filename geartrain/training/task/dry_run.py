@@ -107,6 +107,9 @@ def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch) -> boo
             loss.mean.backward()
     if loss.items != 0 and all(parameter.grad is None for parameter in model.parameters()):
         raise TaskError("loss does not depend on the model it was given; use its argument, and do not detach the loss")
+    if task.after_step is not None:
+        with _wrap_task_argument_errors("after_step"), torch.no_grad():
+            task.after_step(model, 0)
     with _wrap_task_argument_errors("eval_data or metrics"), torch.no_grad():
         for batch in itertools.islice(task.eval_batches(), 1):
             task.evaluate_batch(model.eval(), batch)

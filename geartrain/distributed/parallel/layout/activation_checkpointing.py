@@ -15,6 +15,7 @@ from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time
 from geartrain.perf.compute.host_work import host_device_copy_cost
 from geartrain.perf.layout import ParallelLayout
+from geartrain.training.task.parameter_watch import guarded_recomputed_block
 
 _SELECTIVE_CHECKPOINT_SAVED_OPS = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
 
@@ -91,7 +92,8 @@ def _checkpointed_forward(block: nn.Module, changed_buffers: Sequence[str], *, s
             activations = dict(zip(names, values, strict=False))
             return forward(*values[len(names) :], **other_kwargs, **activations)
 
-        return checkpoint(call_block, *inputs, use_reentrant=False, context_fn=contexts)
+        with guarded_recomputed_block(block):
+            return checkpoint(call_block, *inputs, use_reentrant=False, context_fn=contexts)
 
     return run
 

@@ -48,6 +48,7 @@ from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.perf.capture.model_blocks import find_blocks_without_tracing
 from geartrain.perf.graph.fsdp_units import enclosing_module, fsdp_unit_modules
 from geartrain.perf.layout import BlockPlan, FloatDtype, MeshAxes, ParallelLayout, exclude_axes
+from geartrain.training.task.parameter_watch import ParameterSlot, watch_gathered_parameters
 
 TORCH_DTYPES: Mapping[FloatDtype | None, torch.dtype | None] = {
     None: None,
@@ -316,6 +317,9 @@ class ShardedModel:
         reduce_missing_grads_as_zeros(module, partial(self._before_unit_reduction, unit))
         if self._transfers and unit.plan.cpu_offload:
             self._transfers.prefetch_parameters(module, is_sharded=bool(unit.plan.optim_shard))
+        if unit.module:  # the root's parameters are gathered before the loss function starts
+            slots = [ParameterSlot.find(self._root.model, name) for name in unit.parameter_names]
+            module.register_forward_pre_hook(watch_gathered_parameters(slots))
         self._fsdp_modules.append((module, unit))
         self._gathers.append(gather)
 

@@ -32,6 +32,7 @@ from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
+from geartrain.training.task.parameter_watch import renormalized_embeddings
 from geartrain.training.task.rng import fork_rng
 
 _VERIFICATION_BATCH_SIZE = 2
@@ -121,6 +122,7 @@ class ModelAnalysis:
         self.layout = layout
         self.partition: StagePartition | None = None
         if layout.pp > 1:
+            self._reject_parameter_updates_in_pipeline()
             self.partition = StagePartition(model, self.blocks, self.trace, layout.split_points)
         self._reject_in_place_parameter_updates()
 
@@ -169,13 +171,22 @@ class ModelAnalysis:
                 zero_bubble=self.layout.schedule == "zero_bubble",
             )
 
+    def _reject_parameter_updates_in_pipeline(self) -> None:
+        names = sorted(self.trace.changed_parameters - renormalized_embeddings(self.model))
+        if names:
+            raise StrategyError(
+                f"the forward pass modifies {names[0]} in step 0, but a pipeline runs it for every stage and "
+                "micro-batch.\n  move the update to Task(after_step=...), which works under ddp and fsdp"
+            )
+
     def _reject_in_place_parameter_updates(self) -> None:
         for name in sorted(self.trace.changed_parameters):
             plan = self.layout.plan_for(name)
             if plan.optim_shard or plan.cpu_offload or self._param_dtype or len(self.stages_holding_tensor(name)) > 1:
                 raise StrategyError(
                     f"the forward pass modifies {name} in place, as Embedding(max_norm=...) does, but under this "
-                    "layout it sees only a copy.\n  compute a modified tensor instead, or use an unsharded layout"
+                    "layout it sees only a copy.\n  move the update to Task(after_step=...), compute a modified tensor "
+                    "instead, or use an unsharded layout"
                 )
 
     def _reject_outside_use_of_block_internals(self) -> None:

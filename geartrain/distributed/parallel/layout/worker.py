@@ -44,7 +44,12 @@ from geartrain.distributed.parallel.layer_sharding.autograd_collectives import M
 from geartrain.distributed.parallel.layer_sharding.base import apply_splits
 from geartrain.distributed.parallel.layout.activation_checkpointing import apply_activation_checkpointing
 from geartrain.distributed.parallel.layout.fsdp_collectives import start_all_reduce
-from geartrain.distributed.parallel.layout.fsdp_sharding import ModelWithLoss, ShardedModel, assign_fsdp_units
+from geartrain.distributed.parallel.layout.fsdp_sharding import (
+    TORCH_DTYPES,
+    ModelWithLoss,
+    ShardedModel,
+    assign_fsdp_units,
+)
 from geartrain.distributed.parallel.layout.full_model import FullModelGatherer, gather_full_state_tensors
 from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer
 from geartrain.distributed.parallel.layout.mesh_groups import MeshProcessGroups
@@ -69,6 +74,7 @@ from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.sharded_replicas import LocalShardStepHooks, is_sharding_invariant, replica_context
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.training_step import BackwardResult, HookedWorker
+from geartrain.training.core.worker import ParameterAccess, WritableParameters
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
@@ -146,6 +152,8 @@ class ParallelWorker(HookedWorker):
         self._duplicate_shards: _ParameterGroups = []
         if replicate is not None:
             self._attach_replicate_strategy(replicate)
+
+        self.parameter_access = self._find_parameter_access()
 
         totals_axes = layout.axes
         if self._normalizes_per_replica:
@@ -234,6 +242,17 @@ class ParallelWorker(HookedWorker):
         if layout.default.cpu_offload:
             return HostOptimizerStep(*arguments, nvme_path=layout.nvme_path)
         return ShardOptimizerStep(*arguments)
+
+    def _find_parameter_access(self) -> ParameterAccess:
+        layout = self._layout
+        # A stage lacks the other stages' parameters, and a delayed update overwrites the weights with its own copy.
+        if layout.pp > 1 or layout.delayed_update:
+            return ParameterAccess()
+        writable: WritableParameters = "frozen" if self.step_hooks.owns_step else "all"
+        if layout.is_unsharded and TORCH_DTYPES[layout.precision.param_dtype] is None:
+            return ParameterAccess(forward=writable, after_step=writable, freeze=True)
+        # The forward pass sees gathered or cast copies. Between steps, the model holds the master weights.
+        return ParameterAccess(after_step=writable)
 
     # The training step
 

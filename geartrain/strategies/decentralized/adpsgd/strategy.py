@@ -63,6 +63,7 @@ from geartrain.training.core.buckets import GradientBuckets, flatten_parameters
 from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.shardability import OptimizerScope
 from geartrain.training.core.task_backward import TaskBackward
+from geartrain.training.core.worker import FROZEN_ACCESS
 from geartrain.training.strategy_api import Batches, Context, Count, Requirements, StepResult, Strategy, Task, Worker
 
 
@@ -212,6 +213,8 @@ class _ADPSGDWorker(Worker):
 
     The snapshot is the storage of `model`, so forward and backward never see a change from the other thread.
     """
+
+    parameter_access = FROZEN_ACCESS
 
     def __init__(self, strategy: ADPSGD, ctx: Context, task: Task) -> None:
         self._strategy = strategy

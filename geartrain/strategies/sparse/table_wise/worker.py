@@ -19,7 +19,7 @@ from geartrain.training.core.hooks import GradientSyncHooks
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.shardability import check_optimizer_shardable
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
-from geartrain.training.core.worker import StepResult
+from geartrain.training.core.worker import ParameterAccess, StepResult
 from geartrain.training.strategy_api import Context, StrategyError, Task, TaskWorker, TrainingLoop
 from geartrain.training.task.batch import Batches
 
@@ -138,6 +138,7 @@ class TableWiseWorker(TaskWorker):
         optimizer.replace_parameters({parameter: [parameter] for parameter in trainable_parameters(model)})
         make_hooks = partial(_TableWiseHooks, replicated, self._lookups)
         super().__init__(ctx, task, make_hooks, model=model, optimizer=optimizer)
+        self.parameter_access = ParameterAccess(freeze=True)  # each table is on one worker only
         self._nonfinite_flag_param = replicated[-1]
 
     @property

@@ -1,0 +1,71 @@
+"""Reports uses of `Tensor.data`, through which code can change a tensor without advancing its version counter."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+_BUILTIN_ATTRIBUTE: Any = vars(torch._C.TensorBase)["data"]
+
+
+class DataObserver(Protocol):
+    """Receives the uses of `.data` in one thread."""
+
+    def on_get_data(self, tensor: Tensor, alias: Tensor) -> None:
+        """Called when `tensor.data` returns `alias`."""
+
+    def on_set_data(self, tensor: Tensor, value: Tensor) -> None:
+        """Called instead of `tensor.data = value`; see `set_data`."""
+
+
+DATA_OBSERVER: ContextVar[DataObserver | None] = ContextVar("data_observer", default=None)
+
+
+def get_data(tensor: Tensor) -> Tensor:
+    """Return `tensor.data` without telling the observer."""
+    alias: Tensor = _BUILTIN_ATTRIBUTE.__get__(tensor)
+    return alias
+
+
+def set_data(tensor: Tensor, value: Tensor) -> None:
+    """Assign `tensor.data` without telling the observer."""
+    _BUILTIN_ATTRIBUTE.__set__(tensor, value)
+
+
+def _observed_get(tensor: Tensor) -> Tensor:
+    alias = get_data(tensor)
+    observer = DATA_OBSERVER.get()
+    if observer is not None:
+        observer.on_get_data(tensor, alias)
+    return alias
+
+
+def _observed_set(tensor: Tensor, value: Tensor) -> None:
+    observer = DATA_OBSERVER.get()
+    if observer is None:
+        set_data(tensor, value)
+    else:
+        observer.on_set_data(tensor, value)
+
+
+def observe_data_attribute(tensor_class: Any) -> None:
+    """Make a subclass of `Tensor` report to `DATA_OBSERVER`. In threads without an observer, it behaves as before.
+
+    A `TorchFunctionMode` would see `.data` too, but it slows every operator and turns off fused attention layers.
+    """
+    if tensor_class is not Tensor and tensor_class.data is _BUILTIN_ATTRIBUTE:
+        tensor_class.data = property(_observed_get, _observed_set)
+
+
+def count_foreach_write(operator: Any, args: Any) -> None:
+    """Advance the versions of the tensors that an in-place `foreach` operator has written under a dispatch mode.
+
+    PyTorch advances them inside the kernel, which has no effect when a mode calls it.
+    """
+    if args and type(args[0]) is list and isinstance(operator, torch._ops.OpOverload):
+        name = operator._schema.name
+        if name.startswith("aten::_foreach_") and name.endswith("_"):
+            torch.autograd.graph.increment_version(args[0])

@@ -1,0 +1,272 @@
+"""`ParameterGuard`, which stops a run if the task changes parameters in a way that its strategy would get wrong.
+
+A momentum encoder, a weight constraint or gradual unfreezing works in a plain loop because the model's parameters are
+the only copy. Under a strategy they may be gathered from shards, overwritten by a server or missing from the buckets.
+Each `Worker` declares what it supports as a `ParameterAccess`, and the guard checks every forward pass against that.
+
+The worker that finds a problem raises an error, and the engine ends the others.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NoReturn
+
+import torch
+from torch import nn
+
+from geartrain.common.errors import StrategyError
+from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat.data_attribute import set_data
+from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.context import Context
+from geartrain.training.core.local_shards import is_dtensor
+from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.worker import StepResult, Worker, WritableParameters
+from geartrain.training.task.batch import Batches
+from geartrain.training.task.definition import Task
+from geartrain.training.task.parameter_watch import (
+    FORWARD_GUARD,
+    ParameterSlot,
+    ParameterWatch,
+    WatchedParameter,
+    list_parameter_slots,
+    renormalized_embeddings,
+)
+from geartrain.training.task.rng import fork_rng
+
+_EFFECTS_WITH_EQUAL_REPLICAS = ("exact", "rescaled", "lossy")
+_MAX_STEPS_BETWEEN_COMPARISONS = 1000
+_REPLICA_TOLERANCE = 1e-6  # different kinds of devices may round differently
+_PLACEHOLDER_WRITE_ERROR = "more than one element of the written-to tensor"
+_USE_AFTER_STEP = "move the update to Task(after_step=...), which works under ddp and fsdp"
+
+_Checksums = dict[str, list[float]]
+"""The sum and the sum of absolute values of parameters, by name."""
+
+
+class ParameterGuard:
+    """Runs a worker's steps and the task's `after_step`, and watches what the task does to the parameters.
+
+    Attributes:
+        notes: Remarks for the user.
+
+    Raises:
+        StrategyError: If the task has an `after_step`, but the worker cannot run it.
+    """
+
+    def __init__(self, ctx: Context, strategy: Strategy, task: Task, worker: Worker) -> None:
+        self._ctx = ctx
+        self._strategy = strategy
+        self._task = task
+        self._worker = worker
+        self._model = worker.model
+        self._access = worker.parameter_access
+        if task.after_step is not None and self._access.after_step == "none":
+            raise StrategyError(
+                f"{strategy} cannot run Task(after_step=...), because no worker has the current value of every "
+                "parameter between steps.\n  use ddp or fsdp"
+            )
+        self.notes: list[str] = []
+        self._step = 0
+        self._slots = {self._model: list_parameter_slots(self._model)}
+        self._initially_frozen = {name for name, p in self._model.named_parameters() if not p.requires_grad}
+        self._first_writes: dict[str, int] = {}  # the step, by parameter name
+        self._written_in_step: set[str] = set()
+
+        # Rescaling the rows that a batch looks up is right as long as there is no second replica with another batch.
+        self._harmless_writes: set[str] = set()
+        if strategy.data_shard(ctx.rank, ctx.num_workers)[1] == 1:
+            self._harmless_writes = renormalized_embeddings(self._model)
+
+        self._replicas = None
+        may_write = self._access.forward != "none" or task.after_step is not None
+        has_equal_replicas = ctx.num_workers > 1 and strategy.effect in _EFFECTS_WITH_EQUAL_REPLICAS
+        if may_write and has_equal_replicas and not ctx.uses_meta_tensors:
+            self._replicas = _ReplicaComparison(ctx)
+
+    def step(self, step: int, batches: Batches) -> StepResult:
+        """Run one training step. Raises `StrategyError` if the task changes a parameter in an unsupported way."""
+        self._step = step
+        self._written_in_step.clear()
+        token = FORWARD_GUARD.set(self)
+        try:
+            result = self._worker.step(batches)
+        finally:
+            FORWARD_GUARD.reset(token)
+        self._run_after_step()
+        # A comparison waits for the device, so it becomes rare as the run goes on.
+        completed = step + 1
+        is_due = completed.bit_count() == 1 or completed % _MAX_STEPS_BETWEEN_COMPARISONS == 0
+        if self._first_writes and is_due:
+            self._compare_replicas(f"step {step}")
+        return result
+
+    def finish(self) -> None:
+        """Compare the replicas a last time. All workers call this, since only some may have written to a parameter."""
+        self._compare_replicas("end")
+
+    @contextmanager
+    def forward(self, model: nn.Module) -> Iterator[None]:
+        """Watch one call of the task's loss function."""
+        watch = ParameterWatch(self._slots_of(model))
+        try:
+            with watch.active():
+                yield
+        except RuntimeError as error:
+            # A pipeline stage holds expanded scalars for the parameters of other stages, which cannot be written.
+            if _PLACEHOLDER_WRITE_ERROR in str(error) and _has_placeholders(watch):
+                self._reject_write("the forward pass", "a parameter of another pipeline stage", _USE_AFTER_STEP)
+            raise
+        finally:  # a pipeline stage leaves the forward pass with an exception
+            self._check(model, watch, "the forward pass", self._access.forward)
+
+    @contextmanager
+    def recomputed_block(self, block: nn.Module) -> Iterator[None]:
+        """Watch the forward pass of a block under activation checkpointing, which would repeat any write."""
+        watch = ParameterWatch(self._slots_of(block))
+        with watch.active():
+            yield
+        for parameter in watch.parameters:
+            if parameter.was_written() and parameter.slot.name not in renormalized_embeddings(block):
+                raise StrategyError(
+                    f"a {type(block).__name__} modifies its parameter {parameter.slot.name} in step {self._step}, and "
+                    "activation checkpointing would do so again during backward.\n"
+                    f"  {_USE_AFTER_STEP}, or leave out activation_checkpoint"
+                )
+
+    def _slots_of(self, module: nn.Module) -> list[ParameterSlot]:
+        if module not in self._slots:
+            self._slots[module] = list_parameter_slots(module)
+        return self._slots[module]
+
+    def _run_after_step(self) -> None:
+        after_step = self._task.after_step
+        if after_step is None:
+            return
+        self._worker.apply_pending_updates()
+        watch = ParameterWatch(self._slots[self._model], copies_into_shards=True)
+        # Replicas must draw the same random numbers here, unlike in the forward pass.
+        seed = derive_seed(self._ctx.seed, 0, f"after step {self._step}")
+        try:
+            with watch.active(), torch.no_grad(), fork_rng(seed):
+                after_step(self._model, self._step)
+        except RuntimeError as error:
+            if "DTensor" not in str(error):
+                raise
+            raise StrategyError(
+                f"after_step failed in step {self._step} on the sharded parameters of {self._strategy}: {error}\n"
+                "  combine parameters only with numbers and with parameters of the same shape, or use ddp"
+            ) from error
+        self._written_in_step.clear()
+        self._check(self._model, watch, "after_step", self._access.after_step)
+
+    def _check(self, model: nn.Module, watch: ParameterWatch, place: str, writable: WritableParameters) -> None:
+        for parameter in watch.parameters:
+            self._check_requires_grad(model, parameter)
+            if parameter.was_written() and parameter.slot.name not in self._harmless_writes:
+                self._handle_write(parameter, place, writable)
+
+    def _check_requires_grad(self, model: nn.Module, parameter: WatchedParameter) -> None:
+        name = parameter.slot.name
+        if model is self._model:
+            was_frozen = name in self._initially_frozen  # also finds a change between two forward passes
+        else:  # a copy or a slice that the strategy has made, in which it may freeze other parameters
+            was_frozen = not parameter.required_grad
+        if parameter.tensor.requires_grad:
+            if not was_frozen:
+                return
+            problem = f"was frozen when the model was built, but requires a gradient in step {self._step}"
+        elif parameter.required_grad and not self._access.freeze:
+            problem = f"is frozen in step {self._step}"
+        else:
+            return
+        raise StrategyError(
+            f"{name} {problem}, and {self._strategy} decides at the start which parameters it trains.\n"
+            "  leave it trainable, and run its layer under torch.no_grad() in the steps in which it must not learn"
+        )
+
+    def _handle_write(self, parameter: WatchedParameter, place: str, writable: WritableParameters) -> None:
+        name = parameter.slot.name
+        is_trained = name not in self._initially_frozen
+        if writable == "none" or (writable == "frozen" and is_trained):
+            self._reject_write(place, name, "use ddp or fsdp" if place == "after_step" else _USE_AFTER_STEP)
+        if is_trained and parameter.memory is not None and parameter.was_rebound():
+            # Strategies keep trained parameters in flat buffers, from which the assignment has detached this one.
+            tensor = parameter.tensor
+            if (tensor.shape, tensor.dtype) != (parameter.memory.shape, parameter.memory.dtype):
+                self._reject_write(place, f"the shape or dtype of {name}", "do that when the model is built")
+            with uncharged():
+                set_data(tensor, parameter.memory.copy_(tensor.detach()))
+        if name in self._written_in_step and not self.notes:
+            self.notes.append(
+                f"the forward pass modifies {name} and runs several times in a step, so the result depends on how a "
+                f"batch is split; {_USE_AFTER_STEP}"
+            )
+        self._written_in_step.add(name)
+        self._first_writes.setdefault(name, self._step)
+
+    def _reject_write(self, place: str, what: str, advice: str) -> NoReturn:
+        raise StrategyError(
+            f"{place} modifies {what} in step {self._step}, which {self._strategy} would not apply as a plain "
+            f"training loop does.\n  {advice}"
+        )
+
+    def _compare_replicas(self, occasion: str) -> None:
+        """Raise `StrategyError` if a write has made replicas differ, since only gradients are synchronized."""
+        if self._replicas is None:
+            return
+        checksums = {}
+        with uncharged(), torch.no_grad():
+            for name, parameter in self._model.named_parameters():
+                if name in self._first_writes and not is_dtensor(parameter):
+                    values = parameter.double()
+                    checksums[name] = [values.sum().item(), values.abs().sum().item()]
+        name = self._replicas.find_difference(occasion, checksums)
+        if name is None:
+            return
+        since = ""
+        if name in self._first_writes:
+            since = f", first in step {self._first_writes[name]}"
+        raise StrategyError(
+            f"the task modifies {name} outside the optimizer{since}, and after step {self._step} it differs between "
+            f"the workers of {self._strategy}, as when the update depends on each worker's batch.\n"
+            "  compute it from the other parameters alone, in Task(after_step=...), or train with single"
+        )
+
+
+def _has_placeholders(watch: ParameterWatch) -> bool:
+    return any(0 in parameter.tensor.stride() for parameter in watch.parameters)
+
+
+class _ReplicaComparison:
+    """Compares checksums between workers without waiting: whichever posts later sees what the other has posted."""
+
+    def __init__(self, ctx: Context) -> None:
+        self._rank = ctx.rank
+        self._log = ctx.control_plane.open_coordination_log("modified parameters")
+        self._posted = defaultdict[tuple[str, int], list[_Checksums]](list)  # by occasion and rank
+
+    def find_difference(self, occasion: str, checksums: _Checksums) -> str | None:
+        """Post this worker's checksums, and return a parameter for which another has posted different ones, if any."""
+        self._log.post(["checksums", occasion, self._rank, checksums])
+        for kind, *fields in self._log.read():
+            if kind == "checksums":
+                posted_occasion, rank, posted = fields
+                self._posted[posted_occasion, rank].append(posted)
+        # A program may train several models, so compare each worker's n-th entry.
+        index = len(self._posted[occasion, self._rank]) - 1
+        for (posted_occasion, _), entries in self._posted.items():
+            if posted_occasion != occasion or len(entries) <= index:
+                continue
+            other = entries[index]
+            for name in sorted(checksums.keys() | other.keys()):
+                if name not in checksums or name not in other:
+                    return name
+                tolerance = _REPLICA_TOLERANCE * checksums[name][1]
+                for ours, theirs in zip(checksums[name], other[name], strict=True):
+                    if abs(ours - theirs) > tolerance:
+                        return name
+        return None

@@ -1,0 +1,245 @@
+"""Tasks that change their parameters outside the optimizer train as in a plain loop, or stop with the reason."""
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import geartrain as gt
+from geartrain.common.errors import StrategyError, TaskError
+
+STEPS = 5
+FIRST_CHANGE = 2
+WIDTH = 6
+FOREACH_AVERAGE = torch.optim.swa_utils.get_ema_multi_avg_fn(0.8)
+DATA = torch.randn(2, 8, WIDTH, generator=torch.Generator().manual_seed(3))
+
+
+class Layer(nn.Linear):
+    """Calls `change` at the start of its forward pass, where FSDP has gathered its parameters."""
+
+    change = None
+
+    def forward(self, x):
+        if self.change:
+            self.change(self)
+        return super().forward(x).tanh()
+
+
+class Model(nn.Module):
+    """Its first layer is a frozen teacher of the last. From step `FIRST_CHANGE` on, forward calls `change`."""
+
+    def __init__(self, change=None):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.ModuleList(Layer(WIDTH, WIDTH) for _ in range(4))
+        self.layers[0].requires_grad_(False)
+        self.change = change
+        self.calls = 0
+
+    def forward(self, x):
+        if self.change and self.calls >= FIRST_CHANGE:
+            self.change(self, x)
+        self.calls += 1
+        for layer in self.layers:
+            x = layer(x)
+        return x
+
+
+def loss(model, batch):
+    return (model(batch[0]) - batch[1]).square().mean()
+
+
+def optimizer(model):
+    return torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5)
+
+
+def make_task(model, **options):
+    return gt.Task(model=model, train_data=TensorDataset(*DATA), loss=loss, optimizer=optimizer, **options)
+
+
+def train(strategy, model, **options):
+    task = make_task(model, **options)
+    return gt.train(
+        task, strategy=strategy, workers=2, batch=8, steps=STEPS, engine="simulated", cluster="ethernet-10g"
+    )
+
+
+def assert_matches_plain_loop(strategy, model, after_step=None):
+    plain = model()
+    sgd = optimizer(plain)
+    for step in range(STEPS):
+        sgd.zero_grad()
+        loss(plain, DATA).backward()
+        sgd.step()
+        if after_step:
+            with torch.no_grad():
+                after_step(plain, step)
+    result = train(strategy, model, after_step=after_step)
+    torch.testing.assert_close(result.model.state_dict(), plain.state_dict())
+
+
+def teacher_and_student(model):
+    return model.layers[0].weight, model.layers[3].weight
+
+
+@torch.no_grad()
+def average_in_place(model, _):
+    teacher, student = teacher_and_student(model)
+    teacher.lerp_(student, 0.2)
+
+
+def average_through_data(model, _):
+    teacher, student = teacher_and_student(model)
+    teacher.data.mul_(0.8).add_(student.data, alpha=0.2)
+
+
+def average_by_rebinding(model, _):
+    teacher, student = teacher_and_student(model)
+    teacher.data = 0.8 * teacher.data + 0.2 * student.data
+
+
+def average_with_foreach(model, _):
+    teacher, student = teacher_and_student(model)
+    FOREACH_AVERAGE([teacher], [student], None)
+
+
+def average_data_with_foreach(model, _):
+    teacher, student = teacher_and_student(model)
+    FOREACH_AVERAGE([teacher.data], [student.data], None)
+
+
+def clamp_by_rebinding(model, _):
+    weight = model.layers[1].weight
+    weight.data = weight.data.clamp(-0.2, 0.2)
+
+
+def normalize_columns(model, step):
+    weight = model.layers[1].weight
+    weight.mul_((1 + step / 10) / weight.norm(dim=0, keepdim=True))
+
+
+AVERAGES = [
+    average_in_place,
+    average_through_data,
+    average_by_rebinding,
+    average_with_foreach,
+    average_data_with_foreach,
+]
+
+
+@pytest.mark.parametrize(
+    ("strategy", "change"),
+    [
+        *[("ddp", change) for change in AVERAGES],
+        ("ddp", clamp_by_rebinding),
+        ("peer_to_peer", clamp_by_rebinding),
+        ("parameter_server", average_by_rebinding),
+        ("ddp:activation_checkpoint=full", average_in_place),
+        ("ddp", lambda model, _: model.layers[1].requires_grad_(model.calls > FIRST_CHANGE)),
+    ],
+)
+def test_supported_change_in_forward_matches_plain_loop(strategy, change):
+    assert_matches_plain_loop(strategy, partial(Model, change))
+
+
+@pytest.mark.parametrize(
+    ("strategy", "change", "name"),
+    [
+        *[("fsdp", change, "layers.0.weight") for change in AVERAGES],
+        ("zero1", average_through_data, "layers.0.weight"),
+        ("dear", average_in_place, "layers.0.weight"),
+        ("dear", clamp_by_rebinding, "layers.1.weight"),
+        ("parameter_server", clamp_by_rebinding, "layers.1.weight"),
+        ("dpsgd", clamp_by_rebinding, "layers.1.weight"),
+    ],
+)
+def test_unsupported_write_names_the_parameter_and_the_step(strategy, change, name):
+    with pytest.raises(StrategyError, match=rf"(?s){name} in step {FIRST_CHANGE}.*after_step"):
+        train(strategy, partial(Model, change))
+
+
+@pytest.mark.parametrize("change", [average_in_place, average_by_rebinding])
+def test_write_in_a_pipeline_is_rejected(change):
+    with pytest.raises(StrategyError, match=r"(?s)modifies.*after_step"):
+        train("pipeline", partial(Model, change))
+
+
+@pytest.mark.parametrize("strategy", ["fsdp", "ddp:activation_checkpoint=full"])
+def test_write_inside_a_block_is_rejected(strategy):
+    def change(model, _):
+        model.layers[1].change = lambda layer: layer.weight.data.mul_(0.9)
+
+    with pytest.raises(StrategyError, match=f"weight in step {FIRST_CHANGE}"):
+        train(strategy, partial(Model, change))
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp", "local_sgd", "parameter_server", "pipeline"])
+def test_unfreezing_is_rejected(strategy):
+    with pytest.raises(StrategyError, match=r"layers\.0\.weight was frozen"):
+        train(strategy, partial(Model, lambda model, _: model.layers[0].requires_grad_(True)))
+
+
+def test_freezing_a_shard_is_rejected():
+    with pytest.raises(StrategyError, match=rf"layers\.1\.weight is frozen in step {FIRST_CHANGE}"):
+        train("fsdp", partial(Model, lambda model, _: model.layers[1].requires_grad_(False)))
+
+
+class LateLearner(Model):
+    def forward(self, x):
+        self.calls += 1
+        with torch.set_grad_enabled(self.calls > FIRST_CHANGE):
+            x = self.layers[1](self.layers[0](x))
+        return self.layers[3](self.layers[2](x))
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
+def test_the_advised_way_to_unfreeze_matches_plain_loop(strategy):
+    assert_matches_plain_loop(strategy, LateLearner)
+
+
+def test_write_that_depends_on_the_local_batch_is_rejected():
+    def change(model, x):
+        model.layers[0].bias.data.lerp_(x.mean(0), 0.1)
+
+    with pytest.raises(StrategyError, match=rf"layers\.0\.bias.*step {FIRST_CHANGE}.*differs"):
+        train("ddp", partial(Model, change))
+
+
+def test_write_in_every_microbatch_gets_a_note():
+    result = train("parallel:dp_replicate=2,num_microbatches=2", partial(Model, average_through_data))
+    assert any("layers.0.weight" in note for note in result.notes)
+
+
+def test_reading_data_is_not_a_write():
+    def read(model, _):
+        weight = model.layers[0].weight
+        weight.data.clone().mul_(2)
+
+    assert_matches_plain_loop("fsdp", partial(Model, read))
+
+
+@pytest.mark.parametrize(
+    ("strategy", "after_step"),
+    [
+        *[("fsdp", change) for change in (*AVERAGES, clamp_by_rebinding, normalize_columns)],
+        *[(strategy, normalize_columns) for strategy in ("ddp", "zero1", "dear", "peer_to_peer")],
+        *[(strategy, average_by_rebinding) for strategy in ("ddp", "zero2", "parameter_server")],
+        ("peer_to_peer", clamp_by_rebinding),
+    ],
+)
+def test_after_step_matches_plain_loop(strategy, after_step):
+    assert_matches_plain_loop(strategy, Model, after_step)
+
+
+@pytest.mark.parametrize("strategy", ["pipeline", "parameter_server"])
+def test_after_step_is_rejected_where_it_would_be_lost(strategy):
+    with pytest.raises(StrategyError, match="after_step"):
+        train(strategy, Model, after_step=normalize_columns)
+
+
+def test_after_step_must_take_the_model_and_the_step():
+    with pytest.raises(TaskError, match="after_step"):
+        make_task(Model, after_step=lambda model: None)
