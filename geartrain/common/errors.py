@@ -200,7 +200,7 @@ class RankFailed(RunError):
 
 
 class NonFiniteLossError(RunError):
-    """A loss became NaN or infinite."""
+    """A loss became NaN or infinite, or the weights or optimizer state that were about to be saved."""
 
 
 class OutputError(RunError):

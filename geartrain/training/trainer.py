@@ -190,7 +190,7 @@ class Trainer:
         checkpoint_manager = None
         if self.checkpoints:
             checkpoint_manager = CheckpointManager(
-                self.checkpoints, self.resume_compatibility_fields(ctx.seed), ctx, self.strategy
+                self.checkpoints, self.resume_compatibility_fields(ctx.seed), ctx, self.strategy, self.task
             )
         if isinstance(participant, Service):
             if checkpoint_manager:
@@ -321,11 +321,12 @@ class _WorkerLoop:
         metrics = {}
         if nonfinite_step is None and resize_step is None:
             metrics = self._finish()
+        resume_notes = self._checkpoint_manager.resume_notes() if self._checkpoint_manager else []
         return WorkerResult(
             losses=self._losses,
             samples=self._samples,
             metrics=metrics,
-            notes=[*self._worker.notes, *self._guard.notes],
+            notes=[*self._worker.notes, *self._guard.notes, *resume_notes],
             evaluations=list(monitor.evaluations.items()),
             time_to_target=monitor.time_to_target,
             nonfinite_step=nonfinite_step,

@@ -17,6 +17,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.backward import step_in_place
 from geartrain.training.core.buckets import BucketLayout, even_split_offsets, is_gradient_unused, trainable_parameters
+from geartrain.training.core.hyperparameters import CONFIGURATION_KEY
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.shardability import OptimizerScope, check_optimizer_shardable
 from geartrain.training.task.definition import Task
@@ -232,14 +233,18 @@ class FlatShardOptimizer(OptimizerStep):
         param_groups = []
         for saved_group, current_group in zip(state["param_groups"], self.state_dict()["param_groups"], strict=True):
             param_groups.append({**saved_group, "params": current_group["params"]})
-        super().load_state_dict({**state, "state": parameter_states, "param_groups": param_groups})
+        state = {**state, "state": parameter_states, "param_groups": param_groups}
+        # Groups match by position, which also finds the changes to those without a slice here.
+        state = self._with_changed_hyperparameters(state, [[group] for group in param_groups])
+        super().load_state_dict(state)
 
         # A group without a slice here must keep up too, because a resize may take its hyperparameters from this rank.
-        for group, options in zip(self.optimizer.param_groups, param_groups, strict=True):
+        for group, options in zip(self.optimizer.param_groups, state["param_groups"], strict=True):
             if group["params"]:
                 continue
             has_names = "param_names" in group
             group.update(options)
+            del group[CONFIGURATION_KEY]
             if has_names:
                 group["param_names"] = []
 

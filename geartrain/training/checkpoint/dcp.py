@@ -37,6 +37,7 @@ from geartrain.common.output_files import wrap_write_errors
 from geartrain.training.checkpoint.dcp_metadata import check_checkpoint_complete, read_dcp_metadata
 from geartrain.training.checkpoint.files import STAGING_DIR, rank_folder
 from geartrain.training.checkpoint.serialization import SharedTensor, read_state, report_invalid_state, write_state
+from geartrain.training.core.hyperparameters import CONFIGURATION_KEY
 
 _STATE_DICT_STRUCTURE_DIR = "structure"
 _HASH_CHUNK_NUMEL = 2**20  # elements
@@ -186,6 +187,11 @@ class DistributedCheckpointWriter:
 
         # The values that are not tensors go into one more file, numbered after those of the workers.
         values = _map_tensors(structure, lambda *_: None)
+        if "optimizer" in values:  # PyTorch's tools get the groups as its own optimizers save them
+            groups = [dict(group) for group in values["optimizer"]["param_groups"]]
+            for group in groups:
+                group.pop(CONFIGURATION_KEY, None)
+            values["optimizer"]["param_groups"] = groups
         values_folder = self._folder / STAGING_DIR / "values"
         _write_rank_shards(values_folder, max(workers) + 1, values, include=lambda key: True)
         parts.append(values_folder)

@@ -33,7 +33,7 @@ from geartrain.training.core.strategy import Strategy
 
 logger = logging.getLogger(__name__)
 
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 """Version of the checkpoint folder layout."""
 
 METADATA_FILE = "checkpoint.json"

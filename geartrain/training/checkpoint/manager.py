@@ -5,8 +5,9 @@ after the same step. That barrier is the only cost in virtual time, and it affec
 drift apart.
 
 A checkpoint is written under a temporary name and renamed by rank 0 once all ranks are done, so a killed run leaves the
-last complete one. The last two are kept, with a checksum per file, so a run can fall back if one is corrupt. A resumed
-run's clock continues from the time of the checkpoint. See `geartrain.training.checkpoint.files` for the layout.
+last complete one. The last two are kept, with a checksum per file, so a run can fall back if one is corrupt. A state
+with NaN or infinite weights ends the run instead of replacing them. A resumed run's clock continues from the time of
+the checkpoint. See `geartrain.training.checkpoint.files` for the layout.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from geartrain.common.errors import ConfigurationError, OutputError
+from geartrain.common.errors import ConfigurationError, NonFiniteLossError, OutputError
 from geartrain.common.output_files import (
     check_no_symlinks,
     lock_folder,
@@ -50,17 +51,22 @@ from geartrain.training.checkpoint.files import (
     remove_checkpoints_after,
     temp_checkpoint_path,
 )
+from geartrain.training.checkpoint.health import HealthCheck
 from geartrain.training.checkpoint.resharding import LazyWorkerStates
 from geartrain.training.checkpoint.serialization import read_state, report_invalid_state, write_state
 from geartrain.training.core.context import Context
+from geartrain.training.core.hyperparameters import collect_applied_changes
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import Service, Worker
+from geartrain.training.task.definition import Task
 from geartrain.training.task.rng import get_global_rng_state, set_global_rng_state
 
 logger = logging.getLogger(__name__)
 
 NUM_CHECKPOINTS_KEPT = 2
 """Number of complete checkpoints to keep, in case the newest is corrupt."""
+
+_CHANGES_LOG_NAME = "changed hyperparameters"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,18 +105,23 @@ class CheckpointManager:
         run: Values that identify the run (strategy, task, seed, ...). Checkpoints of other runs are rejected.
         ctx: This rank's context.
         strategy: Reshards the state if the number of workers has changed.
+        task: The task that is trained.
 
     Attributes:
         checkpoint_time: Clock time in seconds of the checkpoint being resumed, or 0 for a new run.
     """
 
-    def __init__(self, config: CheckpointConfig, run: dict[str, Any], ctx: Context, strategy: Strategy) -> None:
+    def __init__(
+        self, config: CheckpointConfig, run: dict[str, Any], ctx: Context, strategy: Strategy, task: Task
+    ) -> None:
         if ctx.uses_meta_tensors:
             raise ConfigurationError("a timing-only run (meta=True) has no state to save; leave out the checkpoints")
         self._config = config
         self._run_identity = run
         self._ctx = ctx
         self._strategy = strategy
+        self._health = HealthCheck(lambda: task.build_model(ctx.seed))
+        self._worker: Worker | None = None
         self._resumed_from: CheckpointMetadata | None = None
         self._log_checksums: dict[str, str] = {}
         self._resume_count = 0
@@ -179,8 +190,9 @@ class CheckpointManager:
         Raises:
             ConfigurationError: If the state is invalid or does not fit the worker.
         """
+        self._worker = worker
         if self._resumed_from is not None:
-            with uncharged(), report_invalid_state(self._resumed_from.path):
+            with uncharged(), report_invalid_state(self._resumed_from.path), self._share_applied_changes():
                 state = self._read_worker_state(self._resumed_from, worker.model_state_dict())
                 load_state(state)
                 if state["random"] is not None:
@@ -192,6 +204,26 @@ class CheckpointManager:
                     self._resumed_from.num_workers,
                 )
         self._resume_clock()
+
+    @contextmanager
+    def _share_applied_changes(self) -> Iterator[None]:
+        """Post the hyperparameters that change in the block. Only a server or one pipeline stage may know of them."""
+        with collect_applied_changes() as changes:
+            yield
+        if changes:
+            self._ctx.control_plane.open_coordination_log(_CHANGES_LOG_NAME).post(["changed", changes])
+
+    def resume_notes(self) -> list[str]:
+        """Return a note on the hyperparameters that differ from the checkpoint's on any rank. Call after training."""
+        if self._resumed_from is None:
+            return []
+        changes = set()
+        for entry in self._ctx.control_plane.open_coordination_log(_CHANGES_LOG_NAME).read():
+            if entry[0] == "changed":
+                changes.update(entry[1])
+        if not changes:
+            return []
+        return [f"resumed after step {self.first_step} and applied these changes: {'; '.join(sorted(changes))}"]
 
     def _read_worker_state(self, saved: CheckpointMetadata, template: Mapping[str, Any]) -> dict[str, Any]:
         from geartrain.training.checkpoint.dcp import (  # slow to import
@@ -226,6 +258,9 @@ class CheckpointManager:
         """Save a checkpoint. All workers must call this after the same step.
 
         `state` is called only once every worker has finished that step.
+
+        Raises:
+            NonFiniteLossError: On all workers, if any rank's weights or optimizer state are NaN or infinite.
         """
         from geartrain.training.checkpoint.dcp import DistributedCheckpointWriter  # slow to import
 
@@ -233,6 +268,8 @@ class CheckpointManager:
         with uncharged(), _remove_partial_checkpoint_on_failure(checkpoint, self._ctx.rank):
             self._barrier.arrive_and_wait("ready", steps)
             rank_state = state()
+            assert self._worker is not None, "`restore` comes first"
+            problem = self._health.worker_problem(rank_state["worker"], self._worker.model)
             writer = DistributedCheckpointWriter(
                 checkpoint, self._ctx.rank, self._ctx.num_workers, rank_state["worker"]
             )
@@ -240,7 +277,16 @@ class CheckpointManager:
             writer.publish_shard_metadata()
             workers = list(self._barrier.arrive_and_wait("shards listed", steps))
             rank_state["worker"] = writer.write(workers)
-            checksums = self._write_rank_files(steps, rank_state, writer.data_files())
+            checksums, problems = self._write_rank_files(steps, rank_state, problem, writer.data_files())
+            if problems:
+                shutil.rmtree(checkpoint, ignore_errors=True)
+                rank = min(problems)
+                raise NonFiniteLossError(
+                    f"after {steps} steps, {problems[rank]} on rank {rank}; no checkpoint was replaced.\n"
+                    "  lower the learning rate, or check the gradient, and resume",
+                    rank=rank,
+                    step=steps - 1,
+                )
             if self._ctx.rank != min(self._barrier.live_ranks):
                 return
             if all(rank in checksums for rank in workers):
@@ -256,7 +302,7 @@ class CheckpointManager:
             # Services are numbered after the workers, whose number may have changed.
             service_index = self._ctx.rank - self._ctx.num_workers
             position = self._resumed_from.num_workers + service_index
-            with uncharged(), report_invalid_state(self._resumed_from.path):
+            with uncharged(), report_invalid_state(self._resumed_from.path), self._share_applied_changes():
                 state = read_state(self._resumed_from.state_folder(position))
                 service.load_state_dict(state["service"])
                 _set_rng_state(self._ctx, state["random"])
@@ -271,12 +317,16 @@ class CheckpointManager:
                 steps = self._barrier.wait_for_workers("ready", after=steps)
                 checkpoint = temp_checkpoint_path(self._config.folder, steps)
                 with _remove_partial_checkpoint_on_failure(checkpoint, self._ctx.rank):
-                    self._write_rank_files(steps, {"service": service.state_dict()})
+                    state = service.state_dict()
+                    self._write_rank_files(steps, {"service": state}, self._health.service_problem(state))
 
     def _write_rank_files(
-        self, steps: int, state: Mapping[str, Any], data_files: Sequence[Path] = ()
-    ) -> dict[int, dict[str, str]]:
-        """Write this rank's state and log, wait for all ranks, and return the checksums of each rank's files."""
+        self, steps: int, state: Mapping[str, Any], problem: str | None, data_files: Sequence[Path] = ()
+    ) -> tuple[dict[int, dict[str, str]], dict[int, str]]:
+        """Write this rank's state and log, and wait for all ranks.
+
+        Returns the checksums of each rank's files, and the `problem` of each rank whose state is not finite.
+        """
         ctx = self._ctx
         folder = self._config.folder
         checkpoint = temp_checkpoint_path(folder, steps)
@@ -289,12 +339,15 @@ class CheckpointManager:
         checksums = folder_checksums(rank_folder(checkpoint, ctx.rank), checkpoint)
         checksums.update({file.name: file_checksum(file) for file in data_files})
         log_checksum = {segment_path.name: file_checksum(segment_path)}
-        posted = self._barrier.arrive_and_wait("saved", steps, [checksums, log_checksum], services=True)
+        posted = self._barrier.arrive_and_wait("saved", steps, [checksums, log_checksum, problem], services=True)
         checksums_by_rank = {}
-        for rank, (state_checksums, log_checksums) in posted.items():
+        problems = {}
+        for rank, (state_checksums, log_checksums, rank_problem) in posted.items():
+            if rank_problem is not None:
+                problems[rank] = rank_problem
             checksums_by_rank[rank] = state_checksums
             self._log_checksums.update(log_checksums)  # on every rank, since any may have to finalize a later one
-        return checksums_by_rank
+        return checksums_by_rank, problems
 
     def _finalize_checkpoint(self, steps: int, checksums: Mapping[int, Mapping[str, str]]) -> None:
         """Write the metadata and rename the checkpoint. Runs on the lowest live rank after all have saved."""

@@ -13,6 +13,13 @@ from torch.optim import Optimizer
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_in_place
 from geartrain.training.core.backward import step_optimizer
+from geartrain.training.core.hyperparameters import (
+    CONFIGURATION_KEY,
+    SCHEDULED_OPTIONS,
+    changed_options,
+    describe_groups,
+    report_applied_change,
+)
 from geartrain.training.core.loss_scaler import LossScaler
 from geartrain.training.core.shardability import is_optimizer_shardable, reject_lbfgs
 from geartrain.training.task.definition import Task
@@ -63,6 +70,10 @@ class OptimizerStep:
             # A pipeline stage may have nothing to train, and optimizers reject an empty parameter list.
             self.optimizer = torch.optim.SGD([{"params": []}])
             self.scheduler = None
+        self._configurations = describe_groups(
+            self.optimizer, self.scheduler, lr_scale=task.lr_scale, max_grad_norm=task.max_grad_norm
+        )
+        self._schedule_steps = 0
         # The first update may be skipped or deferred, and the scheduler would warn that it is stepped too early.
         mark_optimizer_stepped(self.optimizer)
         self.scaler = LossScaler.for_task(task)
@@ -150,6 +161,10 @@ class OptimizerStep:
 
     def advance_lr_schedule(self) -> None:
         """Advance the learning rate schedule. Call once for each global batch."""
+        self._step_schedule()
+
+    def _step_schedule(self) -> None:
+        self._schedule_steps += 1
         if self.scheduler:
             # Some schedulers modify the current rate and others overwrite it, so they must see the unscaled one.
             self._multiply_learning_rates(1 / self._lr_scale)
@@ -186,19 +201,77 @@ class OptimizerStep:
         return total.sqrt()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the optimizer's state by parameter name, with the extra keys "lr_scheduler" and "loss_scaler"."""
+        """Return the optimizer's state by parameter name, with extra keys for the schedule and the loss scale."""
+        state = optimizer_state_by_name(self.optimizer, self._named_parameters)
+        for group, configuration in zip(state["param_groups"], self._configurations, strict=False):
+            group[CONFIGURATION_KEY] = configuration
         return {
-            **optimizer_state_by_name(self.optimizer, self._named_parameters),
+            **state,
+            "schedule_steps": self._schedule_steps,
             "lr_scheduler": self.scheduler.state_dict() if self.scheduler else None,
             "loss_scaler": self.scaler.state_dict() if self.scaler else None,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a saved state. Hyperparameters that the task has changed since then keep their new values.
+
+        Raises:
+            ConfigurationError: If a change cannot be applied to the saved state.
+        """
+        state = self._with_changed_hyperparameters(state, self._saved_groups(state))
         load_optimizer_state_by_name(self.optimizer, self._named_parameters, state)
+        self._schedule_steps = state["schedule_steps"]
         if self.scheduler:
             self.scheduler.load_state_dict(dict(state["lr_scheduler"]))
         if self.scaler:
             self.scaler.load_state_dict(state["loss_scaler"])
+
+    def _saved_groups(self, state: Mapping[str, Any]) -> list[list[dict[str, Any]]]:
+        """Return, for each parameter group, the saved groups that its parameters were in."""
+        matches = []
+        for names in _names_by_group(self.optimizer, self._named_parameters):
+            members = set(names)
+            matches.append([saved for saved in state["param_groups"] if not members.isdisjoint(saved["params"])])
+        return matches
+
+    def _with_changed_hyperparameters(
+        self, state: dict[str, Any], saved_groups: Sequence[Sequence[dict[str, Any]]]
+    ) -> dict[str, Any]:
+        """Return `state` with the task's changes to the hyperparameters, or `state` itself if there are none."""
+        changed_keys = set(SCHEDULED_OPTIONS)
+        changes = []
+        for configuration, matches in zip(self._configurations, saved_groups, strict=False):
+            for saved in matches:
+                options = changed_options(saved[CONFIGURATION_KEY], configuration)
+                changed_keys.update(options)
+                changes.extend(options.values())
+        if not changes:
+            return state
+
+        # Many schedulers compute a rate from the previous one, so only a replay finds the new schedule's position.
+        try:
+            while self._schedule_steps < state["schedule_steps"]:
+                self._step_schedule()
+        except ValueError as error:  # `OneCycleLR` ends
+            raise ConfigurationError(
+                f"cannot resume after changing {changes[0]}: the schedule fails before the checkpoint's step\n  {error}"
+            ) from error
+        own = OptimizerStep.state_dict(self)
+        groups = []
+        for group, matches in zip(own["param_groups"], saved_groups, strict=True):
+            merged = dict(group)
+            if matches:
+                # The other values stay, because some optimizers keep running estimates in their groups.
+                kept_keys = matches[0].keys() - changed_keys - {"params", "param_names", CONFIGURATION_KEY}
+                merged.update({key: matches[0][key] for key in kept_keys})
+                saved_names = {name for saved in matches for name in saved["params"]}
+                merged["params"] = sorted(saved_names.intersection(group["params"]))
+            else:
+                merged["params"] = []
+            groups.append(merged)
+        for change in dict.fromkeys(changes):
+            report_applied_change(change)
+        return {**state, "param_groups": groups, "lr_scheduler": own["lr_scheduler"]}
 
 
 def reason_update_needs_all_gradients(task: Task, optimizer: Optimizer | None = None) -> str | None:
@@ -306,6 +379,7 @@ def load_optimizer_state_by_name(
         else:  # all parameters of this group are on other ranks
             options = dict(group)
         options.pop("param_names", None)  # the optimizer keeps its own
+        options.pop(CONFIGURATION_KEY, None)
         for name in names:
             indices.setdefault(name, len(indices))
         options["params"] = [indices[name] for name in names]
