@@ -154,13 +154,18 @@ def _cli_parameter_name(command: Any, name: str) -> str:
 
 def exit_with_error(error: BaseException) -> NoReturn:
     """Print the error and exit. Bugs in geartrain are re-raised with their traceback."""
+    sys.exit(report_error(error))
+
+
+def report_error(error: BaseException) -> int:
+    """Print the error and return the exit code for it. Bugs in geartrain are re-raised."""
     if isinstance(error, BrokenPipeError):  # the reader closed the pipe
-        sys.exit(1)
+        return 1
     actionable = error if isinstance(error, GeartrainError) else as_actionable_error(error)
     if actionable is None:
         raise error
     print_error(actionable)
-    sys.exit(2 if isinstance(actionable, ConfigurationError) else 1)
+    return 2 if isinstance(actionable, ConfigurationError) else 1
 
 
 def as_actionable_error(error: BaseException) -> GeartrainError | None:

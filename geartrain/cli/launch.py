@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from geartrain.cli.output import print_notes
-from geartrain.common.errors import RunError
-from geartrain.engines.launch.launcher_env import detect_launcher
+from geartrain.cli.errors import report_error
+from geartrain.cli.output import flush_stdout, print_notes
 from geartrain.engines.launch.multinode.command import (
     current_coordinator,
     is_multiprocess_launch,
@@ -19,20 +18,21 @@ def run_on_rank_zero(command: Callable[[], int]) -> int:
 
     The other processes serve as workers for the training runs that the command starts.
 
-    Only rank 0 prints or fails, because launchers report every failed process.
+    Only rank 0 prints, but all return its exit code: a launcher restarts a host only if its own processes fail.
     """
-
-    def announce_and_run() -> int:
-        coordinator = current_coordinator()
-        if coordinator is not None:
-            print_notes(f"geartrain: {coordinator.topology}")
+    if not is_multiprocess_launch():
         return command()
 
-    launch = detect_launcher()
-    if launch is None or launch.rank == 0 or not is_multiprocess_launch():
-        return run_multinode_command(announce_and_run)
-    try:
-        run_multinode_command(command)
-    except RunError:
-        return 0  # rank 0 reports the error
-    return 0
+    def run_and_report() -> int:
+        coordinator = current_coordinator()
+        assert coordinator is not None, "only the first process runs the command"
+        print_notes(f"geartrain: {coordinator.topology}")
+        # All output must be written before the others learn the code. Once one of them fails, the launcher kills us.
+        try:
+            code = command()
+            flush_stdout()
+        except Exception as error:
+            return report_error(error)
+        return code
+
+    return run_multinode_command(run_and_report)

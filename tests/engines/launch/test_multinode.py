@@ -85,7 +85,7 @@ def test_a_script_runs_once_in_all_processes_of_a_launch(tmp_path):
 def test_coordinator_reports_remote_rank_failure(tmp_path):
     (code, _, errors), other = run_under_srun(tmp_path, "3")
     assert code == 1 and "rank 1 " in errors and "exit status 3" in errors
-    assert other == (0, "", "")
+    assert other == (1, "", "")
 
 
 @pytest.mark.emu
