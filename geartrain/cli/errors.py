@@ -15,9 +15,12 @@ from typer.core import TyperGroup
 from geartrain.cli.help_layout import COMMAND_GROUPS, format_command_help
 from geartrain.cli.output import print_error, print_notes
 from geartrain.cli.resume_option import fill_default_resume_folder
-from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, RunError
+from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError, PreemptedError, RunError
 from geartrain.common.options import options_as_flags
 from geartrain.common.usercode.exit_guard import intercept_os_exit
+
+PREEMPTED_EXIT_CODE = 75
+"""EX_TEMPFAIL of sysexits.h: the same command should be tried again later."""
 
 _SCRIPT_ARGS_PARAM = "args"
 """Name of the CLI parameter that holds the arguments for a user's script, where empty strings are allowed."""
@@ -165,6 +168,8 @@ def report_error(error: BaseException) -> int:
     if actionable is None:
         raise error
     print_error(actionable)
+    if isinstance(actionable, PreemptedError):
+        return PREEMPTED_EXIT_CODE
     return 2 if isinstance(actionable, ConfigurationError) else 1
 
 

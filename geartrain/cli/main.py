@@ -1,6 +1,6 @@
 """The `geartrain` command-line interface.
 
-Exit codes: 0 success; 1 a run failed or output could not be written; 2 invalid request; 130 Ctrl-C.
+Exit codes: 0 success; 1 a run failed or output could not be written; 2 invalid request; 75 pre-empted; 130 Ctrl-C.
 
 Imports are deferred until `main` runs, so that Ctrl-C during a slow import is handled cleanly.
 """

@@ -203,6 +203,10 @@ class NonFiniteLossError(RunError):
     """A loss became NaN or infinite, or the weights or optimizer state that were about to be saved."""
 
 
+class PreemptedError(RunError):
+    """Raised when SIGTERM or SIGUSR1 ended a training. `step` is that of the checkpoint saved for it, if any."""
+
+
 class OutputError(RunError):
     """Raised when a file cannot be written during a run: the disk is full, or the folder missing or read-only."""
 

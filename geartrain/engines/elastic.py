@@ -63,7 +63,9 @@ def with_checkpoints(main: Trainer, every: int) -> Iterator[Trainer]:
     """Yield a copy of a trainer that saves checkpoints, by default to a temporary folder every `every` steps."""
     with tempfile.TemporaryDirectory(prefix="geartrain-") as folder:
         config = main.checkpoints or CheckpointConfig(folder=Path(folder))
-        yield replace(main, checkpoints=replace(config, every=config.every or every))
+        if not config.is_periodic:
+            config = replace(config, every=every)
+        yield replace(main, checkpoints=config)
 
 
 class ElasticRun:

@@ -6,9 +6,10 @@ import math
 from dataclasses import dataclass
 from pathlib import Path
 
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, UnitError
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
+from geartrain.common.units import parse_time
 from geartrain.perf.workload.spec import Workload
 from geartrain.report.progress import ProgressOption
 from geartrain.run.arguments import argument_type_error, require_int
@@ -48,7 +49,7 @@ class RunOptions:
 
     out: Path | None = None
     keep_model: bool = False
-    checkpoint_every: int = 0
+    checkpoint_every: int | str = 0
     resume: bool = False
     overwrite: bool = False
     start: CheckpointMetadata | None = None
@@ -62,14 +63,15 @@ class RunOptions:
     traced: Workload | None = None
 
     def __post_init__(self) -> None:
-        for name in ("steps", "seed", "evaluate_every", "checkpoint_every", "max_restarts"):
+        for name in ("steps", "seed", "evaluate_every", "max_restarts"):
             object.__setattr__(self, name, require_int(name, getattr(self, name)))  # NumPy's cannot be saved as JSON
         for name in ("evaluate", "charge_evaluation", "resume", "overwrite"):
             if not isinstance(getattr(self, name), bool):
                 raise argument_type_error(name, getattr(self, name), "True or False")
         check_int_range(Option("steps"), self.steps)
         check_int_range(Option("seed"), self.seed, minimum=0, maximum=MAX_SEED)
-        for name in ("evaluate_every", "checkpoint_every", "max_restarts"):
+        self._check_checkpoint_interval()
+        for name in ("evaluate_every", "max_restarts"):
             check_int_range(Option(name), getattr(self, name), minimum=0)
         for name in ("target_loss", "target_metric"):
             target = getattr(self, name)
@@ -82,6 +84,33 @@ class RunOptions:
                 Option("target_metric"),
                 Option("evaluate_every"),
             )
+
+    def _check_checkpoint_interval(self) -> None:
+        option = Option("checkpoint_every")
+        if not isinstance(self.checkpoint_every, str):
+            object.__setattr__(self, "checkpoint_every", require_int("checkpoint_every", self.checkpoint_every))
+            check_int_range(option, self.checkpoint_steps, minimum=0)
+            return
+        try:
+            is_valid = self.checkpoint_seconds > 0
+        except UnitError:
+            is_valid = False
+        if not is_valid:
+            raise ConfigurationError(
+                '{} must be a number of steps or a positive duration such as "30 min", got {!r}',
+                option,
+                self.checkpoint_every,
+            )
+
+    @property
+    def checkpoint_steps(self) -> int:
+        """The steps between checkpoints, or 0 if they are not saved by steps."""
+        return 0 if isinstance(self.checkpoint_every, str) else self.checkpoint_every
+
+    @property
+    def checkpoint_seconds(self) -> float:
+        """The seconds between checkpoints, or 0 if they are not saved by time."""
+        return parse_time(self.checkpoint_every) if isinstance(self.checkpoint_every, str) else 0.0
 
     @property
     def has_target(self) -> bool:
@@ -121,6 +150,12 @@ class RunOptions:
                 Option("evaluate_every"),
             )
         self._check_folder()
+        if self.checkpoint_seconds and (run.engine != "real" or self.in_comparison):
+            raise ConfigurationError(
+                "{}: a duration applies only to training with {}; give a number of steps",
+                Option("checkpoint_every", self.checkpoint_every),
+                Option("engine", "real"),
+            )
         if self.max_restarts and run.engine != "real":
             raise ConfigurationError(
                 "{} applies only to {}; leave it out. Simulated runs continue by themselves after what the cluster's "

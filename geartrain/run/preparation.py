@@ -101,7 +101,7 @@ def prepare(run: Run, options: RunOptions, engines: EngineFactory) -> PreparedRu
         batch=run.batch,
         seed=options.seed,
         evaluate=options.evaluate,
-        checkpoints=_checkpoint_config(options),
+        checkpoints=_checkpoint_config(run, options),
         targets=options.targets,
         worker_speeds=placement.speeds,
     )
@@ -131,12 +131,14 @@ def _traced_step(run: Run, options: RunOptions) -> Workload | None:
     return None  # tracing is slow
 
 
-def _checkpoint_config(options: RunOptions) -> CheckpointConfig | None:
+def _checkpoint_config(run: Run, options: RunOptions) -> CheckpointConfig | None:
     if options.out is None or (options.in_comparison and not options.checkpoint_every):
         return None
     return CheckpointConfig(
         folder=options.out / CHECKPOINT_DIR,
-        every=options.checkpoint_every,
+        every=options.checkpoint_steps,
+        every_seconds=options.checkpoint_seconds,
+        on_preemption=run.engine == "real" and bool(options.checkpoint_every) and not options.in_comparison,
         # A resumed comparison reads a finished run's result, so it needs no checkpoint of the end.
         last_step=None if options.in_comparison else options.steps,
         resume=options.start.path if options.start else None,

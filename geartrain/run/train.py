@@ -50,7 +50,7 @@ def train(
     evaluate: bool = True,
     evaluate_every: int = 0,
     out: str | Path | None = None,
-    checkpoint_every: int | None = None,
+    checkpoint_every: int | str | None = None,
     resume: bool = False,
     overwrite: bool = False,
     engine: str = "real",
@@ -74,8 +74,8 @@ def train(
         evaluate: Evaluate the final model.
         evaluate_every: Steps between evaluations during training. 0 disables them.
         out: Folder for the checkpoints, the final model, the result and the logs. All machines must have access to it.
-        checkpoint_every: Steps between checkpoints; one more is saved after the last step. 0 disables them. Default:
-            500 if `out` is given.
+        checkpoint_every: Steps between checkpoints, or a duration such as "30 min". One more is saved after the last
+            step, and on SIGTERM or SIGUSR1. 0 disables them all. Default: 500 if `out` is given.
         resume: Continue from the last valid checkpoint in `out`, or start if `out` is still unused.
         overwrite: Replace an earlier run in `out`.
         engine, cluster: See `geartrain.Run`. The default is real processes.
@@ -87,6 +87,7 @@ def train(
     Raises:
         ConfigurationError: If an argument is invalid, or if `out` holds a run that would be lost.
         RunError: If a rank fails or hangs, or if the loss diverges. The checkpoints are kept.
+        PreemptedError: After SIGTERM or SIGUSR1. Call again with `resume=True`.
 
     Example:
         >>> result = train("digits", workers=2, steps=5, engine="simulated", cluster="ethernet-10g")
@@ -118,7 +119,7 @@ def train(
     return run_multinode_command(train_on_first_process)
 
 
-def checkpoint_interval(checkpoint_every: int | None, out: Path | None) -> int:
+def checkpoint_interval(checkpoint_every: int | str | None, out: Path | None) -> int | str:
     """Return the argument `checkpoint_every` with its default applied."""
     if checkpoint_every is not None:
         return checkpoint_every

@@ -90,7 +90,7 @@ def train_many(
     evaluate: bool = True,
     evaluate_every: int = 0,
     out: str | Path | None = None,
-    checkpoint_every: int | None = None,
+    checkpoint_every: int | str | None = None,
     resume: bool = False,
     overwrite: bool = False,
     engine: str = "real",

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from torch import Tensor, nn
 
-from geartrain.common.errors import ConfigurationError, NonFiniteLossError, RunError, TaskError
+from geartrain.common.errors import ConfigurationError, NonFiniteLossError, PreemptedError, RunError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.seeding import derive_seed
@@ -27,6 +27,7 @@ from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.checkpoint.files import read_checkpoint_metadata
 from geartrain.training.checkpoint.final_model import write_final_weights, write_unsharded_weights
 from geartrain.training.checkpoint.manager import CheckpointConfig, CheckpointManager
+from geartrain.training.checkpoint.requests import PREEMPTED, SaveRequests
 from geartrain.training.core.backward import is_nonfinite
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import PROGRESS_LOG_NAME
@@ -77,6 +78,7 @@ class WorkerResult:
         nonfinite_step: The step in which the weights, or another worker's loss, became NaN or infinite.
         resumed_from_step: Steps completed before resuming, or None if the run started from scratch.
         resize_step: Steps completed when all workers saved and exited to resize, or None if the run finished.
+        preempted_step: Steps completed when all workers saved and exited because the job was pre-empted, or None.
     """
 
     losses: list[float | None] = field(default_factory=list)
@@ -88,6 +90,7 @@ class WorkerResult:
     nonfinite_step: int | None = None
     resumed_from_step: int | None = None
     resize_step: int | None = None
+    preempted_step: int | None = None
 
     @property
     def final_loss(self) -> float | None:
@@ -209,8 +212,23 @@ def check_finished(record: RunRecord) -> None:
     """Raise `RunError` unless the `Trainer` that produced `record` ran to its end, and so has a final model."""
     results = [result for result in record.results if result is not None]  # services and lost workers have none
     nonfinite_steps = [result.nonfinite_step for result in results if result.nonfinite_step is not None]
+    exit_steps = [result.preempted_step or result.resize_step for result in results]
+    exit_step = max(filter(None, exit_steps), default=None)
     if nonfinite_steps:
         error = RunError(f"the weights became NaN or infinite in step {nonfinite_steps[0]}; lower the learning rate")
+    elif record.interrupted == PREEMPTED:
+        error = PreemptedError(
+            "the job was pre-empted, and a worker did not finish its step in time for a checkpoint\n"
+            "  continue from the previous one with {}",
+            Option("resume", True),
+        )
+    elif exit_step is not None and not record.interrupted:  # only a pre-emption keeps a resized run from restarting
+        error = PreemptedError(
+            "the job was pre-empted, and saved a checkpoint after step {}\n  continue with {}",
+            exit_step,
+            Option("resume", True),
+            step=exit_step,
+        )
     elif record.interrupted or not results:
         error = RunError(record.interrupted or "no worker finished the training")
     else:
@@ -278,6 +296,7 @@ class _WorkerLoop:
         self._losses: list[float | None] = []
         self._samples = 0
         self._paused_seconds = 0.0
+        self._save_requests: SaveRequests | None = None
 
         if trainer.targets and ctx.uses_meta_tensors:
             raise ConfigurationError("a timing-only run (meta=True) has no loss and no metric; leave out the targets")
@@ -289,6 +308,13 @@ class _WorkerLoop:
             self._progress_log = ctx.control_plane.open_coordination_log(PROGRESS_LOG_NAME)
 
     def run(self) -> WorkerResult:
+        try:
+            return self._train_with_prefetching()
+        finally:
+            if self._save_requests:
+                self._save_requests.close()
+
+    def _train_with_prefetching(self) -> WorkerResult:
         # Simulated ranks are threads, which must not fork, and loading takes them no virtual time.
         if isinstance(self._batches, ShardedBatches) and not self._ctx.control_plane.has_virtual_clock:
             with self._batches.prefetching():
@@ -300,6 +326,8 @@ class _WorkerLoop:
         ctx = self._ctx
         monitor = self._monitor
         first_step = self._resume()
+        self._listen_for_save_requests(first_step)
+        preempted_step = None
         nonfinite_step = None
         for step in range(first_step, trainer.steps):
             if monitor.stop_step is not None and step > monitor.stop_step:
@@ -307,7 +335,8 @@ class _WorkerLoop:
             if self._has_completed_schedule():
                 break
             begin = self._now()
-            result = self._step(step)
+            with self._save_requests.timing_step() if self._save_requests else nullcontext():
+                result = self._step(step)
             # A worker with a non-finite loss has raised in `_step`. The others learn of it from their weights.
             if not ctx.uses_meta_tensors and is_nonfinite(self._nonfinite_flag_param):
                 nonfinite_step = step
@@ -316,10 +345,13 @@ class _WorkerLoop:
             if trainer.on_step and ctx.rank == 0:
                 trainer.on_step(step + 1, result.loss, monitor.evaluations.get(step, {}))
             self._save_if_due(step)
+            if self._save_requests and self._save_requests.exits_after(step + 1):
+                preempted_step = step + 1
+                break
 
         resize_step = self._resize_step()
         metrics = {}
-        if nonfinite_step is None and resize_step is None:
+        if nonfinite_step is None and resize_step is None and preempted_step is None:
             metrics = self._finish()
         resume_notes = self._checkpoint_manager.resume_notes() if self._checkpoint_manager else []
         return WorkerResult(
@@ -332,6 +364,7 @@ class _WorkerLoop:
             nonfinite_step=nonfinite_step,
             resumed_from_step=first_step or None,
             resize_step=resize_step,
+            preempted_step=preempted_step,
         )
 
     def _has_completed_schedule(self) -> bool:
@@ -488,12 +521,20 @@ class _WorkerLoop:
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
 
+    def _listen_for_save_requests(self, first_step: int) -> None:
+        config = self._trainer.checkpoints
+        if config is None or self._ctx.control_plane.has_virtual_clock:
+            return
+        if config.every_seconds or config.on_preemption:
+            self._save_requests = SaveRequests(self._ctx, first_step, config.every_seconds)
+
     def _save_if_due(self, step: int) -> None:
         manager = self._checkpoint_manager
         if manager is None:
             return
         completed_steps = step + 1
-        if self._resize_step() == completed_steps:
+        is_requested = self._save_requests is not None and self._save_requests.is_due(completed_steps)
+        if is_requested or self._resize_step() == completed_steps:
             self._save(manager, completed_steps)
         elif manager.is_due(completed_steps, ends_early=self._has_completed_schedule()):
             if step == self._monitor.stop_step:
@@ -507,6 +548,8 @@ class _WorkerLoop:
         self._worker.pause()
         checkpoint_manager.save(steps, partial(self._state, pause_start - self._paused_seconds))
         self._paused_seconds += self._ctx.clock.now() - pause_start
+        if self._save_requests:
+            self._save_requests.restart_interval()
 
     def _state(self, training_time: float) -> dict[str, Any]:
         self._read_progress()

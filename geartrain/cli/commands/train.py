@@ -51,7 +51,8 @@ def train(
     evaluate: Annotated[bool, typer.Option(help="Evaluate the final model.")] = True,
     evaluate_every: Annotated[int, _typer_option("N", "Also evaluate every N steps; 0: never.")] = 0,
     checkpoint_every: Annotated[
-        int | None, _typer_option("N", "Save a checkpoint every N steps and at the end; 0: never. (default: 500)")
+        str | None,
+        _typer_option("N|TIME", 'Save every N steps or, say, "30 min", and at the end; 0: never. (default: 500)'),
     ] = None,
     resume: Annotated[
         Path | None, _typer_option("[DIR]", "Continue from the last checkpoint in DIR, or in --out.")
@@ -69,7 +70,7 @@ def train(
 ) -> None:
     """Train a task with one strategy, on this machine or under torchrun or srun, and save the model.
 
-    Exit code 1 if the training failed, 2 if the request is invalid, 130 after Ctrl-C.
+    Exit code 1 if the training failed, 2 if the request is invalid, 75 after SIGTERM or SIGUSR1, 130 after Ctrl-C.
     """
     from geartrain.cli.startup import import_torch_with_gc_paused
 
@@ -93,7 +94,7 @@ def train(
                 evaluate=evaluate,
                 evaluate_every=evaluate_every,
                 out=folder,
-                checkpoint_every=checkpoint_every,
+                checkpoint_every=_parse_checkpoint_interval(checkpoint_every),
                 resume=resume is not None,
                 overwrite=overwrite,
                 engine=engine,
@@ -111,6 +112,16 @@ def train(
         return 1 if getattr(result, "errors", None) else 0
 
     raise typer.Exit(run_on_rank_zero(command))
+
+
+def _parse_checkpoint_interval(text: str | None) -> int | str | None:
+    """Return a number of steps as an integer, and a duration as it is."""
+    if text is None:
+        return None
+    try:
+        return int(text)
+    except ValueError:
+        return text
 
 
 def _select_train_or_train_many(tasks: list[str], layer_groups: int | None, max_restarts: int) -> Callable[..., Any]:

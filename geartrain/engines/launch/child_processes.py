@@ -125,12 +125,14 @@ class ChildProcess:
             return self._exit_code
 
 
-def stop_processes(processes: Iterable[ProcessHandle], grace: float = KILL_GRACE_SECONDS) -> None:
-    """Terminate and reap `processes`, killing those that are still running after `grace` seconds."""
+def stop_processes(
+    processes: Iterable[ProcessHandle], grace: float = KILL_GRACE_SECONDS, signum: int = signal.SIGTERM
+) -> None:
+    """Send `signum` to `processes` and reap them, killing those that are still running after `grace` seconds."""
     processes = list(processes)
     try:
         if grace:
-            _signal_and_wait(processes, (signal.SIGTERM, signal.SIGCONT), grace)
+            _signal_and_wait(processes, (signum, signal.SIGCONT), grace)
     finally:
         _signal_and_wait(processes, (signal.SIGKILL,), KILL_GRACE_SECONDS)
 

@@ -29,6 +29,13 @@ def append_coordination_message(store: Any, entry: CoordinationMessage) -> None:
     store.set(str(store.add("count", 1)), json.dumps(entry))
 
 
+def read_messages(store: Any, num_read: int) -> list[CoordinationMessage]:
+    """Return the coordination messages in `store` that follow the first `num_read`."""
+    last = store.add("count", 0)
+    # An index may be reserved before its entry is written; `get` waits for it.
+    return [json.loads(store.get(str(number))) for number in range(num_read + 1, last + 1)]
+
+
 class StoreCoordinationLog(CoordinationLog):
     """Append-only log of coordination messages between ranks, kept in a key-value store in one global order.
 
@@ -48,10 +55,8 @@ class StoreCoordinationLog(CoordinationLog):
         append_coordination_message(self._store, entry)
 
     def read(self) -> list[CoordinationMessage]:
-        last = self._store.add("count", 0)
-        # An index may be reserved before its entry is written; `get` waits for it.
-        entries = [json.loads(self._store.get(str(number))) for number in range(self._num_read + 1, last + 1)]
-        self._num_read = last
+        entries = read_messages(self._store, self._num_read)
+        self._num_read += len(entries)
         return entries
 
     def wait(self) -> list[CoordinationMessage]:

@@ -180,6 +180,13 @@ def rendezvous_processes(env: LaunchEnv, timeout: float = RENDEZVOUS_TIMEOUT) ->
     return store, topology
 
 
+def clear_rendezvous(store: Any, num_processes: int) -> None:
+    """Delete what `rendezvous_processes` stored. Call once all processes have returned from it."""
+    store.delete_key(_HOST_INFO_KEY)
+    for rank in range(num_processes):
+        store.delete_key(f"{_HOST_INFO_KEY}/{rank}")
+
+
 def read_store_value(store: Any, key: str, schema: type[T]) -> T:
     """Wait for a JSON value in the store, which anyone can write to. Raises `ConfigurationError` if it is invalid."""
     try:

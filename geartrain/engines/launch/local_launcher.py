@@ -103,6 +103,7 @@ def launch(
     can_lose: RankLossPolicy = requires_all_ranks,
     max_restarts: int = 0,
     send: SignalRankFn = signal_local_rank,
+    preemptible: bool = False,
 ) -> RunRecord:
     """Run `program` in one process per rank, with roles such as "worker", and return the logs once all have exited.
 
@@ -114,6 +115,7 @@ def launch(
         can_lose: Decides whether a hung rank can be killed while the others continue.
         max_restarts: Limit on restarts of all ranks after a failure.
         send: Sends a signal to a rank. See `Watchdog`.
+        preemptible: See `RankJob`. It needs a `start` from `make_supervised_rank_starter`.
 
     Raises:
         ConfigurationError: If the program cannot be pickled.
@@ -126,8 +128,12 @@ def launch(
     try:
         create_steps_file(folder, len(roles))
         with use_lazy_pickle_folder(folder):
-            job = RankJob(folder, outcome.roles, start_time, {**os.environ, **LOOPBACK_ENV}, _pickle_program(program))
-        with Watchdog(folder, outcome.roles, timeout, lambda rank: can_lose(job, rank, outcome), send) as watchdog:
+            environ = {**os.environ, **LOOPBACK_ENV}
+            job = RankJob(folder, outcome.roles, start_time, environ, _pickle_program(program), preemptible=preemptible)
+        watchdog = Watchdog(
+            folder, outcome.roles, timeout, lambda rank: can_lose(job, rank, outcome), send, job.stop_signal
+        )
+        with watchdog:
             attempts = RestartTracker(job, outcome, watchdog, max_restarts)
             (start or _run_processes)(job, prefix_output, outcome, attempts)
         if outcome.interrupted and NOT_STARTED in read_current_steps(folder):
@@ -201,11 +207,18 @@ def start_fork_server() -> None:
     """
     needed = [name for name in PRELOADED_TRAINING_MODULES if name in sys.modules]
     multiprocessing.set_forkserver_preload([*PRELOADED_MODULES, *needed, FORK_SERVER_MODULE])
-    resource_tracker.ensure_running()  # else the server starts it, which lets SIGINT through
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    with _block_signal(signal.SIGUSR1):  # the tracker ignores only SIGINT and SIGTERM by itself
+        resource_tracker.ensure_running()  # else the server starts it, which lets SIGINT through
+    with _block_signal(signal.SIGINT), configure_child_interpreters():
+        forkserver.ensure_running()
+
+
+@contextmanager
+def _block_signal(signum: signal.Signals) -> Iterator[None]:
+    """Defer a signal in this thread. Processes that are started meanwhile keep it blocked."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signum})
     try:
-        with configure_child_interpreters():
-            forkserver.ensure_running()
+        yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 

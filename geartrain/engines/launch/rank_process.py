@@ -22,7 +22,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal, NoReturn, Protocol
@@ -34,7 +34,9 @@ from geartrain.common.errors import GeartrainError, RunError
 from geartrain.common.lazy_pickle import use_lazy_pickle_folder
 from geartrain.common.logs import inherit_verbose_logging
 from geartrain.engines.launch.linux_syscalls import retain_freed_heap_memory
+from geartrain.engines.launch.preemption import announce_preemption
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
+from geartrain.engines.launch.signals import preemption_signals
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter
 from geartrain.perf.trace.rank_log import RankLog
 
@@ -103,6 +105,7 @@ class RankJob:
         environ: The parent's environment. The fork server may have started with a different one.
         program: A pickled `LaunchProgram`.
         signing_key: Authenticates the objects that ranks exchange. It is never sent over the network.
+        preemptible: Whether SIGTERM and SIGUSR1 make the workers save a checkpoint before they exit.
     """
 
     folder: str
@@ -112,6 +115,12 @@ class RankJob:
     program: bytes = field(repr=False)
     clock_offset: float = 0.0
     signing_key: bytes = field(default_factory=secrets.token_bytes, repr=False)
+    preemptible: bool = False
+
+    @property
+    def stop_signal(self) -> signal.Signals:
+        """The signal with which we end a rank at once. A rank cannot tell our SIGTERM from a scheduler's."""
+        return signal.SIGUSR2 if self.preemptible else signal.SIGTERM
 
 
 def run_rank(job: RankJob) -> None:
@@ -160,7 +169,10 @@ class RankProcess:
             self._steps = mmap.mmap(file.fileno(), 0)
         self.on_step(BEFORE_FIRST_STEP)
         self.heartbeat = HeartbeatWriter(job.folder, rank, self.recorder)
-        call_on_stop_signal(self._exit_on_signal)
+        signums = {signal.SIGINT, job.stop_signal}
+        if job.preemptible:
+            signums.update(preemption_signals())
+        call_on_signals(signums, self._on_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `start_fork_server`
         self._treat_early_exit_as_failure()
 
@@ -209,6 +221,14 @@ class RankProcess:
         if peer_lost:
             time.sleep(_PEER_LOST_GRACE_SECONDS)
         _exit_now(1)
+
+    def _on_signal(self, signum: int) -> None:
+        if signum == self.job.stop_signal:
+            self._exit_on_signal(signal.SIGTERM)
+        elif signum == signal.SIGINT:
+            self._exit_on_signal(signum)
+        else:
+            announce_preemption(self.job.folder)
 
     def _exit_on_signal(self, signum: int) -> None:
         self._write_exit_report(pickle.dumps(ExitReport("stopped", self.recorder.snapshot(), signal=signum)))
@@ -269,26 +289,26 @@ def run_exit_functions() -> None:
     atexit._run_exitfuncs()
 
 
-def call_on_stop_signal(stop: Callable[[int], None]) -> None:
-    """Call `stop(signum)` in a separate thread on SIGTERM or SIGINT, unless user code handles it."""
+def call_on_signals(signums: Collection[int], handle: Callable[[int], None]) -> None:
+    """Call `handle(signum)` in a separate thread on each of `signums`, unless user code handles it."""
 
     def noop_handler(signum: int, frame: Any) -> None:
         return
 
     def reset_handlers() -> None:
         signal.set_wakeup_fd(-1)
-        for signum in (signal.SIGTERM, signal.SIGINT):
+        for signum in signums:
             if signal.getsignal(signum) is noop_handler:
                 signal.signal(signum, signal.SIG_DFL)
 
     def watch() -> None:
         while data := os.read(read, 1):
-            if data[0] in (signal.SIGTERM, signal.SIGINT) and signal.getsignal(data[0]) is noop_handler:
-                stop(data[0])
+            if data[0] in signums and signal.getsignal(data[0]) is noop_handler:
+                handle(data[0])
 
     read, write = os.pipe()
     os.set_blocking(write, False)
-    for signum in (signal.SIGTERM, signal.SIGINT):
+    for signum in signums:
         signal.signal(signum, noop_handler)
     signal.set_wakeup_fd(write, warn_on_full_buffer=False)
     os.register_at_fork(after_in_child=reset_handlers)  # Forked data loader workers must handle their own signals.

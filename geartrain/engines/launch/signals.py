@@ -18,6 +18,11 @@ def termination_signals() -> tuple[signal.Signals, ...]:
     return (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 
 
+def preemption_signals() -> tuple[signal.Signals, ...]:
+    """Return the signals with which schedulers announce that a job is about to be ended."""
+    return (signal.SIGTERM, signal.SIGUSR1)
+
+
 @contextmanager
 def raise_on_signals() -> Iterator[None]:
     """Raise `SignalReceived` on SIGTERM, SIGHUP or SIGQUIT, so that the partial record is kept. Main thread only."""

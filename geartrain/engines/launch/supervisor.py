@@ -1,4 +1,4 @@
-"""Supervises ranks in runs that tolerate lost workers or span several nodes.
+"""Supervises ranks in runs that tolerate lost workers, save when they are pre-empted, or span several nodes.
 
 torchrun stops all ranks as soon as one dies. Here a worker that is killed, is stopped or exits silently can be marked
 as lost: the others are notified and continue. The run still fails if a rank raises, a service dies, a worker dies
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import ExitStack
 from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -23,6 +24,7 @@ from geartrain.engines.launch.control_plane import append_coordination_message, 
 from geartrain.engines.launch.launcher_env import make_torchrun_env
 from geartrain.engines.launch.local_launcher import RankLossPolicy, StartRanksFn, start_fork_server
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
+from geartrain.engines.launch.preemption import PreemptionMonitor, announce_preemption_on_signals, is_preempted
 from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     RankJob,
@@ -34,7 +36,10 @@ from geartrain.engines.launch.rank_process import (
 from geartrain.engines.launch.restart_tracker import RestartTracker, exited_for_restart
 from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
 from geartrain.engines.launch.watchdog.heartbeat import mark_rank_lost
+from geartrain.training.checkpoint.requests import PREEMPTED
 from geartrain.training.core.control_plane import CONTROL_LOG_NAMES, MEMBERSHIP_CHANGE, PROGRESS_LOG_NAME, WORKER_LOST
+
+_POLL_SECONDS = 0.1  # between checks for a pre-emption; chosen
 
 
 def rank_done_key(rank: int) -> str:
@@ -99,11 +104,11 @@ def _run_ranks_with_restarts(
 ) -> None:
     run = _AttemptRunner(hosts, can_lose, job, prefix_output, outcome, attempts)
     try:
-        with raise_on_signals():
+        with raise_on_signals(), ExitStack() as stack:
+            if job.preemptible:
+                stack.enter_context(announce_preemption_on_signals(lambda: [job.folder]))
             run.run_attempt()
-            while attempts.num_restarts < attempts.max_restarts and (
-                outcome.failed_exit_codes or _exited_for_restart(job)
-            ):
+            while run.can_restart() and (outcome.failed_exit_codes or _exited_for_restart(job)):
                 attempts.prepare_restart(outcome.failed_exit_codes)
                 run.run_attempt()
     except SignalReceived as received:
@@ -135,6 +140,10 @@ class _AttemptRunner:
         self._outcome = outcome
         self._attempts = attempts
 
+    def can_restart(self) -> bool:
+        """Return whether all ranks may be started once more."""
+        return self._attempts.num_restarts < self._attempts.max_restarts and not is_preempted(self._job.folder)
+
     def run_attempt(self) -> None:
         """Start all ranks and wait until they exit or the run cannot continue."""
         store = self._hosts.create_store()
@@ -146,15 +155,18 @@ class _AttemptRunner:
                 )
             self._monitor_ranks(dict(processes), store)
         finally:
-            stop_processes(processes.values())
+            stop_processes(processes.values(), signum=self._job.stop_signal)
 
     def _monitor_ranks(self, running: dict[int, ProcessHandle], store: Any) -> None:
         """Wait until all ranks have exited or a required one has failed."""
         job = self._job
         outcome = self._outcome
-        attempts = self._attempts
+        preemption = PreemptionMonitor(job.folder, store, job.roles.count("worker"))
         while running:
-            wait([process.sentinel for process in running.values()])
+            if preemption.poll():
+                outcome.interrupted = PREEMPTED
+                return
+            wait([process.sentinel for process in running.values()], _POLL_SECONDS)
             for rank, process in list(running.items()):
                 if (status := process.wait(0)) is None:
                     continue
@@ -170,7 +182,7 @@ class _AttemptRunner:
                     append_coordination_message(
                         make_prefix_store(store, coordination_log_prefix(name)), [WORKER_LOST, rank]
                     )
-                if attempts.num_restarts < attempts.max_restarts:
+                if self.can_restart():
                     append_coordination_message(
                         make_prefix_store(store, coordination_log_prefix(PROGRESS_LOG_NAME)), [MEMBERSHIP_CHANGE]
                     )

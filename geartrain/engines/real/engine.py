@@ -117,7 +117,8 @@ class RealEngine(Engine):
             nodes = placement.nodes
             devices = assign_devices(workers, (0,) * size, [_visible_devices()] * size)
         program = FunctionProgram(main, workers, seed, self._select_devices(devices, workers), nodes, survives)
-        kwargs = launch_kwargs(hosts, survives)
+        preemptible = isinstance(main, Trainer) and main.checkpoints is not None and main.checkpoints.on_preemption
+        kwargs = launch_kwargs(hosts, survives, preemptible)
         return launch(program, roles, timeout=self.timeout, max_restarts=self.max_restarts, **kwargs)
 
     def _select_devices(self, available: tuple[int | None, ...], workers: int) -> tuple[int | None, ...]:
@@ -142,16 +143,18 @@ def _visible_devices() -> tuple[str, ...]:
     return tuple(map(str, range(torch.cuda.device_count()))) if torch.cuda.is_available() else ()
 
 
-def launch_kwargs(hosts: MultiNodeRankLaunchBackend | None, survives: bool) -> dict[str, Any]:
+def launch_kwargs(
+    hosts: MultiNodeRankLaunchBackend | None, survives: bool, preemptible: bool = False
+) -> dict[str, Any]:
     """Return the keyword arguments that make `launch` start ranks on the nodes of `hosts`, or locally if it is None."""
     can_lose = can_lose_worker if survives else requires_all_ranks
+    kwargs: dict[str, Any] = {"can_lose": can_lose, "preemptible": preemptible}
     if hosts is not None:
-        return {"start": make_supervised_rank_starter(hosts, can_lose), "can_lose": can_lose, "send": hosts.signal_rank}
-    return (
-        {"start": make_supervised_rank_starter(LocalRankLaunchBackend(), can_lose), "can_lose": can_lose}
-        if survives
-        else {}
-    )
+        kwargs["start"] = make_supervised_rank_starter(hosts, can_lose)
+        kwargs["send"] = hosts.signal_rank
+    elif survives or preemptible:
+        kwargs["start"] = make_supervised_rank_starter(LocalRankLaunchBackend(), can_lose)
+    return kwargs
 
 
 def launch_script(

@@ -76,7 +76,9 @@ class CheckpointConfig:
     Args:
         folder: Checkpoint folder, used by this run only.
         every: Steps between checkpoints. 0 disables periodic saving.
-        last_step: Also save after this many steps, unless `every` is 0.
+        every_seconds: Seconds of real time between checkpoints. 0 disables these.
+        on_preemption: On the real engine, save and exit on SIGTERM or SIGUSR1.
+        last_step: Also save after this many steps, if there are periodic checkpoints.
         resume: Checkpoint to resume from; see `latest_checkpoint`. None starts from scratch and discards the
             checkpoints in the folder.
         resume_time: Clock time in seconds at which the run resumes. Defaults to the time of the checkpoint.
@@ -84,6 +86,8 @@ class CheckpointConfig:
 
     folder: Path
     every: int = 0
+    every_seconds: float = 0.0
+    on_preemption: bool = False
     last_step: int | None = None
     resume: Path | None = None
     resume_time: float | None = None
@@ -95,6 +99,11 @@ class CheckpointConfig:
         object.__setattr__(self, "folder", self.folder.absolute())
         if self.resume is not None:
             object.__setattr__(self, "resume", self.resume.absolute())
+
+    @property
+    def is_periodic(self) -> bool:
+        """Whether checkpoints are saved at intervals of steps or time."""
+        return self.every > 0 or self.every_seconds > 0
 
 
 class CheckpointManager:
@@ -131,7 +140,7 @@ class CheckpointManager:
         self._barrier = CheckpointBarrier(ctx)
         self._start_time = self.checkpoint_time if config.resume_time is None else config.resume_time
         self._log_segmenter = LogSegmenter(self._resume_count, self._start_time)
-        self._saving_enabled = config.every > 0 or ctx.control_plane.elastic
+        self._saving_enabled = config.is_periodic or config.on_preemption or ctx.control_plane.elastic
         self._folder_lock = ExitStack()
         if ctx.rank == 0 and self._saving_enabled:
             check_no_symlinks(config.folder)
@@ -176,10 +185,10 @@ class CheckpointManager:
 
     def is_due(self, steps: int, *, ends_early: bool = False) -> bool:
         """Return whether to save a checkpoint after `steps` steps. `ends_early` makes this step the last one."""
-        if self._config.every == 0:
-            return False
-        is_last = ends_early or steps == self._config.last_step
-        return is_last or steps % self._config.every == 0
+        config = self._config
+        if ends_early or steps == config.last_step:
+            return config.is_periodic
+        return config.every > 0 and steps % config.every == 0
 
     def restore(self, worker: Worker, load_state: Callable[[dict[str, Any]], None]) -> None:
         """Pass the state that was given to `save` to `load_state`, and restore the RNG state and the clock.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from geartrain.common.torch_compat import hide_loader_worker_info
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.task.batch import Batch, Batches, shard_range
 from geartrain.training.task.data_source import DataSource
+from geartrain.training.task.loader_signals import init_loader_worker
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.task.rng import fork_rng
 
@@ -112,7 +114,7 @@ class ShardedBatches(Batches):
                 sampler=zip(itertools.count(self._next_batch), itertools.repeat(self._shard)),
                 num_workers=self.source.loader_workers,
                 collate_fn=_identity_collate,
-                worker_init_fn=worker_init_fn,
+                worker_init_fn=partial(init_loader_worker, worker_init_fn),
                 generator=torch.Generator(),  # otherwise it draws from the generator that dropout uses
             )
             self._prefetched = iter(loader)

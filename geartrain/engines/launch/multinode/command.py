@@ -16,7 +16,7 @@ from typing import Annotated, TypeVar
 
 from pydantic import Field
 
-from geartrain.common.errors import RunError
+from geartrain.common.errors import PreemptedError, RunError
 from geartrain.common.os_features import require_posix
 from geartrain.engines.launch.authentication import (
     SignedConnection,
@@ -28,6 +28,7 @@ from geartrain.engines.launch.authentication import (
 )
 from geartrain.engines.launch.host_discovery import (
     LaunchTopology,
+    clear_rendezvous,
     configure_network_interfaces,
     read_store_value,
     rendezvous_processes,
@@ -37,6 +38,7 @@ from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, LOOPBACK_ENV
 from geartrain.engines.launch.multinode.coordinator import Coordinator
 from geartrain.engines.launch.multinode.messages import CommandResult
 from geartrain.engines.launch.multinode.rank_spawner import RankSpawner
+from geartrain.engines.launch.preemption import announce_preemption_on_signals
 from geartrain.engines.launch.rank_process import INSIDE_RANK_ENV_VAR
 
 logger = logging.getLogger(__name__)
@@ -87,20 +89,27 @@ def run_multinode_command(command: Callable[[], T]) -> T:
     if launch_env.rank:
         result = _spawn_ranks_for_coordinator(topology, secret, *read_store_value(store, key, tuple[_Port, str]))
         if result.error is not None:
-            raise RunError(result.error)
+            raise result.error
         value: T = result.value
         return value
     logger.info("%s", topology)
     with _start_coordinator(topology, secret, lambda port, salt: store.set(key, json.dumps([port, salt]))) as leader:
         try:
+            # torchrun keeps its store when it restarts us. The new processes must not find this attempt's port there.
+            store.delete_key(key)
+            clear_rendezvous(store, launch_env.size)
             value = command()
         except BaseException as error:
-            leader.finish_command(
-                CommandResult(error=f"the first process of the launch ended with {type(error).__name__}: {error}")
-            )
+            leader.finish_command(CommandResult(error=_error_for_other_processes(error)))
             raise
         leader.finish_command(CommandResult(value))
         return value
+
+
+def _error_for_other_processes(error: BaseException) -> RunError:
+    if isinstance(error, PreemptedError):
+        return PreemptedError(str(error), step=error.step)
+    return RunError(f"the first process of the launch ended with {type(error).__name__}: {error}")
 
 
 def _spawn_ranks_for_coordinator(topology: LaunchTopology, secret: bytes, port: int, salt: str) -> CommandResult:
@@ -108,7 +117,9 @@ def _spawn_ranks_for_coordinator(topology: LaunchTopology, secret: bytes, port: 
     launch_key = derive_key(secret, "launch", salt.encode())
     address = LOOPBACK_ADDRESS if topology.num_machines == 1 else topology.env.address
     connection = connect((address, port), launch_key, topology.env.rank, _CONNECT_TIMEOUT)
-    return _make_rank_spawner(topology, connection, launch_key).serve()
+    spawner = _make_rank_spawner(topology, connection, launch_key)
+    with announce_preemption_on_signals(spawner.preemptible_run_folders):
+        return spawner.serve()
 
 
 def _make_rank_spawner(topology: LaunchTopology, connection: SignedConnection, launch_key: bytes) -> RankSpawner:

@@ -68,7 +68,7 @@ class Coordinator:
         try:
             data = pickle.dumps(result)
         except Exception as error:
-            data = pickle.dumps(CommandResult(error=f"its result cannot be sent to other processes: {error}"))
+            data = pickle.dumps(CommandResult(error=RunError(f"its result cannot be sent to other processes: {error}")))
         for slot in self._slots:
             slot.send_message(CommandFinished(data))
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from geartrain.common.errors import RunError
 from geartrain.engines.launch.rank_process import RankJob
 from geartrain.engines.launch.watchdog.heartbeat import Heartbeat
 
@@ -52,10 +53,10 @@ class CommandFinished:
 
 @dataclass(frozen=True)
 class CommandResult:
-    """The return value or error message of a command run by the first process of a multi-node job."""
+    """The return value or error of a command run by the first process of a multi-node job."""
 
     value: Any = None
-    error: str | None = None
+    error: RunError | None = None
 
 
 # --- from a slot --------------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from geartrain.common.errors import RunError
 from geartrain.engines.launch.authentication import SignedConnection
 from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, ChildProcess, is_stopped, stop_processes
 from geartrain.engines.launch.cleanup import new_run_folder
@@ -70,11 +71,15 @@ class RankSpawner:
                     return result
                 self._handle_request(request)
         except OSError:
-            return CommandResult(error="the first process of the launch has ended or is unreachable")
+            return CommandResult(error=RunError("the first process of the launch has ended or is unreachable"))
         finally:
             for rank in self._ranks.values():
                 rank.kill()
             self._connection.close()
+
+    def preemptible_run_folders(self) -> list[str]:
+        """Return the run folders of the running ranks that save a checkpoint when they are pre-empted."""
+        return [rank.folder for rank in self._ranks.values() if rank.preemptible and Path(rank.folder).exists()]
 
     def _handle_request(self, request: Any) -> None:
         match request:
@@ -100,13 +105,14 @@ class _SpawnedRankProcess:
         self._machine = machine
         self._process_id = request.process
         self._rank = request.rank
-        self._folder = new_run_folder()
+        self.preemptible = request.job.preemptible
+        self.folder = new_run_folder()
         self._file_versions: dict[str, tuple[int, int]] = {}
         self._size = len(request.job.roles)
-        create_steps_file(self._folder, self._size)
+        create_steps_file(self.folder, self._size)
         for name, content in request.data_files.items():
-            Path(self._folder, name).write_bytes(content)
-        job = replace(request.job, folder=self._folder)
+            Path(self.folder, name).write_bytes(content)
+        job = replace(request.job, folder=self.folder)
         pipes = [multiprocessing.Pipe(duplex=False) for _ in range(2)]
         start_fork_server()
         self.process = ChildProcess(
@@ -128,7 +134,7 @@ class _SpawnedRankProcess:
         """Kill the process and its children, and remove its folder."""
         stop_processes([self.process], grace=0)
         self._monitor_thread.join(KILL_GRACE_SECONDS)
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self.folder, ignore_errors=True)
 
     def _monitor(self) -> None:
         while (status := self.process.wait(HEARTBEAT_INTERVAL)) is None:
@@ -136,13 +142,13 @@ class _SpawnedRankProcess:
         for thread in self._output_threads:
             thread.join(HEARTBEAT_INTERVAL)  # a process in a session of its own may hold them open
         self._send_rank_status()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self.folder, ignore_errors=True)
         self._slot.send_message(RankExited(self._process_id, status))
 
     def _send_rank_status(self) -> None:
         """Send the rank's step, heartbeat and changed files to the job's first process."""
         files = {}
-        for path in Path(self._folder).iterdir():
+        for path in Path(self.folder).iterdir():
             if (
                 path.name in _UNFORWARDED_FILE_NAMES
                 or path.suffix in _UNFORWARDED_FILE_SUFFIXES
@@ -153,10 +159,10 @@ class _SpawnedRankProcess:
             if self._file_versions.get(path.name) != (stat.st_mtime_ns, stat.st_size):
                 self._file_versions[path.name] = stat.st_mtime_ns, stat.st_size
                 files[path.name] = path.read_bytes()
-        beat = read_heartbeats(self._folder, self._size)[self._rank]
+        beat = read_heartbeats(self.folder, self._size)[self._rank]
         if beat is not None:
             beat = replace(beat, machine=self._machine, stopped=is_stopped(beat.pid))
-        self._slot.send_message(RankUpdate(self._process_id, read_current_steps(self._folder)[self._rank], beat, files))
+        self._slot.send_message(RankUpdate(self._process_id, read_current_steps(self.folder)[self._rank], beat, files))
 
     def _forward_output(self, read: Connection, stream: int, prefix: bytes) -> None:
         """Forward output in complete lines, so that ranks do not interleave."""

@@ -57,6 +57,7 @@ class Watchdog:
         timeout: Seconds without progress before aborting.
         can_lose: Returns whether the run can continue without a rank.
         send: Sends a signal to a rank's process.
+        stop_signal: The signal that makes a rank report and exit.
 
     Attributes:
         verdict: The diagnosis, if the watchdog aborted the run.
@@ -70,6 +71,7 @@ class Watchdog:
         timeout: float,
         can_lose: Callable[[int], bool] = lambda rank: False,
         send: SignalRankFn = signal_local_rank,
+        stop_signal: signal.Signals = signal.SIGTERM,
     ) -> None:
         self.verdict: HangDiagnosis | None = None
         self.removed: dict[int, str] = {}
@@ -78,6 +80,7 @@ class Watchdog:
         self._timeout = timeout
         self._can_lose = can_lose
         self._signal = send
+        self._stop_signal = stop_signal
         self._beats: list[Heartbeat | None] = [None] * len(roles)
         self._last_progress = [time.monotonic()] * len(roles)
         self._warned = False
@@ -197,7 +200,7 @@ class Watchdog:
         logger.info("ending the run after %g s without progress", self._timeout)
         for rank, observation in enumerate(observations):
             self._signal_rank(
-                rank, observation, signal.SIGKILL if observation.condition == "stopped" else signal.SIGTERM
+                rank, observation, signal.SIGKILL if observation.condition == "stopped" else self._stop_signal
             )
 
     def _signal_rank(self, rank: int, observation: RankHeartbeatStatus, signum: signal.Signals) -> None:

@@ -1,0 +1,27 @@
+"""Keeps data loader workers alive when a scheduler signals all processes of a job, so that the step can finish."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+
+
+def init_loader_worker(init: Callable[[int], None] | None, worker_id: int) -> None:
+    """A `worker_init_fn` that calls `init`, and ignores SIGUSR1 and any SIGTERM that is not from the loader."""
+    if init is not None:
+        init(worker_id)
+    if sys.platform != "linux":  # only there can we learn who sent a signal
+        return
+    signums = {signal.SIGTERM, signal.SIGUSR1}
+    loader_pid = os.getppid()
+
+    def exit_on_signal_from_loader() -> None:
+        while signal.sigwaitinfo(signums).si_pid != loader_pid:
+            pass
+        os._exit(0)  # as PyTorch's own handler does
+
+    signal.pthread_sigmask(signal.SIG_BLOCK, signums)
+    threading.Thread(target=exit_on_signal_from_loader, name="signals", daemon=True).start()

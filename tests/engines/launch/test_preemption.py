@@ -1,0 +1,143 @@
+"""Tests of trainings that are signalled or lose a process, and of checkpoints by elapsed time."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import torch
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError
+from geartrain.training.checkpoint.files import list_checkpoints, read_checkpoint_metadata
+from tests.engines.launch.launching import ROOT, free_port
+
+TASK = f"{Path(__file__).with_name('signalled_task.py')}:task"
+STEPS = 40
+TRAIN = ["-m", "geartrain", "train", "--task", TASK, "--steps", str(STEPS), "--batch", "12", "--out", "run"]
+
+pytestmark = pytest.mark.xdist_group("processes")
+
+
+@contextmanager
+def start_hosts(folder, fault, *args, hosts=1, command=lambda host: TRAIN, **variables):
+    """Start `train` once for each host, in a process group of its own."""
+    environ = {**os.environ, "PYTHONPATH": str(ROOT), "FAULT": fault, **variables}
+    port = free_port()
+    processes = []
+    try:
+        for host in range(hosts):
+            if hosts > 1:
+                environ.update(RANK=str(host), WORLD_SIZE=str(hosts), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+            argv = [sys.executable, *command(host), *args]
+            processes.append(subprocess.Popen(argv, cwd=folder, env=environ, start_new_session=True))
+        yield processes
+    finally:
+        for process in processes:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+
+
+def exit_codes(processes):
+    return [process.wait(200) for process in processes]
+
+
+def saved_steps(folder):
+    return [read_checkpoint_metadata(path).step for path in list_checkpoints(folder / "run" / "checkpoints")]
+
+
+def assert_resumes_exactly(folder, strategy):
+    options = {"steps": STEPS, "batch": 12, "workers": 2, "strategy": strategy}
+    (step,) = saved_steps(folder)
+    forward_passes = int((folder / "calls").read_text())
+    assert forward_passes - 1 <= step <= forward_passes < STEPS  # fsdp makes one more before its first step
+    resumed = gt.train(TASK, out=folder / "run", resume=True, **options)
+    whole = gt.train(TASK, **options)
+    assert resumed.resumed_from == step
+    assert resumed.losses == whole.losses
+    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("fault", "strategy", "loader_workers"),
+    [
+        ("group SIGUSR1", "fsdp", "0"),
+        ("all SIGTERM", "ddp", "1"),
+        ("rank SIGTERM", "parameter_server", "0"),
+    ],
+)
+def test_a_signal_saves_a_checkpoint_that_resumes_exactly(tmp_path, fault, strategy, loader_workers):
+    args = ["--workers", "2", "--strategy", strategy, "--max-restarts", "1"]
+    with start_hosts(tmp_path, fault, *args, LOADER_WORKERS=loader_workers) as processes:
+        assert exit_codes(processes) == [75]
+    assert_resumes_exactly(tmp_path, strategy)
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+def test_a_signal_to_the_second_host_saves_on_both(tmp_path):
+    with start_hosts(tmp_path, "command SIGTERM", "--strategy", "diloco:period=20", hosts=2) as processes:
+        assert exit_codes(processes) == [75, 75]
+    assert_resumes_exactly(tmp_path, "diloco:period=20")
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+def test_a_hung_worker_does_not_hold_up_a_preempted_run(tmp_path):
+    with start_hosts(tmp_path, "hang SIGTERM", "--workers", "2") as processes:
+        assert exit_codes(processes) == [75]
+    assert saved_steps(tmp_path) == []
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+def test_a_second_signal_interrupts_the_run(tmp_path):
+    with start_hosts(tmp_path, "hang SIGUSR1", "--workers", "2") as (process,):
+        while not (tmp_path / "hanging").exists():
+            assert process.poll() is None
+            time.sleep(0.1)
+        time.sleep(3)  # signals in quick succession count as one
+        process.terminate()
+        assert exit_codes([process]) == [130]
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+def test_torchrun_restarts_both_hosts_after_a_worker_is_killed(tmp_path):
+    port = free_port()
+
+    def torchrun(host):
+        launch = f"--nnodes 2 --node-rank {host} --master-addr 127.0.0.1 --master-port {port} --max-restarts 1"
+        return ["-m", "torch.distributed.run", *launch.split(), *TRAIN]
+
+    args = ["--resume", "--checkpoint-every", "2"]
+    with start_hosts(tmp_path, "rank SIGKILL", *args, hosts=2, command=torchrun, STEP_SECONDS="0") as processes:
+        assert exit_codes(processes) == [0, 0]
+    assert (tmp_path / "injected").exists()
+    assert saved_steps(tmp_path) == [STEPS - 2, STEPS]
+
+
+@pytest.mark.multi
+def test_checkpoints_by_elapsed_time_change_no_result(tmp_path, monkeypatch):
+    options = {"steps": 6, "batch": 12, "workers": 2}
+    rarely = gt.train(TASK, out=tmp_path / "rare" / "run", checkpoint_every="1 h", **options)
+    assert saved_steps(tmp_path / "rare") == [6]
+    monkeypatch.setenv("FAULT", "none SIGTERM")  # only slows the steps down
+    monkeypatch.chdir(tmp_path)
+    often = gt.train(TASK, out=tmp_path / "run", checkpoint_every="10 ms", **options)
+    assert len(saved_steps(tmp_path)) == 2
+    assert often.losses == rarely.losses
+
+
+@pytest.mark.parametrize(("interval", "engine"), [("soon", "real"), ("0 s", "real"), ("1 min", "simulated")])
+def test_an_unusable_checkpoint_interval_is_rejected(tmp_path, interval, engine):
+    with pytest.raises(ConfigurationError) as caught:
+        gt.train("digits", steps=2, out=tmp_path, checkpoint_every=interval, engine=engine)
+    assert caught.value.options[0].name == "checkpoint_every"
