@@ -154,7 +154,8 @@ def open_training(run: Run, options: RunOptions, *, has_default_batch: bool) -> 
         if options.start and has_default_batch:
             run = replace(run, batch=options.start.run.get("batch", run.batch))
         with report_user_errors():
-            warnings = (*validate_task(task, run.batch, options.seed), *run.strategy.warnings_for_task(task))
+            task_warnings = validate_task(task, run.batch, options.seed, splits_batch=run.workers > 1)
+            warnings = (*task_warnings, *run.strategy.warnings_for_task(task))
         timeout = options.timeout or DEFAULT_TRAIN_TIMEOUT
         yield run, replace(options, notes=(*options.notes, *warnings), timeout=timeout)
 

@@ -57,13 +57,25 @@ def observe_data_attribute(tensor_class: Any) -> None:
     A `TorchFunctionMode` would see `.data` too, but it slows every operator and turns off fused attention layers.
     """
     if tensor_class is not Tensor and tensor_class.data is _BUILTIN_ATTRIBUTE:
+        if hasattr(tensor_class, "_op_dispatcher"):
+            _count_foreach_writes_to_dtensors(tensor_class._op_dispatcher)
         tensor_class.data = property(_observed_get, _observed_set)
 
 
-def count_foreach_write(operator: Any, args: Any) -> None:
-    """Advance the versions of the tensors that an in-place `foreach` operator has written under a dispatch mode.
+def _count_foreach_writes_to_dtensors(dispatcher: Any) -> None:
+    finish_in_place_operator = dispatcher._dispatch_fast_path_python_tail
 
-    PyTorch advances them inside the kernel, which has no effect when a mode calls it.
+    def count_and_finish(operator: Any, args: Any, *rest: Any) -> Any:
+        count_foreach_write(operator, args)
+        return finish_in_place_operator(operator, args, *rest)
+
+    dispatcher._dispatch_fast_path_python_tail = count_and_finish
+
+
+def count_foreach_write(operator: Any, args: Any) -> None:
+    """Advance the versions of the tensors that an in-place `foreach` operator has written through Python dispatch.
+
+    PyTorch advances them inside the kernel, which has no effect when a dispatch mode or DTensor calls it.
     """
     if args and type(args[0]) is list and isinstance(operator, torch._ops.OpOverload):
         name = operator._schema.name

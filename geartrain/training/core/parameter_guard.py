@@ -10,7 +10,7 @@ The worker that finds a problem raises an error, and the engine ends the others.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import NoReturn
 
@@ -22,7 +22,6 @@ from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.data_attribute import set_data
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.context import Context
-from geartrain.training.core.local_shards import is_dtensor
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.worker import StepResult, Worker, WritableParameters
 from geartrain.training.task.batch import Batches
@@ -40,6 +39,7 @@ from geartrain.training.task.rng import fork_rng
 _EFFECTS_WITH_EQUAL_REPLICAS = ("exact", "rescaled", "lossy")
 _MAX_STEPS_BETWEEN_COMPARISONS = 1000
 _REPLICA_TOLERANCE = 1e-6  # different kinds of devices may round differently
+_CHECKSUM_CHUNK_ELEMENTS = 2**22  # limits the memory of the float64 copy
 _PLACEHOLDER_WRITE_ERROR = "more than one element of the written-to tensor"
 _USE_AFTER_STEP = "move the update to Task(after_step=...), which works under ddp and fsdp"
 
@@ -54,7 +54,7 @@ class ParameterGuard:
         notes: Remarks for the user.
 
     Raises:
-        StrategyError: If the task has an `after_step`, but the worker cannot run it.
+        StrategyError: If the worker cannot run the task's `after_step`, or starts from other weights than its peers.
     """
 
     def __init__(self, ctx: Context, strategy: Strategy, task: Task, worker: Worker) -> None:
@@ -82,10 +82,11 @@ class ParameterGuard:
             self._harmless_writes = renormalized_embeddings(self._model)
 
         self._replicas = None
-        may_write = self._access.forward != "none" or task.after_step is not None
-        has_equal_replicas = ctx.num_workers > 1 and strategy.effect in _EFFECTS_WITH_EQUAL_REPLICAS
-        if may_write and has_equal_replicas and not ctx.uses_meta_tensors:
+        # Strategies that survive the loss of a worker have no equal replicas, and compare initial weights themselves.
+        is_replicated = self._access.after_step != "none" and strategy.on_lost_worker != "survives"
+        if is_replicated and ctx.num_workers > 1 and not ctx.uses_meta_tensors:
             self._replicas = _ReplicaComparison(ctx)
+            self._compare_initial_weights(self._replicas)
 
     def step(self, step: int, batches: Batches) -> StepResult:
         """Run one training step. Raises `StrategyError` if the task changes a parameter in an unsupported way."""
@@ -214,17 +215,20 @@ class ParameterGuard:
             f"training loop does.\n  {advice}"
         )
 
+    def _compare_initial_weights(self, replicas: _ReplicaComparison) -> None:
+        name = replicas.find_difference("start", _compute_checksums(self._model.named_parameters()))
+        if name is not None:
+            raise StrategyError(
+                f"the workers start from different weights for {name}, so they would not train the same model.\n"
+                "  make the task's model depend on the seed only: draw its weights from the global random generators"
+            )
+
     def _compare_replicas(self, occasion: str) -> None:
         """Raise `StrategyError` if a write has made replicas differ, since only gradients are synchronized."""
-        if self._replicas is None:
+        if self._replicas is None or self._strategy.effect not in _EFFECTS_WITH_EQUAL_REPLICAS:
             return
-        checksums = {}
-        with uncharged(), torch.no_grad():
-            for name, parameter in self._model.named_parameters():
-                if name in self._first_writes and not is_dtensor(parameter):
-                    values = parameter.double()
-                    checksums[name] = [values.sum().item(), values.abs().sum().item()]
-        name = self._replicas.find_difference(occasion, checksums)
+        written = [(name, p) for name, p in self._model.named_parameters() if name in self._first_writes]
+        name = self._replicas.find_difference(occasion, _compute_checksums(written))
         if name is None:
             return
         since = ""
@@ -235,6 +239,23 @@ class ParameterGuard:
             f"the workers of {self._strategy}, as when the update depends on each worker's batch.\n"
             "  compute it from the other parameters alone, in Task(after_step=...), or train with single"
         )
+
+
+@torch.no_grad()
+def _compute_checksums(parameters: Iterable[tuple[str, nn.Parameter]]) -> _Checksums:
+    """Return the checksums of the plain, dense parameters. Shards differ between workers by design."""
+    checksums = {}
+    with uncharged():
+        for name, parameter in parameters:
+            if type(parameter) is not nn.Parameter or parameter.layout is not torch.strided or parameter.is_meta:
+                continue
+            values = torch.view_as_real(parameter) if parameter.is_complex() else parameter
+            sums = torch.zeros(2, dtype=torch.float64, device=parameter.device)
+            for chunk in values.reshape(-1).split(_CHECKSUM_CHUNK_ELEMENTS):
+                precise = chunk.double()
+                sums += torch.stack([precise.sum(), precise.abs().sum()])
+            checksums[name] = sums.tolist()
+    return checksums
 
 
 def _has_placeholders(watch: ParameterWatch) -> bool:

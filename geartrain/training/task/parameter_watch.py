@@ -86,7 +86,7 @@ def _is_sharded(tensor: Tensor) -> bool:
 def _version(tensor: Any) -> int:
     if not _is_sharded(tensor):
         return tensor_version(tensor)
-    with torch.no_grad():  # a `foreach` operator advances only the version of the local shard
+    with torch.no_grad():  # the local shard has a counter of its own
         return tensor_version(tensor) + tensor_version(tensor.to_local())
 
 

@@ -243,3 +243,23 @@ def test_after_step_is_rejected_where_it_would_be_lost(strategy):
 def test_after_step_must_take_the_model_and_the_step():
     with pytest.raises(TaskError, match="after_step"):
         make_task(Model, after_step=lambda model: None)
+
+
+class UnseededModel(Model):
+    def __init__(self):
+        super().__init__()
+        generator = torch.Generator()
+        generator.seed()
+        nn.init.normal_(self.layers[2].bias, generator=generator)
+
+
+@pytest.mark.parametrize("strategy", ["ddp", "peer_to_peer", "parameter_server"])
+def test_different_initial_weights_are_rejected(strategy):
+    with pytest.raises(StrategyError, match=r"different weights for layers\.2\.bias"):
+        train(strategy, UnseededModel)
+
+
+def test_foreach_write_to_shards_is_seen_in_real_processes():
+    # The simulator's dispatch mode counts these writes by itself.
+    with pytest.raises(StrategyError, match=rf"layers\.0\.weight in step {FIRST_CHANGE}"):
+        gt.train(make_task(partial(Model, average_with_foreach)), strategy="fsdp", workers=2, batch=8, steps=STEPS)

@@ -22,6 +22,7 @@ from geartrain.distributed.parallel.layout.deferred_init import DeferredInitMode
 from geartrain.distributed.parallel.layout.fsdp_sharding import TORCH_DTYPES, compute_dtypes
 from geartrain.distributed.parallel.layout.lazy_storage import lazily_loaded_parameters
 from geartrain.distributed.parallel.layout.pipeline_stages import StagePartition, verify_partition
+from geartrain.distributed.parallel.layout.shard_optimizer import updates_gathered_tensors
 from geartrain.distributed.parallel.side_effects import trace_without_side_effects
 from geartrain.perf.capture.block_tracer import ActivationRef
 from geartrain.perf.capture.memory_tracker import map_tensors
@@ -50,6 +51,8 @@ def build_meta_model(task: Task, seed: int, device: torch.device) -> DeferredIni
 
 def check_optimizer_supports_sharding(optimizer: Optimizer, layout: ParallelLayout) -> None:
     """Raise `StrategyError` if `optimizer` needs whole tensors or the whole model, but `layout` splits them."""
+    if updates_gathered_tensors(optimizer, layout):
+        return
     if any(plan.optim_shard or plan.tensor or plan.expert for plan in layout.plans):
         check_optimizer_shardable(optimizer, "element", "a sharded layout")
     elif layout.pp > 1:

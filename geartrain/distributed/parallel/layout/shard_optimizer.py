@@ -5,13 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.tensor import distribute_tensor
+from torch.optim import Optimizer
 
 from geartrain.common.torch_compat.modules import has_gradient_hooks
 from geartrain.distributed.parallel.layout.deferred_init import reject_gradient_hooks
+from geartrain.perf.layout import ParallelLayout
+from geartrain.training.core.backward import step_in_place
 from geartrain.training.core.local_shards import LocalShards, as_dtensor_like, is_dtensor, local_tensor
 from geartrain.training.core.optimizer_step import OptimizerStep
+from geartrain.training.core.shardability import is_optimizer_shardable
 from geartrain.training.task.definition import Task
 
 
@@ -80,6 +86,70 @@ class ShardOptimizerStep(OptimizerStep):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         local = {name: _dtensors_to_local(values) for name, values in state["state"].items()}
         super().load_state_dict({**state, "state": local})
+
+
+def updates_gathered_tensors(optimizer: Optimizer, layout: ParallelLayout) -> bool:
+    """Return whether `optimizer` is a Muon that `GatheringOptimizerStep` can run on the shards of `layout`."""
+    if "Muon" not in type(optimizer).__name__ or layout.delayed_update:
+        return False
+    if any(plan.tensor or plan.expert or plan.cpu_offload for plan in layout.plans):
+        return False
+    return any(plan.optim_shard for plan in layout.plans) and is_optimizer_shardable(optimizer, "partial_steps")
+
+
+class GatheringOptimizerStep(ShardOptimizerStep):
+    """Can run an optimizer that needs whole tensors, by gathering one parameter, its gradient and its state at a time.
+
+    Every rank computes the same update and keeps its own shard of the result.
+
+    Attributes:
+        gathers: Whether to do so. Otherwise the optimizer updates the shards.
+    """
+
+    def __init__(self, *args: Any, layout: ParallelLayout) -> None:
+        super().__init__(*args)
+        self.gathers = updates_gathered_tensors(self.optimizer, layout)
+
+    @torch.no_grad()
+    def _step_optimizer(self) -> None:
+        if not self.gathers:
+            super()._step_optimizer()
+            return
+        # All ranks have gradients for the same parameters, so their collectives match.
+        gradients = {name: p.grad for name, p in self._named_parameters.items() if p.grad is not None}
+        for name in gradients:
+            self._named_parameters[name].grad = None
+        for name, gradient in gradients.items():
+            if is_dtensor(self._held[name]):
+                self._step_gathered(self._held[name], self._named_parameters[name], gradient)
+            else:
+                self._step_one(self._named_parameters[name], gradient)
+
+    def _step_one(self, parameter: nn.Parameter, gradient: Tensor) -> None:
+        parameter.grad = gradient
+        step_in_place(self.optimizer)
+        parameter.grad = None
+
+    def _step_gathered(self, sharded: Any, shard: nn.Parameter, gradient: Tensor) -> None:
+        def gather(part: Any) -> Any:
+            distributed: Any = as_dtensor_like(part, sharded)
+            return distributed.full_tensor().clone()  # the clone waits for the collective
+
+        def own_part(whole: Tensor) -> Tensor:
+            distributed = distribute_tensor(whole, sharded.device_mesh, sharded.placements, src_data_rank=None)
+            return distributed.to_local().clone()
+
+        state = self.optimizer.state[shard]
+        memory = shard.data
+        for key, value in state.items():
+            if isinstance(value, Tensor) and value.shape == memory.shape:
+                state[key] = gather(value)
+        shard.data = gather(memory)
+        self._step_one(shard, gather(gradient))
+        for key, value in state.items():
+            if isinstance(value, Tensor) and value.shape == sharded.shape:
+                state[key] = own_part(value)
+        shard.data = memory.copy_(own_part(shard.data))
 
 
 def _dtensors_to_local(values: Mapping[str, Any]) -> dict[str, Any]:

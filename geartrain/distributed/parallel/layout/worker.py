@@ -61,7 +61,7 @@ from geartrain.distributed.parallel.layout.model_analysis import (
 from geartrain.distributed.parallel.layout.offloading import DelayedOptimizerStep, HostOptimizerStep
 from geartrain.distributed.parallel.layout.pipeline_executor import PipelineExecutor
 from geartrain.distributed.parallel.layout.pipeline_stages import BlockShapeInference, make_placeholder_tensor
-from geartrain.distributed.parallel.layout.shard_optimizer import ShardOptimizerStep
+from geartrain.distributed.parallel.layout.shard_optimizer import GatheringOptimizerStep, ShardOptimizerStep
 from geartrain.distributed.parallel.pipeline_state_dict import load_stage_state_dict, stage_state_dict
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.layout import MeshAxes, ParallelLayout, exclude_axes
@@ -241,7 +241,10 @@ class ParallelWorker(HookedWorker):
             return DelayedOptimizerStep(*arguments, nvme_path=layout.nvme_path, ctx=self._ctx)
         if layout.default.cpu_offload:
             return HostOptimizerStep(*arguments, nvme_path=layout.nvme_path)
-        return ShardOptimizerStep(*arguments)
+        optimizer = GatheringOptimizerStep(*arguments, layout=layout)
+        if optimizer.gathers:
+            self.notes += ("Muon gathers each matrix for its update; the analytical model ignores this traffic",)
+        return optimizer
 
     def _find_parameter_access(self) -> ParameterAccess:
         layout = self._layout
@@ -389,6 +392,8 @@ class ParallelWorker(HookedWorker):
 
     def _attach_replicate_strategy(self, strategy: Strategy) -> None:
         """Attach `strategy` to this rank's shards. It sees them as a whole model, and the replicas as its workers."""
+        if isinstance(self._optimizer, GatheringOptimizerStep) and self._optimizer.gathers:
+            raise StrategyError(f"replicate={strategy.name} cannot run Muon on shards.\n  use fsdp or hsdp")
         ctx = replica_context(self._ctx, self._layout.groups(_REPLICA_AXES))
         shards = self._optimizer.shards
         buffers = {name: buffer for name, buffer in self.model.named_buffers() if self._stage_holds_tensor(name)}
