@@ -33,6 +33,7 @@ from geartrain.training.checkpoint.final_model import (
     atomic_output_folder,
     export_final_model,
 )
+from geartrain.training.task.stream import uneven_epochs_notes
 from geartrain.training.trainer import Trainer, WorkerResult, check_finished
 
 _HISTORY_NAMES = (CHECKPOINT_DIR, RUN_FILE, STEPS_FILE, TRACE_FILE)
@@ -95,7 +96,7 @@ def _train_and_measure(
     if record is None:
         return with_analytical_model(result, run, prepared, engines), {}
 
-    notes = list(record.notes)
+    notes = [*record.notes, *_data_notes(record)]
     if options.in_comparison:
         # A comparison resumes only with the same cluster and engine, so the earlier steps count for its times.
         record, log_problems = merge_earlier_logs(record, options.start)
@@ -159,6 +160,17 @@ def _run_ranks(run: Run, trainer: Trainer, engine: Engine, weights_parent: Path 
         )
         check_finished(record)  # inside the block, so that unfinished weights never replace earlier ones
     return record
+
+
+def _data_notes(record: RunRecord) -> list[str]:
+    """Return the warnings of all workers about their data, each one once."""
+    notes: list[str] = []
+    epochs: list[int] = []
+    for worker in record.results:
+        if isinstance(worker, WorkerResult):
+            notes += worker.data_notes
+            epochs += worker.stream_epochs
+    return [*dict.fromkeys(notes), *uneven_epochs_notes(epochs)]
 
 
 def with_worker_result(result: RunResult, worker: WorkerResult, trainer: Trainer) -> RunResult:

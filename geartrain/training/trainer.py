@@ -53,6 +53,7 @@ from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import evaluate_metrics
 from geartrain.training.task.rng import seed_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
+from geartrain.training.task.stream import check_shards_can_be_shared
 
 logger = logging.getLogger(__name__)
 
@@ -73,6 +74,7 @@ class WorkerResult:
         samples: Number of samples processed.
         metrics: The task's metrics for the final model. Empty except on the lowest live rank.
         notes: See `Worker.notes`.
+        data_notes, stream_epochs: See `ShardedBatches`. Unlike `notes`, these differ between workers.
         evaluations: `(step, metrics)` for each periodic evaluation.
         time_to_target: Seconds from the start of the first step, or None if the targets were not reached.
         nonfinite_step: The step in which the weights, or another worker's loss, became NaN or infinite.
@@ -85,6 +87,8 @@ class WorkerResult:
     samples: int = 0
     metrics: dict[str, float] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    data_notes: list[str] = field(default_factory=list)
+    stream_epochs: list[int] = field(default_factory=list)
     evaluations: list[tuple[int, dict[str, float]]] = field(default_factory=list)
     time_to_target: float | None = None
     nonfinite_step: int | None = None
@@ -261,6 +265,8 @@ def make_worker_batches(config: DataConfig, ctx: Context) -> Batches:
     data_shard = config.strategy.data_shard
     shard_index, num_shards = data_shard(ctx.rank, ctx.num_workers)
     batches = config.task.batches(shard_index, num_shards, config.batch, config.seed)
+    if isinstance(batches, ShardedBatches) and batches.source.size is None and num_shards < ctx.num_workers:
+        check_shards_can_be_shared(batches.source, num_shards, ctx.num_workers)
     if config.worker_speeds is not None:
         sizes = split_global_batch(config.batch, ctx.nodes[: ctx.num_workers], config.worker_speeds, data_shard)
         # A user's loader may implement `Batches` without inheriting the default method, which explains the problem.
@@ -359,6 +365,8 @@ class _WorkerLoop:
             samples=self._samples,
             metrics=metrics,
             notes=[*self._worker.notes, *self._guard.notes, *resume_notes],
+            data_notes=self._data_notes(),
+            stream_epochs=self._stream_epochs(),
             evaluations=list(monitor.evaluations.items()),
             time_to_target=monitor.time_to_target,
             nonfinite_step=nonfinite_step,
@@ -366,6 +374,12 @@ class _WorkerLoop:
             resize_step=resize_step,
             preempted_step=preempted_step,
         )
+
+    def _data_notes(self) -> list[str]:
+        return self._batches.notes if isinstance(self._batches, ShardedBatches) else []
+
+    def _stream_epochs(self) -> list[int]:
+        return self._batches.stream_epochs if isinstance(self._batches, ShardedBatches) else []
 
     def _has_completed_schedule(self) -> bool:
         worker = self._early_ending_worker
@@ -572,7 +586,10 @@ class _WorkerLoop:
 
     def _load_state(self, checkpoint_manager: CheckpointManager, state: dict[str, Any]) -> None:
         self._worker.load_state_dict(state["worker"])
-        self._batches.load_state_dict(state["batches"])
+        if isinstance(self._batches, ShardedBatches):
+            self._batches.load_state_dict(state["batches"], checkpoint_manager.read_data_positions())
+        else:
+            self._batches.load_state_dict(state["batches"])
         if self._progress_log and state["early_stopping"]:
             self._monitor.load_state_dict(state["early_stopping"])
         if checkpoint_manager.has_same_layout:  # otherwise the saved losses are those of another worker

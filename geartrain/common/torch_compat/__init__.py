@@ -39,6 +39,8 @@ from geartrain.common.torch_compat.autograd_dispatch import scale_tensors_in_pla
 from geartrain.common.torch_compat.autograd_dispatch import tree_map as tree_map
 from geartrain.common.torch_compat.autograd_dispatch import wait_for_async_tensor as wait_for_async_tensor
 from geartrain.common.torch_compat.autograd_dispatch import without_dispatch_modes as without_dispatch_modes
+from geartrain.common.torch_compat.datasets_streams import stream_skips_or_takes as stream_skips_or_takes
+from geartrain.common.torch_compat.datasets_streams import stream_world_size as stream_world_size
 from geartrain.common.torch_compat.process_group_registry import ProcessGroupArgs as ProcessGroupArgs
 from geartrain.common.torch_compat.process_group_registry import ProcessGroupTable as ProcessGroupTable
 from geartrain.common.torch_compat.process_group_registry import add_group_to_world as add_group_to_world
@@ -72,3 +74,4 @@ from geartrain.common.torch_compat.process_groups import all_gather_single as al
 from geartrain.common.torch_compat.process_groups import recv_source_rank as recv_source_rank
 from geartrain.common.torch_compat.process_groups import reduce_op_name as reduce_op_name
 from geartrain.common.torch_compat.process_groups import reduce_scatter_single as reduce_scatter_single
+from geartrain.common.torch_compat.rank_view import RankView as RankView

@@ -259,6 +259,13 @@ class CheckpointManager:
         state["worker"] = self._strategy.reshard_state(workers, rank, self._ctx.num_workers)
         return state
 
+    def read_data_positions(self) -> Iterator[dict[str, Any]]:
+        """Yield the saved data position of every worker if the layout has changed, reading each one on demand."""
+        saved = self._resumed_from
+        if saved is not None and not self.has_same_layout:
+            for position in range(saved.num_workers):
+                yield read_state(saved.state_folder(position))["batches"]
+
     def _resume_clock(self) -> None:
         if self._start_time > 0:
             self._ctx.control_plane.resume_clock_at(self._start_time)

@@ -187,7 +187,8 @@ class Batches(Protocol):
     """One rank's data loader, which yields its shard of a fixed sequence of global batches.
 
     Global batch k holds the same samples for any number of workers. Worker r gets the r-th contiguous shard, and the
-    first `batch % num_workers` workers get one extra sample.
+    first `batch % num_workers` workers get one extra sample. Only a sharded stream's order depends on the number of
+    workers that the run started with.
     """
 
     def take(self, num_samples: int | None = None) -> Batch:

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset, default_collate
 
 from geartrain.common.errors import TaskError
+from geartrain.common.torch_compat import RankView
 from geartrain.training.task.batch import Batch, SplitFn
 from geartrain.training.task.rng import fork_rng
 
@@ -53,8 +54,24 @@ class DataSource:
         """The dataset. A function that creates it is called once per process, with the same seed in each."""
         if not self._is_lazy:
             return self.data
-        with fork_rng(0):
-            return _check_dataset(self.task_argument_name, self.data())
+        try:
+            with fork_rng(0), self._factory_view.applied():
+                dataset = self.data()
+        except (KeyError, TypeError, ValueError):
+            if not self._factory_view.was_read:
+                raise
+            with fork_rng(0), RankView(0, 1).applied():  # it needs a rank, which the calling process does not have
+                dataset = self.data()
+        return _check_dataset(self.task_argument_name, dataset)
+
+    @cached_property
+    def _factory_view(self) -> RankView:
+        return RankView()
+
+    @property
+    def factory_reads_rank(self) -> bool:
+        """Whether the function that creates the dataset asks for the rank or the world size."""
+        return self.dataset is not None and self._factory_view.was_read  # the first operand calls the function
 
     @cached_property
     def size(self) -> int | None:
@@ -67,7 +84,10 @@ class DataSource:
         return type(self.dataset) is TensorDataset and self.collate_fn is None
 
     def copy_dataset(self) -> Any:
-        """Return a deep copy of the dataset. Raises `TaskError` if it cannot be copied."""
+        """Return a copy of the dataset for the current `RankView`. Raises `TaskError` if it cannot be copied."""
+        if self.factory_reads_rank:
+            with fork_rng(0):
+                return self.data()
         dataset = self.dataset
         # Hugging Face streams refer to a global cache, which grows while it is copied in a new thread or process.
         hub = sys.modules.get("huggingface_hub.hf_file_system")
@@ -102,9 +122,12 @@ class DataSource:
             for indices in torch.arange(self.size).split(batch_size):
                 yield Batch(self.load(indices), len(indices))
             return
-        stream = (sample for sample in self.copy_dataset())  # iterating may change the dataset's state
+        only_rank = RankView(0, 1)  # a stream that shards itself then yields all its samples
+        with only_rank.applied():
+            stream = (sample for sample in self.copy_dataset())  # iterating may change the dataset's state
         while True:
-            samples = list(itertools.islice(stream, batch_size))
+            with only_rank.applied():
+                samples = list(itertools.islice(stream, batch_size))
             if not samples:
                 return
             yield Batch(self.collate(samples), len(samples))

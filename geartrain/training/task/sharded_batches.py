@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
+from dataclasses import asdict, dataclass
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -19,9 +21,13 @@ from geartrain.common.torch_compat import hide_loader_worker_info
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.task.batch import Batch, Batches, shard_range
 from geartrain.training.task.data_source import DataSource
+from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE, fingerprint, has_changed
 from geartrain.training.task.loader_signals import init_loader_worker
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.task.rng import fork_rng
+from geartrain.training.task.stream import StreamPosition, StreamShard, StreamSplit, choose_split
+
+logger = logging.getLogger(__name__)
 
 
 class ShardedBatches(Batches):
@@ -30,6 +36,8 @@ class ShardedBatches(Batches):
         order of epoch e   = permutation drawn from (seed, e); the dataset's own order if it is iterable
         global batch k     = the k-th `batch` samples of its epoch's order; an epoch's last, partial batch is dropped
         worker r takes     = the r-th contiguous shard of global batch k
+
+    A stream that is sharded by rank or by files fills each global batch from all its shards; see `StreamSplit`.
 
     `take(n)` serves strategies that choose their own batch sizes. It reads the worker's local stream, its own shard of
     each epoch, so the workers together see each sample once per epoch. The two modes keep separate positions, and
@@ -60,10 +68,28 @@ class ShardedBatches(Batches):
         self._next_sample = 0
         self._use_loader_workers = False
         self._prefetched: Iterator[Any] | None = None
+        self._first_read: dict[str, Any] | None = None
+        self._notes: list[str] = []
+
+    @property
+    def notes(self) -> list[str]:
+        """Warnings about the resume, for example that the data has changed."""
+        return list(self._notes)
+
+    @property
+    def stream_epochs(self) -> list[int]:
+        """The current epoch of each shard that this worker reads of a sharded stream."""
+        return self._reader.epochs if isinstance(self._reader, _IterableDatasetReader) else []
+
+    def _add_notes(self, notes: Sequence[str]) -> None:
+        for note in notes:
+            if note not in self._notes:
+                self._notes.append(note)
+                logger.warning("Data shard %d: %s", self._rank, note)
 
     def _make_reader(self) -> _BatchReader:
         if self.source.size is None:
-            return _IterableDatasetReader(self.source, self._batch, self._seed)
+            return _IterableDatasetReader(self.source, self._batch, self._seed, self._num_workers)
         return _MapStyleDatasetReader(self.source, self._batch, self._seed)
 
     def set_local_batch_sizes(self, sizes: Sequence[int]) -> None:
@@ -89,27 +115,57 @@ class ShardedBatches(Batches):
         """
         if num_samples is None:
             data = self._load_next_shard()
+            read = {"batch": self._next_batch, "start": self._shard.start, "stop": self._shard.stop}
             num_samples = len(self._shard)
             self._next_batch += 1
         elif num_samples < 1:
             raise TaskError(f"a local batch needs at least one sample, got {num_samples}")
         else:
             positions = range(self._next_sample, self._next_sample + num_samples)
-            with self._reader.isolated_rng(self._rank, f"sample {positions.start}"):
-                data = self._reader.read_local_samples(self._rank, self._num_workers, positions)
+            data = self._load_local_samples(self._rank, self._num_workers, positions)
+            read = {"rank": self._rank, "workers": self._num_workers, "start": positions.start, "stop": positions.stop}
             self._next_sample = positions.stop
+        if isinstance(self._reader, _IterableDatasetReader):
+            self._add_notes(self._reader.notes)
+        elif self._first_read is None:
+            # Extra reads for the fingerprint would advance a generator that the dataset owns, and change the run.
+            with uncharged():
+                self._first_read = {**read, "checksums": fingerprint([data])}
         return Batch(data, num_samples, num_samples / self._batch, self.source.split_batch)
+
+    def _load_local_samples(self, rank: int, num_workers: int, positions: range) -> Any:
+        with self._reader.isolated_rng(rank, f"sample {positions.start}"):
+            return self._reader.read_local_samples(rank, num_workers, positions)
+
+    def _check_same_data(self, read: dict[str, Any]) -> None:
+        """Repeat a read of a map-style dataset, with the random numbers that it had, and note if the result differs."""
+        positions = range(read["start"], read["stop"])
+
+        def reread() -> list[int]:
+            if "batch" in read:
+                data = self._reader[read["batch"], positions]
+            else:
+                data = self._load_local_samples(read["rank"], read["workers"], positions)
+            with uncharged():
+                return fingerprint([data])
+
+        if has_changed(read["checksums"], reread(), reread):
+            self._add_notes([CHANGED_DATA_NOTE])
+        else:
+            self._first_read = read
 
     def _load_next_shard(self) -> Any:
         if not self._use_loader_workers:
             return self._reader[self._next_batch, self._shard]
         if self._prefetched is None:
             worker_init_fn = None
-            if self.source.size is None:
+            reader = self._make_reader()  # a new one, since a reader's open stream cannot be sent to a process
+            if isinstance(self._reader, _IterableDatasetReader):
+                reader = self._reader.copy_for_loader()
                 # An iterable dataset that sees the worker info would shard itself, and change the batches.
                 worker_init_fn = hide_loader_worker_info
             loader = DataLoader(
-                self._make_reader(),  # a new one, since a reader's open stream cannot be sent to a process
+                reader,
                 batch_size=None,
                 sampler=zip(itertools.count(self._next_batch), itertools.repeat(self._shard)),
                 num_workers=self.source.loader_workers,
@@ -118,16 +174,29 @@ class ShardedBatches(Batches):
                 generator=torch.Generator(),  # otherwise it draws from the generator that dropout uses
             )
             self._prefetched = iter(loader)
-        return next(self._prefetched)
+        loaded = next(self._prefetched)
+        if not isinstance(self._reader, _IterableDatasetReader):
+            return loaded
+        self._reader.move_to(loaded.positions)
+        self._add_notes(loaded.notes)
+        return loaded.data
 
     def state_dict(self) -> dict[str, Any]:
-        return {"next_batch": self._next_batch, "next_sample": self._next_sample, **self._sampling_config()}
+        state = {"next_batch": self._next_batch, "next_sample": self._next_sample, **self._sampling_config()}
+        if isinstance(self._reader, _IterableDatasetReader):
+            state["stream"] = self._reader.state_dict(self._next_batch)
+        else:
+            state["first_read"] = self._first_read
+        return state
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any], all_states: Iterable[dict[str, Any]] = ()) -> None:
         """Resume from a saved position. Raises `TaskError` if the batch size or sample order differs.
 
         The position in the global batches is independent of the number of workers. If that number has changed, the
         local stream resumes at the same fraction of an epoch.
+
+        Args:
+            all_states: The states of all workers, if this one may have to continue another one's shard of a stream.
         """
         expected = self._sampling_config()
         del expected["rank"], expected["num_workers"]
@@ -140,6 +209,13 @@ class ShardedBatches(Batches):
         self._next_batch = state["next_batch"]
         self._prefetched = None
         self._next_sample = state["next_sample"] * state.get("num_workers", 1) // self._num_workers
+        if isinstance(self._reader, _IterableDatasetReader) and "stream" in state:
+            streams = [state["stream"]]
+            if state["stream"]["split"]["num_shards"] > 1:
+                streams += [other["stream"] for other in all_states]
+            self._reader.load_state_dicts(streams)
+        elif state.get("first_read"):
+            self._check_same_data(state["first_read"])
 
     def _sampling_config(self) -> dict[str, Any]:
         return {
@@ -235,48 +311,130 @@ class _MapStyleDatasetReader(_BatchReader):
         return self._orders[epoch]
 
 
-class _IterableDatasetReader(_BatchReader):
-    """Reads an iterable dataset. Every worker iterates over all samples, and seeks by reading from the start."""
+@dataclass(frozen=True)
+class _Prefetched:
+    """A batch from a loader process, with the positions and notes of the stream shards that it was read from."""
 
-    def __init__(self, source: DataSource, batch: int, seed: int) -> None:
+    data: Any
+    positions: dict[int, StreamPosition]
+    notes: list[str]
+
+
+class _IterableDatasetReader(_BatchReader):
+    """Reads an iterable dataset. A global batch is the concatenation of the next samples of each of its shards.
+
+    A worker opens only the shards that overlap its part of the batch: usually its own, or the whole stream.
+    """
+
+    def __init__(self, source: DataSource, batch: int, seed: int, num_workers: int) -> None:
         super().__init__(source, batch, seed)
-        self._stream: Iterator[list[Any]] | None = None
-        self._index = -1
-        self._samples: list[Any] = []
+        self._num_workers = num_workers
+        self._split: StreamSplit | None = None
+        self._shards: dict[int, StreamShard] = {}
+        self._saved_positions: dict[int, StreamPosition] = {}
+        self._in_loader_process = False
+        self._reads_local_samples = False
+
+    @property
+    def split(self) -> StreamSplit:
+        if self._split is None:  # not in the constructor, because a resumed run keeps the saved split
+            self._split = choose_split(self._source, self._num_workers)
+        return self._split
+
+    @property
+    def notes(self) -> list[str]:
+        notes = []
+        for shard in self._shards.values():
+            notes += shard.notes
+        return notes
+
+    def __getitem__(self, key: tuple[int, range]) -> Any:
+        data = super().__getitem__(key)
+        if self._in_loader_process:
+            return _Prefetched(data, self._positions(), self.notes)
+        return data
+
+    @property
+    def epochs(self) -> list[int]:
+        if self._split is None or self._split.num_shards == 1:
+            return []
+        if self._shards:
+            return [shard.epoch for shard in self._shards.values()]
+        return [position.epoch for position in self._saved_positions.values()]
+
+    def copy_for_loader(self) -> _IterableDatasetReader:
+        reader = _IterableDatasetReader(self._source, self._batch, self._seed, self._num_workers)
+        reader._split = self.split
+        reader._saved_positions = self._positions()
+        reader._in_loader_process = True
+        return reader
+
+    def move_to(self, positions: dict[int, StreamPosition]) -> None:
+        """Close the shards. They are opened at these positions when they are next read."""
+        self._saved_positions = positions
+        self._shards = {}
+
+    def state_dict(self, next_batch: int) -> dict[str, Any]:
+        if not self._reads_local_samples:
+            for shard in self._shards.values():
+                shard.read_ahead(next_batch)
+        positions = {index: position.state_dict() for index, position in self._positions().items()}
+        return {"split": asdict(self.split), "positions": positions}
+
+    def load_state_dicts(self, states: Sequence[dict[str, Any]]) -> None:
+        """Load the states of one or more workers. A shard without a saved position is read from its start."""
+        self._split = StreamSplit(**states[0]["split"])
+        positions: dict[int, StreamPosition] = {}
+        for state in states:
+            for index, fields in state["positions"].items():
+                if index not in positions or positions[index].index < fields["index"]:
+                    positions[index] = StreamPosition(**fields)
+        self.move_to(positions)
+
+    def _positions(self) -> dict[int, StreamPosition]:
+        positions = {}
+        for index, shard in self._shards.items():
+            if shard.position is not None:
+                positions[index] = shard.position
+        return positions or self._saved_positions
+
+    def _open_shard(self, index: int) -> StreamShard:
+        if index not in self._shards:
+            self._shards[index] = StreamShard(self._source, self.split, index, self._batch, self._seed)
+            self._shards[index].position = self._saved_positions.get(index)
+        return self._shards[index]
 
     def read_global_batch_shard(self, index: int, shard: range) -> Any:
-        return self._source.collate(self._seek_global_batch(index)[shard.start : shard.stop])
+        # A loader process cannot be asked for its position later, so it sends one with every batch.
+        return self._source.collate(self._read_samples(index, shard, record=self._in_loader_process))
+
+    def _read_samples(self, index: int, positions: range, *, record: bool) -> list[Any]:
+        samples = []
+        for shard_index, filled in enumerate(self._shard_ranges):
+            if filled.start < positions.stop and positions.start < filled.stop:
+                shard_samples = self._open_shard(shard_index).read(index, record=record)
+                samples += shard_samples[max(positions.start - filled.start, 0) : positions.stop - filled.start]
+        return samples
+
+    @property
+    def _shard_ranges(self) -> list[range]:
+        return _split_range(self._batch, self.split.num_shards)
 
     def read_local_samples(self, rank: int, num_workers: int, positions: range) -> Any:
+        self._reads_local_samples = True  # these may stop within a batch, so the position before it is recorded
         samples = []
         for position in positions:
-            # The length is unknown, so shards cannot be contiguous. The workers take samples in turn.
-            index, offset = divmod(position * num_workers + rank, self._batch)
-            samples.append(self._seek_global_batch(index)[offset])
+            if self.split.num_shards == num_workers:
+                own_range = self._shard_ranges[rank]
+                index, offset = divmod(position, len(own_range))
+                offset += own_range.start
+            else:
+                # The length is unknown, so shards cannot be contiguous. The workers take samples in turn.
+                index, offset = divmod(position * num_workers + rank, self._batch)
+            samples += self._read_samples(index, range(offset, offset + 1), record=True)
         return self._source.collate(samples)
 
-    def _seek_global_batch(self, index: int) -> list[Any]:
-        if self._stream is None or index < self._index:
-            self._stream = self._global_batches()
-            self._index = -1
-        while self._index < index:
-            self._index += 1
-            with self.isolated_rng(0, f"stream {self._index}"):  # all workers must see the same shuffle
-                self._samples = next(self._stream)
-        return self._samples
 
-    def _global_batches(self) -> Iterator[list[Any]]:
-        dataset = self._source.copy_dataset()  # it may have state, and simulated ranks share the original
-        for epoch in itertools.count():
-            if hasattr(dataset, "set_epoch"):
-                dataset.set_epoch(epoch)
-            stream = (sample for sample in dataset)  # calls __iter__ only once, even if that returns the dataset
-            samples = list(itertools.islice(stream, self._batch))
-            if len(samples) < self._batch:
-                raise TaskError(
-                    f"train_data yields {len(samples)} sample(s) in epoch {epoch}, fewer than the global batch of "
-                    f"{self._batch}; give a smaller batch or more data"
-                )
-            while len(samples) == self._batch:
-                yield samples
-                samples = list(itertools.islice(stream, self._batch))
+@lru_cache(maxsize=8)
+def _split_range(total: int, num_shards: int) -> list[range]:
+    return [shard_range(total, num_shards, index) for index in range(num_shards)]
