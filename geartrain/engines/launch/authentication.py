@@ -110,6 +110,11 @@ class SignedConnection:
         size = int.from_bytes(self._receive_verified(_INT_BYTES))
         return pickle.loads(self._receive_verified(size))
 
+    def shut_down(self) -> None:
+        """Make `send` and `recv` fail, also in threads that are blocked in them."""
+        with suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         self._sock.close()
 

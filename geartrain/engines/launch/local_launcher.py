@@ -129,7 +129,15 @@ def launch(
         create_steps_file(folder, len(roles))
         with use_lazy_pickle_folder(folder):
             environ = {**os.environ, **LOOPBACK_ENV}
-            job = RankJob(folder, outcome.roles, start_time, environ, _pickle_program(program), preemptible=preemptible)
+            job = RankJob(
+                folder,
+                outcome.roles,
+                start_time,
+                environ,
+                _pickle_program(program),
+                preemptible=preemptible,
+                timeout=timeout,
+            )
         watchdog = Watchdog(
             folder, outcome.roles, timeout, lambda rank: can_lose(job, rank, outcome), send, job.stop_signal
         )

@@ -11,6 +11,7 @@ Signals reach a thread of their own: Python runs a handler only in the main thre
 from __future__ import annotations
 
 import atexit
+import math
 import mmap
 import multiprocessing
 import os
@@ -106,6 +107,7 @@ class RankJob:
         program: A pickled `LaunchProgram`.
         signing_key: Authenticates the objects that ranks exchange. It is never sent over the network.
         preemptible: Whether SIGTERM and SIGUSR1 make the workers save a checkpoint before they exit.
+        timeout: Seconds without progress after which the run is aborted.
     """
 
     folder: str
@@ -116,6 +118,7 @@ class RankJob:
     clock_offset: float = 0.0
     signing_key: bytes = field(default_factory=secrets.token_bytes, repr=False)
     preemptible: bool = False
+    timeout: float = math.inf
 
     @property
     def stop_signal(self) -> signal.Signals:

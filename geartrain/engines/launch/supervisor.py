@@ -10,6 +10,7 @@ a peer's state.
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 from contextlib import ExitStack
@@ -24,6 +25,7 @@ from geartrain.engines.launch.control_plane import append_coordination_message, 
 from geartrain.engines.launch.launcher_env import make_torchrun_env
 from geartrain.engines.launch.local_launcher import RankLossPolicy, StartRanksFn, start_fork_server
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
+from geartrain.engines.launch.lost_peers import announce_unreachable_rank
 from geartrain.engines.launch.preemption import PreemptionMonitor, announce_preemption_on_signals, is_preempted
 from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
@@ -38,6 +40,8 @@ from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
 from geartrain.engines.launch.watchdog.heartbeat import mark_rank_lost
 from geartrain.training.checkpoint.requests import PREEMPTED
 from geartrain.training.core.control_plane import CONTROL_LOG_NAMES, MEMBERSHIP_CHANGE, PROGRESS_LOG_NAME, WORKER_LOST
+
+logger = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.1  # between checks for a pre-emption; chosen
 
@@ -65,6 +69,9 @@ class RankLaunchBackend(Protocol):
     def machine_by_rank(self, job: RankJob) -> tuple[int, ...]:
         """Return the machine index of each rank."""
 
+    def is_reachable(self, rank: int) -> bool:
+        """Return whether the host of `rank` still responds."""
+
 
 class LocalRankLaunchBackend:
     """`RankLaunchBackend` that starts all ranks on this host."""
@@ -81,6 +88,9 @@ class LocalRankLaunchBackend:
 
     def machine_by_rank(self, job: RankJob) -> tuple[int, ...]:
         return (0,) * len(job.roles)
+
+    def is_reachable(self, rank: int) -> bool:
+        return True
 
 
 def run_rank_with_env(job: RankJob, rank_env: dict[str, str]) -> None:
@@ -111,6 +121,10 @@ def _run_ranks_with_restarts(
             while run.can_restart() and (outcome.failed_exit_codes or _exited_for_restart(job)):
                 attempts.prepare_restart(outcome.failed_exit_codes)
                 run.run_attempt()
+            if not (outcome.failed_exit_codes or is_preempted(job.folder)) and _exited_for_restart(job):
+                # A host was lost after the workers had been told to save and exit, so they cannot restart.
+                outcome.failed_exit_codes = dict(outcome.lost_worker_exit_codes)
+                outcome.lost_worker_exit_codes = {}
     except SignalReceived as received:
         outcome.interrupted = str(received)
     except KeyboardInterrupt:
@@ -142,6 +156,8 @@ class _AttemptRunner:
 
     def can_restart(self) -> bool:
         """Return whether all ranks may be started once more."""
+        if not all(self._hosts.is_reachable(rank) for rank in range(len(self._job.roles))):
+            return False
         return self._attempts.num_restarts < self._attempts.max_restarts and not is_preempted(self._job.folder)
 
     def run_attempt(self) -> None:
@@ -177,7 +193,10 @@ class _AttemptRunner:
                     outcome.failed_exit_codes[rank] = status
                     return
                 outcome.lost_worker_exit_codes[rank] = status
+                logger.warning("worker %d is lost; the others continue", rank)
                 mark_rank_lost(job.folder, rank)
+                if not self._hosts.is_reachable(rank):
+                    announce_unreachable_rank(store, rank)
                 for name in CONTROL_LOG_NAMES:
                     append_coordination_message(
                         make_prefix_store(store, coordination_log_prefix(name)), [WORKER_LOST, rank]

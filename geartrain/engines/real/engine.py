@@ -28,6 +28,7 @@ from geartrain.engines.elastic import DEFAULT_CHECKPOINT_INTERVAL, with_checkpoi
 from geartrain.engines.launch.cuda_timestamps import DeviceTimestamps
 from geartrain.engines.launch.local_launcher import DEFAULT_TIMEOUT, launch, requires_all_ranks
 from geartrain.engines.launch.loopback import patch_tcp_store
+from geartrain.engines.launch.lost_peers import disconnect_unreachable_ranks, publish_connections
 from geartrain.engines.launch.multinode.command import current_coordinator
 from geartrain.engines.launch.multinode.coordinator import MultiNodeRankLaunchBackend
 from geartrain.engines.launch.multinode.rank_assignment import assign_devices
@@ -299,6 +300,8 @@ class FunctionProgram:
             inner = make(make_prefix_store(store, name), ranks.index(rank.rank), len(ranks))
             group = RecordingGroup(inner, recorder, name, ranks, through_host=True)
             add_group_to_world(group, name, "nccl" if cuda else "gloo", ranks)
+            if self.survives_lost_worker:
+                publish_connections(store, rank.rank)
             return group
 
         workers = self._init_worker_group(rank, make_prefix_store(store, "workers"))
@@ -320,6 +323,8 @@ class FunctionProgram:
         )
         ctx = RealContext(config, recorder, workers, everyone)
         set_script_context(ctx)
+        if self.survives_lost_worker:
+            disconnect_unreachable_ranks(_connect_store(rank))
         everyone.barrier().wait()
         if rank.rank == 0:
             if recorder.engine_hooks is not None:

@@ -35,6 +35,7 @@ def start_hosts(folder, fault, *args, hosts=1, command=lambda host: TRAIN, **var
                 environ.update(RANK=str(host), WORLD_SIZE=str(hosts), MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
             argv = [sys.executable, *command(host), *args]
             processes.append(subprocess.Popen(argv, cwd=folder, env=environ, start_new_session=True))
+        (folder / "first").write_text(str(processes[0].pid))
         yield processes
     finally:
         for process in processes:
@@ -122,6 +123,27 @@ def test_torchrun_restarts_both_hosts_after_a_worker_is_killed(tmp_path):
         assert exit_codes(processes) == [0, 0]
     assert (tmp_path / "injected").exists()
     assert saved_steps(tmp_path) == [STEPS - 2, STEPS]
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists a process's connections")
+@pytest.mark.parametrize("fault", ["host SIGKILL", "host SIGSTOP"])
+def test_diloco_finishes_without_a_lost_host_and_does_not_restart_on_it(tmp_path, fault):
+    args = ["--strategy", "diloco:period=4", "--max-restarts", "1", "--timeout", "12 s"]
+    with start_hosts(tmp_path, fault, *args, hosts=3, STEP_SECONDS="0") as (first, _, third):
+        assert exit_codes([first, third]) == [0, 0]
+    last = read_checkpoint_metadata(list_checkpoints(tmp_path / "run" / "checkpoints")[-1])
+    assert (last.step, last.num_workers) == (STEPS, 2)
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+@pytest.mark.parametrize(("fault", "responsive"), [("host SIGSTOP", 0), ("first SIGSTOP", 1)])
+def test_ddp_fails_on_the_responsive_host_if_the_other_freezes(tmp_path, fault, responsive):
+    with start_hosts(tmp_path, fault, "--max-restarts", "1", "--timeout", "12 s", hosts=2) as processes:
+        assert exit_codes([processes[responsive]]) == [1]
+    assert (tmp_path / "injected").exists()
 
 
 @pytest.mark.multi

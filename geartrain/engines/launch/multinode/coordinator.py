@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import itertools
+import logging
+import math
 import os
 import pickle
 import queue
@@ -22,6 +24,7 @@ from geartrain.common.lazy_pickle import read_lazy_pickle_files
 from geartrain.engines.launch.authentication import SignedConnection
 from geartrain.engines.launch.host_discovery import LaunchTopology
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
+from geartrain.engines.launch.multinode.keepalive import Keepalive, silence_limit
 from geartrain.engines.launch.multinode.messages import (
     ClockReply,
     ClockRequest,
@@ -38,6 +41,8 @@ from geartrain.engines.launch.rank_process import TIME_ORIGIN_FILE, RankJob, wri
 from geartrain.engines.launch.watchdog.heartbeat import Heartbeat, HeartbeatFile
 from geartrain.perf.cluster.placement import ServicePlacement
 
+logger = logging.getLogger(__name__)
+
 _NUM_CLOCK_OFFSET_SAMPLES = 5  # Round trips per offset estimate, of which the fastest is used; chosen.
 _CLOCK_OFFSET_TOLERANCE = 0.01  # Apparent offset in seconds that scheduling delays can cause on one host; chosen.
 _LOST_RANK_EXIT_CODE = -9  # status of a rank whose slot is gone; as if killed
@@ -53,7 +58,10 @@ class Coordinator:
 
     def __init__(self, topology: LaunchTopology, connections: Sequence[SignedConnection]) -> None:
         self.topology = topology
-        self._slots = [_RankSpawnerConnection(self, connection) for connection in connections]
+        self._slots: list[_RankSpawnerConnection] = []
+        for slot, connection in enumerate(connections):
+            name = f"process {slot} of the launch, on {topology.host_infos[slot].name},"
+            self._slots.append(_RankSpawnerConnection(name, connection))
 
     def assign_ranks(self, num_workers: int, services: Sequence[ServicePlacement]) -> RankAssignment:
         """Assign workers and server ranks to launcher-started processes and CUDA devices."""
@@ -76,12 +84,15 @@ class Coordinator:
 class _RankSpawnerConnection:
     """The connection from a multi-node job's first process to another process that the launcher started."""
 
-    def __init__(self, coordinator: Coordinator, connection: SignedConnection) -> None:
+    def __init__(self, name: str, connection: SignedConnection) -> None:
+        self.name = name
+        self.timeout = math.inf  # that of the latest run
         self._connection = connection
         self._send_lock = threading.Lock()
         self._clocks: queue.SimpleQueue[float | None] = queue.SimpleQueue()
         self.processes: dict[int, RemoteProcess] = {}
         self.lost = False
+        self._keepalive = Keepalive(self.send_message, self._silence_limit, self._give_up)
         threading.Thread(target=self._listen, name="slot", daemon=True).start()
 
     def send_message(self, message: Any) -> None:
@@ -103,11 +114,22 @@ class _RankSpawnerConnection:
         clock_offset = min(samples)[1]
         return 0.0 if abs(clock_offset) < _CLOCK_OFFSET_TOLERANCE else clock_offset
 
+    def _silence_limit(self) -> float:
+        if any(process.exitcode is None for process in list(self.processes.values())):
+            return silence_limit(self.timeout)
+        return math.inf
+
+    def _give_up(self, silent_seconds: float) -> None:
+        logger.warning("%s has not responded for %g s; its ranks count as killed", self.name, silent_seconds)
+        self._connection.shut_down()
+
     def _listen(self) -> None:
         try:
             while True:
                 self._handle_message(self._connection.recv())
+                self._keepalive.note_message()
         except OSError:
+            self._keepalive.close()
             self._connection.close()
             self.lost = True
             self._clocks.put(None)
@@ -208,14 +230,16 @@ class MultiNodeRankLaunchBackend:
     def machine_by_rank(self, job: RankJob) -> tuple[int, ...]:
         return self._assignment.machine_by_rank
 
+    def is_reachable(self, rank: int) -> bool:
+        return not self._slots[self._assignment.launcher_slot_by_rank[rank]].lost
+
     def start_rank(self, job: RankJob, rank: int, rank_env: dict[str, str], prefix_output: bool) -> RemoteProcess:
         slot = self._assignment.launcher_slot_by_rank[rank]
         connection = self._slots[slot]
         clock_offset = self._clock_offsets[slot]
         if connection.lost:
-            raise RunError(
-                f"process {slot} of the launch, on {self._topology.host_infos[slot].name}, has ended", rank=rank
-            )
+            raise RunError(f"{connection.name} has ended", rank=rank)
+        connection.timeout = job.timeout
         clock = Path(job.folder, TIME_ORIGIN_FILE)
         origin = float(clock.read_text()) if clock.exists() else job.time_origin
         process = self._ranks[rank] = RemoteProcess(connection, rank, job.folder, clock_offset)

@@ -10,6 +10,12 @@ from geartrain.common.errors import RunError
 from geartrain.engines.launch.rank_process import RankJob
 from geartrain.engines.launch.watchdog.heartbeat import Heartbeat
 
+
+@dataclass(frozen=True)
+class Ping:
+    """A sign of life, sent in both directions."""
+
+
 # --- to a slot ----------------------------------------------------------------------------------------------------
 
 

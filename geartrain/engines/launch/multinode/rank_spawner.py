@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import multiprocessing
 import os
 import pickle
@@ -21,6 +22,7 @@ from geartrain.engines.launch.authentication import SignedConnection
 from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, ChildProcess, is_stopped, stop_processes
 from geartrain.engines.launch.cleanup import new_run_folder
 from geartrain.engines.launch.local_launcher import start_fork_server
+from geartrain.engines.launch.multinode.keepalive import Keepalive, silence_limit
 from geartrain.engines.launch.multinode.messages import (
     ClockReply,
     ClockRequest,
@@ -63,9 +65,11 @@ class RankSpawner:
 
     def serve(self) -> CommandResult:
         """Start and signal ranks on request until the job's first process finishes its command. Return the result."""
+        keepalive = Keepalive(self.send_message, self._silence_limit, lambda seconds: self._connection.shut_down())
         try:
             while True:
                 request = self._connection.recv()
+                keepalive.note_message()
                 if isinstance(request, CommandFinished):
                     result: CommandResult = pickle.loads(request.result)
                     return result
@@ -73,13 +77,20 @@ class RankSpawner:
         except OSError:
             return CommandResult(error=RunError("the first process of the launch has ended or is unreachable"))
         finally:
+            keepalive.close()
             for rank in self._ranks.values():
                 rank.kill()
             self._connection.close()
 
+    def _silence_limit(self) -> float:
+        for rank in list(self._ranks.values()):
+            if rank.is_running:
+                return silence_limit(rank.job.timeout)
+        return math.inf  # between runs, the first process may be too busy to ping
+
     def preemptible_run_folders(self) -> list[str]:
         """Return the run folders of the running ranks that save a checkpoint when they are pre-empted."""
-        return [rank.folder for rank in self._ranks.values() if rank.preemptible and Path(rank.folder).exists()]
+        return [rank.folder for rank in self._ranks.values() if rank.job.preemptible and rank.is_running]
 
     def _handle_request(self, request: Any) -> None:
         match request:
@@ -105,7 +116,8 @@ class _SpawnedRankProcess:
         self._machine = machine
         self._process_id = request.process
         self._rank = request.rank
-        self.preemptible = request.job.preemptible
+        self.job = request.job
+        self.is_running = True
         self.folder = new_run_folder()
         self._file_versions: dict[str, tuple[int, int]] = {}
         self._size = len(request.job.roles)
@@ -139,6 +151,7 @@ class _SpawnedRankProcess:
     def _monitor(self) -> None:
         while (status := self.process.wait(HEARTBEAT_INTERVAL)) is None:
             self._send_rank_status()
+        self.is_running = False
         for thread in self._output_threads:
             thread.join(HEARTBEAT_INTERVAL)  # a process in a session of its own may hold them open
         self._send_rank_status()

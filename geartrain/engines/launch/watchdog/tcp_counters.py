@@ -39,6 +39,13 @@ def reverse_connection_key(connection: str) -> str:
     return f"{other}>{end}"
 
 
+def shut_down_connections(connections: set[str]) -> None:
+    """Shut down this process's connections with these keys, so that operations on them fail. Their files stay open."""
+    for fd in _socket_fds():
+        if f"{_socket_endpoint(fd, 'getsockname')}>{_socket_endpoint(fd, 'getpeername')}" in connections:
+            libc.shutdown(fd, socket.SHUT_RDWR)
+
+
 def _socket_fds() -> list[int]:
     fds = []
     for name in os.listdir("/proc/self/fd") if IS_LINUX else ():
