@@ -8,7 +8,9 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-_BUILTIN_ATTRIBUTE: Any = vars(torch._C.TensorBase)["data"]
+
+def _inherited_attribute() -> Any:
+    return Tensor.data  # looked up on each use, because the fake GPU replaces it
 
 
 class DataObserver(Protocol):
@@ -26,13 +28,13 @@ DATA_OBSERVER: ContextVar[DataObserver | None] = ContextVar("data_observer", def
 
 def get_data(tensor: Tensor) -> Tensor:
     """Return `tensor.data` without telling the observer."""
-    alias: Tensor = _BUILTIN_ATTRIBUTE.__get__(tensor)
+    alias: Tensor = _inherited_attribute().__get__(tensor)
     return alias
 
 
 def set_data(tensor: Tensor, value: Tensor) -> None:
     """Assign `tensor.data` without telling the observer."""
-    _BUILTIN_ATTRIBUTE.__set__(tensor, value)
+    _inherited_attribute().__set__(tensor, value)
 
 
 def _observed_get(tensor: Tensor) -> Tensor:
@@ -56,7 +58,7 @@ def observe_data_attribute(tensor_class: Any) -> None:
 
     A `TorchFunctionMode` would see `.data` too, but it slows every operator and turns off fused attention layers.
     """
-    if tensor_class is not Tensor and tensor_class.data is _BUILTIN_ATTRIBUTE:
+    if tensor_class is not Tensor and tensor_class.data is _inherited_attribute():
         if hasattr(tensor_class, "_op_dispatcher"):
             _count_foreach_writes_to_dtensors(tensor_class._op_dispatcher)
         tensor_class.data = property(_observed_get, _observed_set)
