@@ -15,10 +15,11 @@ from geartrain.engines.base import Engine
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import RUN_FILE, STEPS_FILE, TRACE_FILE, log_files, software_versions
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.perf.trace.trace_limit import MAX_TRACE_ENTRIES, traced_part
 from geartrain.report.loader import REPORT_FILE
 from geartrain.report.run_result import RunResult, RunSetup
 from geartrain.run.engines import EngineFactory, create_engines
-from geartrain.run.measurements import with_measurements
+from geartrain.run.measurements import with_measurements, with_untraced_steps
 from geartrain.run.options import RunOptions
 from geartrain.run.preparation import describe_run, engine_for, prepare, with_analytical_model
 from geartrain.run.progress import show_training_progress
@@ -76,6 +77,8 @@ def _train_and_measure(
     """Return the run's result and the contents of its log files. `folder` receives the weights, if they are kept."""
     prepared = prepare(run, options, engines)
     trainer = prepared.trainer
+    if not options.in_comparison:  # a comparison is judged by the times of all its steps
+        trainer = replace(trainer, max_trace_entries=MAX_TRACE_ENTRIES)
     engine = engine_for(run, engines)
     result = initial_result(setup, run, options, prepared.notes)
     if options.overwrite:  # only now, so that an invalid request deletes nothing
@@ -103,8 +106,11 @@ def _train_and_measure(
         notes += log_problems
     if not (options.in_comparison and run.cluster.events):  # its table and report list the injected ones
         notes += [str(restart) for restart in record.restarts]
-    breakdown = compute_run_time_breakdown(record)
-    result = with_measurements(result.replace(notes=(*result.notes, *notes)), record, breakdown)
+    traced = traced_part(record)
+    breakdown = compute_run_time_breakdown(traced)
+    result = with_measurements(result.replace(notes=(*result.notes, *notes)), traced, breakdown)
+    if traced is not record:
+        result = with_untraced_steps(result, record)
     for worker_result in record.results:
         if isinstance(worker_result, WorkerResult):  # the first surviving worker evaluates
             result = with_worker_result(result, worker_result, trainer)
@@ -115,7 +121,7 @@ def _train_and_measure(
         result = keep_model(result, trainer, options, folder)
     if options.in_comparison and run.cluster.events and not result.interrupted:
         result = _with_fault_free_times(result, run, options, engines)
-    return result, log_files(record, breakdown) if options.out else {}
+    return result, log_files(traced, breakdown) if options.out else {}
 
 
 def initial_result(setup: RunSetup, run: Run, options: RunOptions, notes: tuple[str, ...]) -> RunResult:

@@ -52,6 +52,22 @@ def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakd
     )
 
 
+def with_untraced_steps(result: RunResult, record: RunRecord) -> RunResult:
+    """Extend the `result` of the `traced_part` of `record` by the later steps, of which only losses are known."""
+    note = (
+        f"to keep the logs small, the trace ends after step {result.steps}; "
+        "step times, waits and the ranks' traffic describe the run up to there, and the losses all of it"
+    )
+    finished = [entry.step + 1 for entry in _worker_steps(record.logs) if entry.end >= entry.begin]
+    return result.replace(
+        steps=max(finished, default=result.steps),
+        losses=result.losses | global_losses(record.logs),
+        loss_times=_loss_times(record.logs),
+        training_time=_training_time(record.logs),
+        notes=(*result.notes, note),
+    )
+
+
 def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
     """Return each step's loss: the mean of the workers' losses, weighted by the items or samples that they average.
 

@@ -121,6 +121,7 @@ class Trainer:
         target_weights_folder: Where to save the evaluated model whenever it meets the target metric. The final model
             may miss the target, because the workers stop at least one step later.
         on_step: Called on worker 0 after each step.
+        max_trace_entries: Bounds each rank's log; see `ControlPlane.limit_rank_log`. None keeps all of it in memory.
 
     Calling it returns a `WorkerResult` on a worker, and None on a service.
 
@@ -141,6 +142,7 @@ class Trainer:
     weights_folder: Path | None = None
     target_weights_folder: Path | None = None
     on_step: StepCallback | None = None
+    max_trace_entries: int | None = None
 
     def check(self, num_workers: int, seed: int = 0) -> None:
         """Validate the configuration before any rank starts. Raises `ConfigurationError` if it is invalid."""
@@ -193,6 +195,8 @@ class Trainer:
             )
         if ctx.uses_meta_tensors:
             check_supports_meta(self.strategy)
+        if self.max_trace_entries is not None:
+            ctx.control_plane.limit_rank_log(self.max_trace_entries)
         participant = worker or self.strategy.bind(ctx, self.task)
         checkpoint_manager = None
         if self.checkpoints:

@@ -11,7 +11,9 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.torch_compat import ForwardingGroup
+from geartrain.engines.launch.log_spill import LogSpill
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
+from geartrain.perf.trace.incremental_logs import LogSegment, LogSegmenter
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import ControlPlane, CoordinationLog, CoordinationMessage
@@ -120,3 +122,13 @@ class RealControlPlane(ControlPlane):
 
     def current_rank_log(self) -> RankLog:
         return self._recorder.snapshot()
+
+    def limit_rank_log(self, max_entries: int) -> None:
+        self._recorder.spill = LogSpill(self._recorder.log, max_entries)
+
+    def next_log_segment(self, segmenter: LogSegmenter) -> LogSegment:
+        if self._recorder.spill is None:
+            return super().next_log_segment(segmenter)
+        finished = self._recorder.new_spilled_entries()
+        pending = tuple(op for op in list(self._recorder.log.ops) if op.done < 0)
+        return LogSegment(segmenter.process, segmenter.since, finished, pending, self.link_bytes())

@@ -61,6 +61,11 @@ class DeviceTimestamps:
         event.synchronize()
         return self._event_seconds(event)
 
+    def pending_ids(self) -> set[int]:
+        """Return the `id` of each target whose timestamp is not set yet."""
+        with self._lock:
+            return {id(target) for _, target, _ in self._pending}
+
     def flush(self) -> None:
         """Wait for the device and set all pending timestamps."""
         with self._lock:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from geartrain.engines.launch.cuda_timestamps import DeviceTimestamps
+from geartrain.engines.launch.log_spill import LogSpill
 from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog
 
 
@@ -44,7 +45,8 @@ class RankLogRecorder:
     Seconds count from a moment that all ranks of a host share: CLOCK_MONOTONIC is the same in all its processes.
 
     Attributes:
-        log: what has been written so far.
+        log: what has been written so far, apart from the entries in `spill`.
+        spill: The finished entries, if they are kept on disk.
         recording: False while the engine sets up, so that its own operations stay out of the log.
         comm_error: The first communication error. A rank that fails with it is probably not the root cause.
         engine_hooks: The engine's callbacks, if any.
@@ -59,6 +61,7 @@ class RankLogRecorder:
     def __init__(self, log: RankLog, origin: float | None = None) -> None:
         self.log = log
         self.origin = time.monotonic() if origin is None else origin
+        self.spill: LogSpill | None = None
         self.recording = True
         self.comm_error: BaseException | None = None
         self.engine_hooks: EngineHooks | None = None
@@ -73,7 +76,33 @@ class RankLogRecorder:
     @property
     def progress_counters(self) -> tuple[int, ...]:
         """Counters that change whenever the rank posts an operation, begins a step or completes a wait."""
-        return len(self.log.ops), len(self.log.steps), self.arrivals
+        num_ops = len(self.log.ops)
+        num_steps = len(self.log.steps)
+        if self.spill is not None:
+            num_ops += self.spill.num_removed["ops"]
+            num_steps += self.spill.num_removed["steps"]
+        return num_ops, num_steps, self.arrivals
+
+    def spill_if_due(self) -> None:
+        """Move the finished entries out of memory, if that is enabled and enough have accumulated."""
+        if self.spill is not None and self.spill.is_due():
+            self.spill.write(self.now(), self._pending_ids)
+
+    def _pending_ids(self) -> set[int]:
+        return set() if self.device_times is None else self.device_times.pending_ids()
+
+    def new_spilled_entries(self) -> RankLog:
+        """Return the entries that have finished since the last call. Call between steps, with `spill` set."""
+        assert self.spill is not None
+        self._update_entries()
+        self.spill.write(self.now(), self._pending_ids, between_steps=True)
+        return self.spill.read_new()
+
+    def _update_entries(self) -> None:
+        for callback in self.before_snapshot:
+            callback()
+        if self.device_times is not None:
+            self.device_times.flush()
 
     def set_time_origin(self, origin: float) -> None:
         """Set the time origin, in seconds on the monotonic clock."""
@@ -132,17 +161,15 @@ class RankLogRecorder:
 
     def snapshot(self) -> RankLog:
         """Return a copy of the log that is safe to serialize while other threads run."""
-        for callback in self.before_snapshot:
-            callback()
-        if self.device_times is not None:
-            self.device_times.flush()
+        self._update_entries()
         log = self.log
+        entries = log if self.spill is None else self.spill.read_all()
         return replace(
             log,
-            ops=list(log.ops),
-            blocked=list(log.blocked),
-            spans=list(log.spans),
-            steps=list(log.steps),
+            ops=list(entries.ops),
+            blocked=list(entries.blocked),
+            spans=list(entries.spans),
+            steps=list(entries.steps),
             counts=dict(log.counts),
             end=log.end or self.now(),
         )

@@ -257,11 +257,14 @@ class RealContext(Context):
         hooks = self.recorder.engine_hooks
         if phase == "begin":
             self._config.on_step(step)
+            self.recorder.spill_if_due()
             if hooks is not None:
                 hooks.begin_step()
             steps.append(StepLogEntry(step, self.recorder.now(), values=dict(values)))
             self.recorder.set_timestamp(steps[-1], "begin")
             return
+        if self.recorder.spill is not None:
+            steps = list(steps)  # another thread may shorten the list during the search
         mark = next((mark for mark in reversed(steps) if mark.step == step and mark.end < 0), None)
         if mark is None:
             raise ValueError(f"step {step} was ended before it began; mark its beginning first")

@@ -126,6 +126,7 @@ class RealDatagrams(DatagramEndpoint):
 
     def _log_op(self, op: CommOp) -> None:
         if self._recorder.recording:
+            self._recorder.spill_if_due()
             self._recorder.log.ops.append(op)
 
     def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:

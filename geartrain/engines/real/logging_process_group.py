@@ -169,6 +169,7 @@ class RecordingGroup(ForwardingGroup):
         return work
 
     def _log_operation(self, op: CommOp) -> None:
+        self.recorder.spill_if_due()
         log = self.recorder.log
         if log.activity is not None:
             log.activity.call_sites[len(log.ops)] = current_comm_call_site(log.activity)

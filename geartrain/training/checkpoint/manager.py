@@ -350,7 +350,7 @@ class CheckpointManager:
         segment_path = log_segment_path(folder / LOG_DIR, steps, ctx.rank)
         with wrap_write_errors(segment_path):
             segment_path.parent.mkdir(parents=True, exist_ok=True)
-        segment = self._log_segmenter.next_segment(ctx.control_plane.current_rank_log(), ctx.control_plane.link_bytes())
+        segment = ctx.control_plane.next_log_segment(self._log_segmenter)
         write_files_atomically({segment_path: dump_log_segment(segment)})
         checksums = folder_checksums(rank_folder(checkpoint, ctx.rank), checkpoint)
         checksums.update({file.name: file_checksum(file) for file in data_files})

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from geartrain.perf.trace.incremental_logs import LogSegment, LogSegmenter
 from geartrain.perf.trace.rank_log import RankLog
 
 CoordinationMessage = list[Any]
@@ -83,6 +84,14 @@ class ControlPlane(ABC):
     @abstractmethod
     def current_rank_log(self) -> RankLog:
         """Return the record of this rank's activity so far. Its lists may be the engine's own rather than copies."""
+
+    def limit_rank_log(self, max_entries: int) -> None:
+        """Keep this rank's log out of memory, and end its trace after `max_entries`. Simulated ranks keep all of it."""
+        return
+
+    def next_log_segment(self, segmenter: LogSegmenter) -> LogSegment:
+        """Return the entries of this rank's log that have finished since the last call."""
+        return segmenter.next_segment(self.current_rank_log(), self.link_bytes())
 
     def link_bytes(self) -> dict[str, float]:
         """Return the bytes sent over each link so far. Empty if the engine does not model links."""

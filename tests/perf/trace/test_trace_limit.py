@@ -1,0 +1,55 @@
+"""Tests that the log of a long training leaves memory, and that its trace ends without changing the results."""
+
+import json
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import geartrain as gt
+from geartrain.engines.launch.log_spill import LogSpill
+from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog, StepLogEntry
+from geartrain.training.checkpoint.files import latest_checkpoint, read_checkpoint_metadata, read_saved_logs
+
+
+def test_a_spilled_log_reads_back_whole_and_keeps_only_unfinished_entries_in_memory():
+    log = RankLog(0, "worker")
+    whole = RankLog(0, "worker")
+    spill = LogSpill(log, max_entries=10**6)
+    for step in range(500):
+        done = -1.0 if step == 7 else step + 0.5
+        op = CommOp(("world", "c", step), "all_reduce", 8, 1, float(step), "", (0, 1), 8, done)
+        for target in (log, whole):
+            target.ops.append(op)
+            target.blocked.append(BlockedInterval(step, step + 0.5, op.key, ""))
+            target.steps.append(StepLogEntry(step, step, step + 0.9, {"loss": 1 / (step + 1)}))
+        if spill.is_due():
+            spill.write(step + 1.0, set)
+        assert len(log.ops) < 30
+    assert log.ops[0].key[-1] == 7
+    assert spill.read_all() == whole
+
+
+def test_a_long_training_keeps_all_losses_and_measures_only_traced_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr("geartrain.run.execute.MAX_TRACE_ENTRIES", 100)
+    task = gt.Task(
+        model=lambda: nn.Linear(4, 1),
+        train_data=TensorDataset(torch.linspace(-1, 1, 64).view(16, 4)),
+        loss=lambda model, batch: model(batch[0]).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01),
+    )
+    result = gt.train(task, workers=2, steps=150, batch=4, out=tmp_path, checkpoint_every=50)
+    whole = gt.train(task, workers=2, steps=150, batch=4, engine="simulated")
+    assert result.steps == 150
+    assert result.losses == pytest.approx(whole.losses, rel=1e-4)
+    assert result.bytes_sent == whole.bytes_sent
+
+    rows = [json.loads(line) for line in (tmp_path / "steps.jsonl").read_text().splitlines()]
+    assert 10 < len(rows) / 2 < 100
+    assert all(row["bytes"] > 0 for row in rows)
+    assert any(f"after step {result.timed_steps + 1};" in note for note in result.notes)
+
+    segments = list(read_saved_logs(read_checkpoint_metadata(latest_checkpoint(tmp_path / "checkpoints"))))
+    assert [len(logs[0].steps) for logs in segments] == [50, 50, 50]
+    assert segments[0][0].ops and not segments[-1][0].ops
