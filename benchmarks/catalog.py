@@ -133,6 +133,7 @@ BENCHMARKS = (
         "PyTorch's own tests on simulated GPUs",
         needs="`pip install expecttest`",
     ),
+    Benchmark("speed-memory", "speed.memory:growth", 15, "a worker's memory over 20,000 steps"),
     Benchmark("speed-plan", "speed.plan:cpu_times", 2.5, "CPU time of large plans"),
     Benchmark("speed-simulator", "speed.simulator:cpu_times", 2, "predictions, sweeps and large simulations"),
     Benchmark(
