@@ -239,7 +239,7 @@ class OptimizerStep:
     ) -> dict[str, Any]:
         """Return `state` with the task's changes to the hyperparameters, or `state` itself if there are none."""
         changed_keys = set(SCHEDULED_OPTIONS)
-        changes = []
+        changes: list[str] = []
         for configuration, matches in zip(self._configurations, saved_groups, strict=False):
             for saved in matches:
                 options = changed_options(saved[CONFIGURATION_KEY], configuration)
