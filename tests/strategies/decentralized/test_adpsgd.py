@@ -248,7 +248,8 @@ def test_straggler_does_not_slow_other_workers():
         for cluster in (CLUSTER, slow("node-3", speed=0.1)):
             main = Trainer(strategy=parse(text), task=CurveFitTask(), steps=steps, batch=workers)
             record = SimulatedEngine(ConstantCompute(20e-6)).run(main, cluster, workers=workers)
-            ends.setdefault(text, []).append([log.steps[-1].end for log in record.logs])
+            # From the first step on: before it, all workers wait for each other to compare their initial weights.
+            ends.setdefault(text, []).append([log.steps[-1].end - log.steps[0].begin for log in record.logs])
     equal, unequal = (np.array(times) for times in ends["adpsgd"])
     rates = [(steps / times).sum() for times in (equal, unequal)]
     assert unequal[3] > 9 * equal[3]  # it is slow
