@@ -157,5 +157,5 @@ def test_progress_callback_receives_updates():
     assert [(update.done, update.total) for update in updates] == [(0, 3), (1, 3), (1, 3), (2, 3), (2, 3), (3, 3)]
     assert updates[-1].text.startswith("dear on ethernet-10g with 2 worker(s)")
     updates.clear()
-    gt.sweep(**question, strategies="ddp", vary="workers=2,4", progress=updates.append)
+    gt.sweep(workload="alexnet", strategies="ddp", vary="workers=2,4", progress=updates.append)
     assert updates[-1].done == updates[-1].total == 2
