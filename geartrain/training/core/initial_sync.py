@@ -20,6 +20,7 @@ from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.context import Context
+from geartrain.training.core.control_plane import WORKER_LOST
 from geartrain.training.core.hooks import TrainingLoop
 from geartrain.training.core.local_shards import local_tensor
 
@@ -127,18 +128,22 @@ def check_same_digest(digest: str, ctx: Context) -> None:
     digests_by_worker: dict[int, list[str]] = {worker: [] for worker in range(ctx.num_workers)}
     entries = coordination_log.read()
     while True:
-        for worker, worker_digest in entries:
-            digests_by_worker[worker].append(worker_digest)
+        for entry in entries:
+            if entry[0] == WORKER_LOST:  # it may never post, and its weights no longer matter
+                digests_by_worker.pop(entry[1], None)
+            elif entry[0] in digests_by_worker:
+                digests_by_worker[entry[0]].append(entry[1])
         # A program may build several models, so compare each worker's n-th digest.
         check_index = len(digests_by_worker[ctx.rank]) - 1
         if all(len(digests) > check_index for digests in digests_by_worker.values()):
             break
         entries = coordination_log.wait()
-    expected = digests_by_worker[0][check_index]
+    first = min(digests_by_worker)
+    expected = digests_by_worker[first][check_index]
     mismatched = [str(rank) for rank, digests in digests_by_worker.items() if digests[check_index] != expected]
     if mismatched:
         raise StrategyError(
-            f"worker(s) {', '.join(mismatched)} start from different weights than worker 0, "
+            f"worker(s) {', '.join(mismatched)} start from different weights than worker {first}, "
             "so their models cannot be averaged.\n"
             "  make the task's model depend on the seed only: draw its weights from the global random generators"
         )

@@ -62,7 +62,7 @@ def test_stages_agree_on_noise_that_the_loss_draws_and_replicas_differ():
     def denoising_loss(model, pair):
         noise = torch.randn_like(pair[0])
         loss = (model(noise) - noise).square().mean()
-        if len(noise) == 4 and not noise.is_meta:
+        if len(noise) == 4 and model.training and not noise.is_meta:  # not in the trial run before training
             drawn.add(noise.sum().item())
         return loss
 
