@@ -11,11 +11,11 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.os_features import require_posix
 from geartrain.common.output_files import write_files_atomically
 from geartrain.engines.base import Engine
-from geartrain.engines.emulated.accuracy import describe_emulation_accuracy
 from geartrain.perf.cluster import Cluster, ServicePlacement
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.compute.op_table import TimingTable
 from geartrain.perf.graph.framework_overhead import with_eager_timing
+from geartrain.perf.trace.emulation_accuracy import describe_emulation_accuracy
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
 from geartrain.run.arguments import DEFAULT_COMPUTE_MODEL, resolve_compute_model

@@ -9,13 +9,13 @@ from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_int_range
-from geartrain.engines.emulated.accuracy import describe_emulation_accuracy
 from geartrain.engines.launch.launcher_env import detect_launcher
 from geartrain.engines.launch.local_launcher import parse_timeout
 from geartrain.engines.launch.multinode.command import is_multiprocess_launch, run_multinode_command
 from geartrain.engines.real.engine import launch_script
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.compute.parser import parse_compute
+from geartrain.perf.trace.emulation_accuracy import describe_emulation_accuracy
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike
 from geartrain.scripts.result import ScriptRun, validate_script_launch_args

@@ -60,8 +60,8 @@ def test_generated_python_script_trains(tmp_path, capsys):
     assert run([*given, "--compute", "measured", "--out", str(tmp_path)], capsys)[0] == 0
     done = subprocess.run([sys.executable, str(tmp_path / "plan.py")], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert re.search(r"digits on local, real, \d workers?: 50 steps of 1024 samples", done.stdout)
-    assert re.search(r" \d\.\d+ +0\.[5-9]\d\d\n", done.stdout)  # loss and accuracy
+    assert re.search(r"Trained digits for 50 steps: accuracy 0\.[5-9]", done.stdout)
+    assert "global batch 1024" in done.stdout and "(real)" in done.stdout
 
 
 def test_explanation_ends_with_the_command(capsys, monkeypatch):

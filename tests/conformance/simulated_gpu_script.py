@@ -96,9 +96,9 @@ def run_trainer(strategy, rank, workers, device, steps=STEPS, **options):
     ctx = TrainerContext(placement, generation, "gloo" if device == "cpu" else "cpu:gloo,cuda:nccl")
     assert ctx.device.type == device
     task = make_task(strategy)
-    trainer = Trainer(
-        strategy=strategy.resolve_options(None, placement, 24, task=task), task=task, steps=steps, batch=24, **options
-    )
+    if strategy.task_kind is not None:  # the others are resolved below, from a trace of the task
+        strategy = strategy.resolve_options(None, placement, 24, task=task)
+    trainer = Trainer(strategy=strategy, task=task, steps=steps, batch=24, **options)
     result = with_resolved_strategy(trainer, CLUSTER, workers)(ctx)
     return [*result.losses, *result.metrics.values()] if result else []
 
