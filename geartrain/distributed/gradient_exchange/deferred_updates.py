@@ -143,6 +143,13 @@ class DeferredUpdateReducer(ABC):
         self.buckets.flush()
         self._first_use.end_step(self._used)
 
+    def discard_gradients(self) -> None:
+        """Wait for the reductions of a backward pass that no step followed, so that the buckets can be reused.
+
+        Nothing is left to wait for if `wait_after_backward` completes them.
+        """
+        return
+
     def _on_bucket_ready(self, bucket: Bucket) -> None:
         if self.weight != 1:
             bucket.flat.mul_(self.weight)
@@ -251,11 +258,13 @@ class DeferredUpdateHooks(StepHooks):
         self._reducer.buckets.signal_nonfinite_loss(parameter, value)
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
+        self._discard_unapplied_gradients()
         if last:
             self._begin_backward_once()
         self._reducer.on_grad_ready(parameter, last=last)
 
     def after_backward(self) -> None:
+        self._discard_unapplied_gradients()
         self._begin_backward_once()
         parameters = self._reducer.parameters
         used = [parameter.grad is not None for parameter in parameters]
@@ -271,6 +280,12 @@ class DeferredUpdateHooks(StepHooks):
             parameter.grad = None
         self._backward_started = False
         self._has_gradients = True
+
+    def _discard_unapplied_gradients(self) -> None:
+        # A loop may run backward without a step, for example to skip a batch. Its all-reduces may still be running.
+        if self._has_gradients:
+            self._reducer.discard_gradients()
+            self._has_gradients = False
 
     def _begin_backward_once(self) -> None:
         if not self._backward_started:

@@ -66,6 +66,10 @@ class PriorityReducer(DeferredUpdateReducer):
             self._completions[index].get()
         self._num_buckets_in_flight -= 1
 
+    def discard_gradients(self) -> None:
+        for index in range(len(self._partitions)):
+            self._wait_for_reduction(index)
+
     def _schedule_partitions(self) -> None:
         unsent: dict[int, list[torch.Tensor]] = {}
         while True:
