@@ -129,6 +129,13 @@ class TrainedRuns:
         """The main metric of the returned model on held-out data, or NaN if training diverged."""
         return [math.nan if run.diverged or run.metric is None else run.metric for run in self.runs]
 
+    @property
+    def step_time(self) -> float:
+        """The simulated seconds per step of the task itself, for strategies that cannot run on meta tensors."""
+        seconds = self.runs[0].step_time
+        assert seconds is not None, "a finished run has steps"
+        return seconds
+
     def seconds(self, step_time: float) -> list[float]:
         """Return the time to the target if each step takes `step_time` seconds."""
         return [steps * step_time for steps in self.steps]

@@ -1,4 +1,4 @@
-"""DASO against overlapped all-reduces like Horovod's, for ResNet-50 on machines with four A100."""
+"""DASO against overlapped all-reduces like Horovod's, for ResNet-50 and HRNet-OCR on machines with four A100."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from statistics import fmean
 from geartrain.papers.checks import gain, parity, speedups
 from geartrain.papers.findings import BarPlot, CauseOfGap, Findings, LinePlot, PaperSetting, ResultTable, against_exact
 from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
-from geartrain.papers.setups import changed_cluster
+from geartrain.papers.setups import changed_cluster, uniform_workload
 from geartrain.report.charts import ChartAxis
 from geartrain.run.predict.analytical import estimate_step_cost
 
@@ -23,9 +23,11 @@ PAPER = PaperSetting(
     trained="A small CNN on Fashion-MNIST with four machines of four workers, for the same steps with both methods. "
     "Both use the best learning rate of synchronous SGD by default.",
     simulated="ResNet-50 with 256 images on each of 16 and 64 A100 (256 in the full run), four in each machine, "
-    "with four links of 200 Gbit/s per machine. DASO's averages block in 8 of 90 epochs.",
-    assumed="The cluster, Horovod as the baseline and the 25 % are recalled. DDP with Horovod's 64 MB buckets stands "
-    "in for it. The period stays 4. The segmentation model that saved 34 % is not simulated, nor is data loading.",
+    "with four links of 200 Gbit/s per machine, and HRNet-OCR with one Cityscapes image on each of 16. DASO's "
+    "averages block in 8 of 90 epochs.",
+    assumed="The cluster, Horovod as the baseline, the 25 % and HRNet-OCR as the model of the 34 % are recalled. DDP "
+    "with Horovod's 64 MB buckets stands in for Horovod, and equal layers with its published totals for HRNet-OCR. "
+    "The period stays 4. Data loading and synchronized batch norm are not simulated.",
     differences="Warm-up, cool-down and adaptation to the loss are off by default. Messages are not rounded to bf16.",
     based_on="The abstract, the introduction and the authors' code.",
     guessed=("setting",),
@@ -36,7 +38,12 @@ LOCAL_BATCH = 256
 DASO = "daso:period=4,delay=1"
 BLOCKING_DASO = "daso:period=1,delay=0"
 BLOCKING_SHARE = 8 / 90  # the first and the last four epochs
-PUBLISHED_SPEEDUPS = (1.33, 1.52)  # 25 % and 34 % less time
+PUBLISHED_SPEEDUP = 1.33  # 25 % less time
+
+# HRNetV2-W48 with OCR has 70.3 million parameters, and 1,206 billion multiply-adds for 1024 x 2048 pixels (arXiv
+# 1908.07919). NVIDIA's multi-scale attention gives each GPU one such image, and runs it also at half the resolution.
+SEGMENTATION = uniform_workload("hrnet-ocr", parameters=70_300_000, tensors=32, forward_flop=1.25 * 2 * 1206.3e9)
+PUBLISHED_SEGMENTATION_SPEEDUP = 1.52  # 34 % less time
 
 HOROVOD = "ddp:bucket_size=64MB"
 
@@ -88,8 +95,11 @@ def run(lab: Lab) -> Findings:
         ),
     }
     best_other_control = max(step.speedup for step in controls.values())
-    slow = _simulate(lab, _job(counts[0], links=1, bandwidth=SLOW_LINK))
+    slow_job = _job(counts[0], links=1, bandwidth=SLOW_LINK)
+    slow = _simulate(lab, slow_job)
     controls[f"one link of {SLOW_LINK}"] = slow
+    segmentation = _simulate(lab, replace(first_job, workload=SEGMENTATION, batch=counts[0]))
+    slow_segmentation = _simulate(lab, replace(slow_job, workload=SEGMENTATION, batch=counts[0]))
 
     training = TrainingJob(
         task=f"fashion-mnist:decay_steps={STEPS}",
@@ -118,7 +128,12 @@ def run(lab: Lab) -> Findings:
     curves = {"synchronous SGD": synchronous.curve(), "DASO": local.curve()}
     return Findings(
         checks=[
-            gain("speedup over overlapped all-reduces in training time", speedup, PUBLISHED_SPEEDUPS),
+            gain("speedup over overlapped all-reduces for ResNet-50", speedup, PUBLISHED_SPEEDUP),
+            gain(
+                "speedup over overlapped all-reduces for HRNet-OCR",
+                segmentation.speedup,
+                PUBLISHED_SEGMENTATION_SPEEDUP,
+            ),
             parity(
                 "accuracy against synchronous SGD",
                 local.metrics,
@@ -139,11 +154,15 @@ def run(lab: Lab) -> Findings:
             f"it is {slow.speedup:.2f}x. We chose that speed to find the gain, and do not know whether or why the "
             "paper's all-reduces were so slow. More GPUs, a baseline without overlap, no blocking epochs or a smaller "
             f"batch give at most {best_other_control:.2f}x.",
-            shown=gain("", slow.speedup, PUBLISHED_SPEEDUPS).outcome != "fails",
+            shown=gain("", slow.speedup, PUBLISHED_SPEEDUP).outcome != "fails",
         ),
         tables=[
-            _table("Step time", times),
+            _table("Step time of ResNet-50", times),
             _table(f"Step time with one change to the job of {counts[0]} GPUs", controls),
+            _table(
+                "Step time of HRNet-OCR",
+                {f"{counts[0]} GPUs": segmentation, f"one link of {SLOW_LINK}": slow_segmentation},
+            ),
         ],
         plots=[
             BarPlot("Step time of ResNet-50", ChartAxis(title="step time", quantity="time"), bars),

@@ -1,19 +1,19 @@
 """HybridSGD against s-step SGD and FedAvg, in time to a training loss.
 
 Learning depends only on the number of replicas, so one worker trains each replica. The step on 2,048 workers is
-predicted, because that many are too slow to simulate.
+predicted, because that many are too slow to simulate. The comparison with exact SGD is simulated, within one node.
 """
 
 from __future__ import annotations
 
-import copy
-from dataclasses import replace
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from statistics import fmean
 
 import numpy as np
 
 from geartrain.models.tasks.sparse_linear.libsvm import load_package_word_counts
-from geartrain.models.tasks.sparse_linear.task import SparseLinearProblem, SparseLinearTask
+from geartrain.models.tasks.sparse_linear.task import SparseLinearTask
 from geartrain.papers.checks import gain, speedups
 from geartrain.papers.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
 from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable, against_exact
@@ -33,8 +33,8 @@ PAPER = PaperSetting(
     "121 times as fast as FedAvg. It converges better than FedAvg on as many processors.",
     trained="Logistic regression on word counts of 32,768 Debian packages in two classes, each grid at its best "
     "learning rate. The target is the training loss of exact SGD after three epochs.",
-    simulated="Predicted, not simulated: steps with the 3.2 million features of LIBSVM's url, on 2,048 cores in nodes "
-    "of 128 with 200 Gbit/s links.",
+    simulated="Steps on random rows with the 3.2 million features of LIBSVM's url, within a node of 128 cores. Those "
+    "on 2,048 cores, with 200 Gbit/s between nodes, and those of FedAvg are only predicted.",
     assumed="The data set, the node size, a mini-batch of 32 and averaging every 1,024 updates are our guesses. FedAvg "
     "runs on its best number of workers up to 32, the size of the mini-batch. We refined the search of learning "
     "rates after a first run, whose best rate was its highest.",
@@ -47,6 +47,7 @@ PAPER = PaperSetting(
 CLUSTER = cpu_cluster("cray-ex", CPU_CORE, 128, LinkSpec(bandwidth=25e9, latency=2e-6), SHARED_MEMORY)
 WORKERS = 2048  # the paper's figure 9, where its best grid has 16 replicas
 REPLICAS = (1, 4, 16, 32)
+WORKERS_IN_NODE = (1, 8, 32, 128)
 UNROLLS = (1, 8, 16, 32)  # the s of figure 9
 URL_FEATURES = 3_231_961
 URL_NONZEROS_PER_SAMPLE = 116
@@ -57,18 +58,43 @@ MAX_EPOCHS = 20
 LR_SCALES = (8.0, 16.0, 32.0, 64.0, 128.0)  # the task's own rate is for single samples
 
 
-def predict_step(problem: SparseLinearProblem, workers: int, replicas: int) -> float:
-    """Return the seconds of `PERIOD` updates and one averaging at the size of url, with the best s."""
-    url = copy.copy(problem)
-    url.num_columns = URL_FEATURES
-    url.nonzeros_per_sample = URL_NONZEROS_PER_SAMPLE
-    url.num_samples = PERIOD * MINI_BATCH
-    placement = Placement(CLUSTER, workers)
-    seconds = []
-    for unroll in UNROLLS:
-        strategy = HybridSGD(replicas=replicas, unroll=unroll, period=PERIOD)
-        seconds.append(strategy.estimate_step_seconds(url, placement, url.num_samples))
-    return min(seconds)
+@dataclass(frozen=True)
+class _Grid:
+    """A strategy on some workers, with the predicted seconds of `PERIOD` updates and one averaging."""
+
+    strategy: HybridSGD
+    workers: int
+    step_time: float
+
+
+def _random_rows(num_samples: int, num_features: int) -> SparseLinearTask:
+    """Return a task with the sparsity of url, for timing only."""
+    from scipy import sparse  # optional, and slow to import
+
+    generator = np.random.default_rng(0)
+    rows = np.repeat(np.arange(num_samples), URL_NONZEROS_PER_SAMPLE)
+    columns = generator.integers(num_features, size=len(rows))
+    features = sparse.csr_array((np.ones(len(rows)), (rows, columns)), shape=(num_samples, num_features))
+    return SparseLinearTask((features, np.arange(num_samples) % 2))
+
+
+def _fastest_grid(url: SparseLinearTask, replicas: int, worker_counts: Sequence[int]) -> _Grid:
+    """Return the number of workers and the s with the shortest predicted step."""
+    batch = url.problem.num_samples
+    grids = []
+    for workers in worker_counts:
+        if workers < replicas:
+            continue
+        placement = Placement(CLUSTER, workers)
+        for unroll in UNROLLS:
+            strategy = HybridSGD(replicas=replicas, unroll=unroll, period=batch // MINI_BATCH)
+            grids.append(_Grid(strategy, workers, strategy.estimate_step_seconds(url.problem, placement, batch)))
+    return min(grids, key=lambda grid: grid.step_time)
+
+
+def _simulate(lab: Lab, url: SparseLinearTask, grid: _Grid) -> float:
+    job = TrainingJob(task=url, workers=grid.workers, batch=url.problem.num_samples, steps=2, cluster=CLUSTER)
+    return lab.train(job, grid.strategy, seeds=[0]).step_time
 
 
 def run(lab: Lab) -> Findings:
@@ -80,6 +106,7 @@ def run(lab: Lab) -> Findings:
     samples = np.random.default_rng(0).permutation(len(sections))[: period * MINI_BATCH]
     data = (words[samples], sections[samples] % 2)
     task = SparseLinearTask(data, eval_data=data)  # the paper's target is the training loss
+    url = _random_rows(len(samples), lab.pick(short=1000, default=URL_FEATURES))
 
     job = TrainingJob(task=task, workers=1, batch=len(samples), steps=TARGET_EPOCHS, evaluate_every=1)
     losses = []
@@ -95,8 +122,8 @@ def run(lab: Lab) -> Findings:
     for replicas in replica_counts:
         trained = lab.train(replace(job, workers=replicas), f"hybridsgd:replicas={replicas},period={period}")
         with lab.stage(f"predicting steps with {replicas} replicas"):
-            hybrid_step = predict_step(task.problem, workers, replicas)
-            fedavg_step = predict_step(task.problem, replicas, replicas)
+            hybrid_step = _fastest_grid(url, replicas, [workers]).step_time
+            fedavg_step = _fastest_grid(url, replicas, [replicas]).step_time
         epochs[replicas] = trained.steps
         hybrid[replicas] = trained.seconds(hybrid_step)
         fedavg[replicas] = trained.seconds(fedavg_step)
@@ -107,16 +134,26 @@ def run(lab: Lab) -> Findings:
     several = replica_counts[1:]
     best = min(several, key=lambda replicas: fmean(hybrid[replicas]))
     best_fedavg = min(several, key=lambda replicas: fmean(fedavg[replicas]))
+
     # With one replica, any number of workers gives the iterates of exact SGD.
-    exact_steps = {count: predict_step(task.problem, count, 1) for count in (1, 8, 32, 128, workers)}
-    exact_workers = min(exact_steps, key=exact_steps.__getitem__)
-    exact_times = [count * exact_steps[exact_workers] for count in epochs[1]]
+    counts = lab.pick(short=(4,), default=WORKERS_IN_NODE)
+    grids = {replicas: _fastest_grid(url, replicas, counts) for replicas in replica_counts}
+    best_in_node = min(several, key=lambda replicas: fmean(epochs[replicas]) * grids[replicas].step_time)
+    in_node = {}
+    simulated_rows = []
+    for replicas in (1, best_in_node):
+        grid = grids[replicas]
+        step_time = _simulate(lab, url, grid)
+        in_node[replicas] = [count * step_time for count in epochs[replicas]]
+        times = [f"{1e3 * grid.step_time:.2f}", f"{1e3 * step_time:.2f}"]
+        simulated_rows.append([str(replicas), str(grid.workers), *times])
 
     bars = {f"s-step SGD, {workers} workers": fmean(hybrid[1])}
     for replicas in several:
         bars[f"grid {replicas} x {workers // replicas}"] = fmean(hybrid[replicas])
     bars[f"FedAvg, {best_fedavg} workers"] = fmean(fedavg[best_fedavg])
-    bars[f"s-step SGD, {exact_workers} workers"] = fmean(exact_times)
+    bars[f"s-step SGD, {grids[1].workers} workers"] = fmean(in_node[1])
+    bars[f"grid {best_in_node} x {grids[best_in_node].workers // best_in_node}"] = fmean(in_node[best_in_node])
     most = replica_counts[-1]
     return Findings(
         checks=[
@@ -128,14 +165,21 @@ def run(lab: Lab) -> Findings:
             ),
         ],
         exact=against_exact(
-            f"s-step SGD on {exact_workers} workers", "predicted time to the loss", speedups(exact_times, hybrid[best])
+            f"s-step SGD on {grids[1].workers} workers",
+            "time to the loss within one node",
+            speedups(in_node[1], in_node[best_in_node]),
         ),
         tables=[
             ResultTable(
                 f"Epochs to the loss, and predicted steps on {workers} workers and on one per replica",
                 ["replicas", "lr scale", "epochs", "grid step [ms]", "FedAvg step [ms]"],
                 rows,
-            )
+            ),
+            ResultTable(
+                "Steps of the best grids within one node",
+                ["replicas", "workers", "predicted [ms]", "simulated [ms]"],
+                simulated_rows,
+            ),
         ],
-        plots=[BarPlot("Time to the target loss", ChartAxis(title="predicted time", quantity="time"), bars)],
+        plots=[BarPlot("Time to the target loss", ChartAxis(title="time", quantity="time"), bars)],
     )

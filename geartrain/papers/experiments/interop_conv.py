@@ -6,14 +6,17 @@ import math
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import TensorDataset
 
 from geartrain.models.zoo.alexnet import alexnet
 from geartrain.models.zoo.googlenet import Inception, googlenet
 from geartrain.papers.checks import gain, needs_hardware, within
 from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.lab import Lab
+from geartrain.papers.lab import Lab, TrainingJob
+from geartrain.papers.setups import changed_cluster
 from geartrain.planning.operator_analysis import analyze_operators
 from geartrain.report.charts import ChartAxis
+from geartrain.training.task.definition import Task
 
 PAPER = PaperSetting(
     short_title="Inter-operator parallelism",
@@ -25,7 +28,8 @@ PAPER = PaperSetting(
     "Choosing their algorithms together would let them.",
     trained=None,
     simulated="The operators of GoogLeNet's forward and backward passes on four streams of a P100. The choice of "
-    "algorithms is tested on the forward pass of its block 3a.",
+    "algorithms is tested on the forward pass of its block 3a. The strategy needs real tensors, so it is "
+    "simulated beside one stream for that block alone.",
     assumed="Whether two kernels overlap depends on their registers and shared memory, which only a GPU reveals. Our "
     "estimates infer that from tensor sizes, and were never checked on one. In them, a kernel that fills the GPU "
     "overlaps with nothing, whatever its algorithm. We take barely as at most 1.1 times.",
@@ -46,6 +50,26 @@ def _images(batch: int, channels: int = 3, size: int = 224) -> Tensor:
     return torch.empty(batch, channels, size, size, device="meta")
 
 
+def _block_3a() -> nn.Module:
+    return Inception(192, (64, 96, 128, 16, 32, 32))
+
+
+def _simulated_speedup(lab: Lab, batch: int) -> float:
+    """Return the speedup of `inter_op` over one stream, in simulated training steps of block 3a."""
+    images = torch.randn(batch, 192, 28, 28, generator=torch.Generator().manual_seed(0))
+    task = Task(
+        model=_block_3a,
+        train_data=TensorDataset(images),
+        loss=lambda model, inputs: model(inputs[0]).mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01),
+    )
+    cluster = changed_cluster("ethernet-10g", nodes=[{"device": GPU}])
+    job = TrainingJob(task=task, workers=1, batch=batch, steps=2, cluster=cluster)
+    one_stream = lab.train(job, "single", seeds=[0])
+    streams = lab.train(job, f"inter_op:streams={STREAMS}", seeds=[0])
+    return one_stream.step_time / streams.step_time
+
+
 def _gain_from_joint_selection(block: nn.Module, batch: int) -> float:
     """Return the speedup of a forward pass on several streams over one stream with each fastest algorithm."""
     images = _images(batch, 192, 28)
@@ -56,7 +80,7 @@ def _gain_from_joint_selection(block: nn.Module, batch: int) -> float:
 def run(lab: Lab) -> Findings:
     """Schedule GoogLeNet's operators for several batch sizes, and compare its branches with AlexNet's chain."""
     with torch.device("meta"):
-        block = Inception(192, (64, 96, 128, 16, 32, 32))
+        block = _block_3a()
         chain = alexnet()
         network = lab.pick(short=chain, default=googlenet())
     batches = lab.pick(short=(TRAINING_BATCH,), default=BATCHES)
@@ -76,6 +100,7 @@ def run(lab: Lab) -> Findings:
 
     rows = [[str(batch), *(f"{column[batch]:.2f}" for column in (bounds, estimates, joint))] for batch in batches]
     estimate = estimates[TRAINING_BATCH]
+    simulated = _simulated_speedup(lab, lab.pick(short=1, default=TRAINING_BATCH))
     return Findings(
         checks=[
             needs_hardware("overlap of independent cuDNN convolutions", "almost none", "an NVIDIA GPU"),
@@ -83,7 +108,7 @@ def run(lab: Lab) -> Findings:
             within(f"estimated speedup from streams, batch {TRAINING_BATCH}", estimate, -math.inf, MAX_GAIN_OF_STREAMS),
             gain("estimated speedup with algorithms chosen together", joint[TRAINING_BATCH], None),
         ],
-        exact=against_exact("single", f"GoogLeNet's estimated step time with a batch of {TRAINING_BATCH}", estimate),
+        exact=against_exact("single", f"block 3a's step time with a batch of {TRAINING_BATCH}", simulated),
         tables=[
             ResultTable(
                 "Estimated speedup over one stream",

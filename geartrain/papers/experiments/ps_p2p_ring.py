@@ -33,7 +33,7 @@ PAPER = PaperSetting(
     assumed="We could not read the paper's models, cluster or results, so the setting is ours and only the order is "
     "checked. The emulated times are real ones, from one run of a few steps on a busy machine, and include the "
     "protocol of gloo, so a difference of a few percent may be noise. On that slow network, the ring has almost no "
-    "computation to overlap.",
+    "computation to overlap, so theory gives a tie with peer-to-peer, and both are checked against the server.",
     differences="We derived the cost formulas ourselves. Peer-to-peer has two readings, and here each worker is the "
     "server of one shard. The paper measured TensorFlow and Horovod.",
     based_on="The abstract and the start of the introduction.",
@@ -84,8 +84,8 @@ def run(lab: Lab) -> Findings:
     if lab.length != "short":
         most = max(EMULATED_WORKERS)
         names = {
-            SERVER: f"speedup of the ring over a parameter server on {most} emulated workers",
-            PEERS: f"speedup of the ring over peer-to-peer on {most} emulated workers",
+            RING: f"speedup of the ring over a parameter server on {most} emulated workers",
+            PEERS: f"speedup of peer-to-peer over a parameter server on {most} emulated workers",
         }
         try:
             emulated = _emulate(lab)
@@ -95,8 +95,8 @@ def run(lab: Lab) -> Findings:
                 checks.append(needs_hardware(name, "better", f"an emulated network, which did not run: {reason}"))
         else:
             small["emulated"] = emulated
-            for baseline, name in names.items():
-                checks.append(gain(name, emulated[baseline][most] / emulated[RING][most], None))
+            for architecture, name in names.items():
+                checks.append(gain(name, emulated[SERVER][most] / emulated[architecture][most], None))
 
     titles = {"ResNet-50 at 10 Gbit/s": resnet, "A small CNN at 2 Mbit/s": small}
     return Findings(

@@ -21,12 +21,15 @@ PAPER = PaperSetting(
     claim="Summing gradients as integers in the switch makes training up to 5.5 times as fast as a ring all-reduce, "
     "at the same accuracy.",
     trained="A small CNN on Fashion-MNIST, with integer sums and with exact ones.",
-    simulated="Three CNNs on eight P100 at 10 Gbit/s with 64 images each, and one large sum at 100 Gbit/s.",
-    assumed="The CNNs and their published speeds are recalled from the paper's first version, whose largest gain is "
-    "2.2. We do not know the setting of the 5.5. Packets travel in large bursts and are never lost.",
+    simulated="One large sum on 4 to 16 workers at 100 Gbit/s, and three CNNs on eight P100 at 10 Gbit/s with 64 "
+    "images each.",
+    assumed="The 5.5 is for a model that mostly communicates, on 16 workers at 100 Gbit/s, against NCCL over TCP. A "
+    "step without computation stands in for it, which favors SwitchML. The CNNs and their published speeds are "
+    "recalled from the paper's first version. Packets travel in large bursts and are never lost.",
     differences="On real and emulated clusters the switch is a process. Scaling factors are powers of two, and very "
     "late duplicate packets are detected.",
-    based_on="The abstract, the introduction and the authors' code. The algorithms and the evaluation are from memory.",
+    based_on="The abstract, the introduction, the authors' code and a reader's summary of section 6. The algorithms "
+    "are from memory.",
     guessed=("setting",),
 )
 
@@ -39,8 +42,10 @@ MODELS = {
     "ResNet-50": ("resnet50", 1838, 1412, 911),
     "VGG-16": ("vgg16", 1180, 454, 207),
 }
-# That of VGG-16. We do not know the model behind the abstract's 5.5, so we cannot test it.
-PUBLISHED_SPEEDUP = 2.2
+PUBLISHED_CNN_SPEEDUP = 2.2  # VGG-16
+# The largest speedups over NCCL at 100 Gbit/s: of training on 16 workers (figure 5), and of a sum (section 1).
+PUBLISHED_TRAINING_SPEEDUPS = {"TCP": 5.5, "RDMA": 2.27}
+PUBLISHED_SUM_SPEEDUPS = {"TCP": 9.1, "RDMA": 2.9}
 # Summed elements per second at 100 Gbit/s by the number of workers, read off a plot in the authors' repository.
 PUBLISHED_SUM_RATES = {4: 2.83e9, 8: 2.82e9, 16: 2.81e9}
 
@@ -48,6 +53,7 @@ PUBLISHED_SUM_RATES = {4: 2.83e9, 8: 2.82e9, 16: 2.81e9}
 # bursts are large, and there are enough slots to keep the link busy, as in the paper.
 SWITCH_10G = "switchml:payload=128B,burst=4096,slots=32768"
 SWITCH_100G = "switchml:payload=1KiB,burst=256,slots=2048,overlap=false,bucket_size=none"
+RING_100G = "ddp:exchange=ring,overlap=false,bucket_size=none"
 # Sizes of an IP packet and its IP and UDP headers. SwitchML's own header has 16 bytes.
 PACKETS_10G = {"mtu": "172 B", "header": "28 B"}
 PACKETS_100G = {"mtu": "1068 B", "header": "28 B"}
@@ -69,7 +75,9 @@ def run(lab: Lab) -> Findings:
     exact = lab.best_exact(_cnn_job("ResNet-50", workers, TCP_PACKETS))
 
     worker_counts = lab.pick(short=[4], default=list(PUBLISHED_SUM_RATES))
-    sum_rates = [_sum_rate(lab, count) for count in worker_counts]
+    sum_rates = [_sum_rate(lab, count, SWITCH_100G, _link(PACKETS_100G)) for count in worker_counts]
+    most_workers = worker_counts[-1]
+    sum_speedup = sum_rates[-1] / _sum_rate(lab, most_workers, RING_100G, _link(TCP_PACKETS))
 
     steps = lab.pick(short=2, default=200, full=1000)
     task = f"fashion-mnist:decay_steps={steps}"
@@ -78,7 +86,7 @@ def run(lab: Lab) -> Findings:
     exact_sums = lab.train(TrainingJob(task=task, workers=1, batch=128, steps=steps), "single")
 
     rows = []
-    bars = {}
+    bars = {"100 Gbit/s, simulated": sum_speedup, "100 Gbit/s, published": PUBLISHED_TRAINING_SPEEDUPS["TCP"]}
     for model in models:
         _, _, published_switch, published_ring = MODELS[model]
         throughputs = (switch[model].throughput, published_switch, ring[model].throughput, published_ring)
@@ -87,7 +95,12 @@ def run(lab: Lab) -> Findings:
         bars[f"{model}, published"] = published_switch / published_ring
     return Findings(
         checks=[
-            gain("largest speedup over a ring for three CNNs", max(speedups.values()), PUBLISHED_SPEEDUP),
+            gain(
+                f"speedup over a ring on {most_workers} workers, for a step without computation",
+                sum_speedup,
+                PUBLISHED_TRAINING_SPEEDUPS["TCP"],
+            ),
+            gain("largest speedup over a ring for three CNNs", max(speedups.values()), PUBLISHED_CNN_SPEEDUP),
             agreement(
                 "images per second with SwitchML",
                 [switch[model].throughput for model in models],
@@ -106,31 +119,41 @@ def run(lab: Lab) -> Findings:
             str(exact.spec.strategy), "ResNet-50's step time", exact.step_time / switch["ResNet-50"].step_time
         ),
         tables=[ResultTable("Images per second", ["model", "SwitchML", "published", "ring", "published ring"], rows)],
-        plots=[BarPlot("SwitchML against a ring at 10 Gbit/s", ChartAxis(title="speedup"), bars)],
-        cause=_slow_ring_cause(lab, workers),
+        plots=[BarPlot("SwitchML against a ring", ChartAxis(title="speedup"), bars)],
+        cause=_slow_ring_cause(lab, workers, most_workers, sum_rates[-1], sum_speedup),
     )
+
+
+def _link(packets: dict[str, str], efficiency: float = 1.0) -> dict[str, object]:
+    transport = {"name": "transport", "efficiency": efficiency, "source": "chosen"}
+    return {"latency": "10 us", "transport": transport, **packets}
 
 
 def _cnn_job(model: str, workers: int, packets: dict[str, str], link_efficiency: float = 1.0) -> FullSizeJob:
     workload, ideal_throughput, _, _ = MODELS[model]
-    transport = {"name": "transport", "efficiency": link_efficiency, "source": "chosen"}
-    link = {"latency": "10 us", "transport": transport, **packets}
+    link = _link(packets, link_efficiency)
     cluster = changed_cluster("ethernet-10g", nodes=[{"device": "p100-sxm2"}], topology={"link": link})
     job = FullSizeJob(workload=workload, cluster=cluster, workers=workers, batch=workers * LOCAL_BATCH)
     return job.with_throughput(ideal_throughput / WORKERS)
 
 
-def _sum_rate(lab: Lab, workers: int) -> float:
-    """Return the elements per second that the switch sums for one large tensor."""
-    cluster = changed_cluster("ethernet-100g", topology={"link": {"latency": "10 us", **PACKETS_100G}})
+def _sum_rate(lab: Lab, workers: int, strategy: str, link: dict[str, object]) -> float:
+    """Return the elements per second that `strategy` sums for one large tensor at 100 Gbit/s."""
+    cluster = changed_cluster("ethernet-100g", topology={"link": link})
     num_elements = lab.pick(short=100_000, default=10_000_000)
     workload = uniform_workload("tensor", parameters=num_elements)
-    step = lab.simulate(FullSizeJob(workload=workload, cluster=cluster, workers=workers, batch=workers), SWITCH_100G)
+    step = lab.simulate(FullSizeJob(workload=workload, cluster=cluster, workers=workers, batch=workers), strategy)
     return num_elements / (step.exposed_communication + step.wait)
 
 
-def _slow_ring_cause(lab: Lab, workers: int) -> CauseOfGap:
-    """Fit the share of the link that the paper's ring used to VGG-16, and test it on the other models."""
+def _slow_ring_cause(lab: Lab, workers: int, sum_workers: int, switch_rate: float, sum_speedup: float) -> CauseOfGap:
+    """Slow our ring to the paper's with some of its figures, and test that on its other figures."""
+    tcp_share = sum_speedup / PUBLISHED_SUM_SPEEDUPS["TCP"]
+    # These times are in units of the switch's sum. The computation follows from the two figures for RDMA.
+    slow_sum = switch_rate / _sum_rate(lab, sum_workers, RING_100G, _link(TCP_PACKETS, tcp_share))
+    over_rdma = PUBLISHED_TRAINING_SPEEDUPS["RDMA"]
+    computation = (PUBLISHED_SUM_SPEEDUPS["RDMA"] - over_rdma) / (over_rdma - 1)
+    speedup = (computation + slow_sum) / (computation + 1)
 
     def throughput(model: str, link_efficiency: float) -> float:
         return predict(_cnn_job(model, workers, TCP_PACKETS, link_efficiency).spec("ddp")).throughput
@@ -141,12 +164,15 @@ def _slow_ring_cause(lab: Lab, workers: int) -> CauseOfGap:
         efficiency = _bisect(lambda share: throughput("VGG-16", share) - MODELS["VGG-16"][3], iterations)
         ours = [throughput(model, efficiency) for model in others]
     published = [MODELS[model][3] for model in others]
+    controls = [gain("", speedup, PUBLISHED_TRAINING_SPEEDUPS["TCP"]), agreement("", ours, published, TOLERANCE)]
     return CauseOfGap(
         kind="the paper's baseline",
-        explanation=f"Our ring fills the link. The published ring's speed for VGG-16 means that it used "
-        f"{efficiency:.0%} of it. With that share we predict {ours[0]:.0f} and {ours[1]:.0f} images per second for "
-        f"the other two models, against {published[0]} and {published[1]} published.",
-        shown=agreement("", ours, published, TOLERANCE).outcome == "holds",
+        explanation=f"Our ring fills the link. In the paper's own benchmark of a sum, NCCL over TCP had "
+        f"{tcp_share:.0%} of that speed. With that share, and the computation that its figures for RDMA imply, the "
+        f"speedup is {speedup:.1f}x. At 10 Gbit/s, its ring's speed for VGG-16 means that it used {efficiency:.0%} of "
+        f"the link. With that share we predict {ours[0]:.0f} and {ours[1]:.0f} images per second for the other two "
+        f"models, against {published[0]} and {published[1]} published.",
+        shown=all(control.outcome == "holds" for control in controls),
     )
 
 
