@@ -108,7 +108,8 @@ test-frameworks: .venv-frameworks/.all
 	.venv-frameworks/bin/python -m pytest -q tests/common/torch_compat/test_private_api.py
 
 soak: .venv/.all .venv-frameworks/.all
-	$(BIN)/pytest -q -m "slow and not frameworks"
+	$(BIN)/pytest -q -n $(JOBS) --dist worksteal -m "slow and not (frameworks or emu)"
+	$(BIN)/pytest -q -m "slow and emu" $(call marked,emu)
 	.venv-frameworks/bin/python -m pytest -q -m "slow and frameworks" $(call marked,frameworks)
 
 docs: .venv/.dev

@@ -73,18 +73,6 @@ def left_as_found() -> Iterator[None]:
     assert before == (torch.get_default_dtype(), torch.is_grad_enabled(), torch.get_num_threads())
 
 
-@pytest.fixture(autouse=True)
-def awake_cores_for_emulation(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Keep cores from sleeping during `emu` tests. A hypervisor wakes them late, which slows emulated links."""
-    if not request.node.get_closest_marker("emu"):
-        yield
-        return
-    from tests.engines.emulated.support import keep_cores_awake
-
-    with keep_cores_awake():
-        yield
-
-
 @pytest.fixture
 def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty current directory."""

@@ -36,7 +36,7 @@ def test_soak_runs_the_rest_of_a_large_matrix(pytester):
     for selection in (["--tier", "quick"], ["--tier", "extended"], ["-m", "slow"]):
         passed, _, _ = run(pytester, suite, *selection)
         parts.append({report.head_line for report in passed})
-    assert [len(part) for part in parts] == [12, 23, 44]
+    assert [len(part) for part in parts] == [7, 28, 44]
     assert len(set.union(*parts)) == 79
 
 

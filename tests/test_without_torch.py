@@ -11,7 +11,7 @@ import pytest
 from geartrain.cli.main import main
 from geartrain.strategies import STRATEGY_REGISTRY
 
-pytestmark = pytest.mark.timeout(400)  # the first test runs all commands
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(400)]  # the first test runs all commands
 
 BLOCKED_RUN = """
 import contextlib, importlib.machinery, io, json, sys

@@ -3,6 +3,7 @@
 Without `--tier`, pytest runs every selected test.
 """
 
+import math
 import os
 import re
 import sys
@@ -13,6 +14,9 @@ import pytest
 
 MATRIX_STRIDE = 7
 """`make test` runs one in this many cases of a matrix. A prime, so that the sample does not follow one axis."""
+
+MAX_QUICK_CASES = 6
+"""Of that sample, `make test` leaves all but this many, evenly spaced, to `make test-all`."""
 
 LARGE_MATRIX = 70
 LARGE_MATRIX_SAMPLE = 3
@@ -52,11 +56,13 @@ def _divide_matrices(items: list[pytest.Item]) -> None:
             matrices[item.nodeid.partition("[")[0]].append(item)
     for name, cases in matrices.items():
         first = zlib.crc32(name.encode()) % min(len(cases), MATRIX_STRIDE)
+        sample = cases[first::MATRIX_STRIDE]
+        quick = sample[:: math.ceil(len(sample) / MAX_QUICK_CASES)]
         for index, case in enumerate(cases):
             position = (index - first) % MATRIX_STRIDE
             if len(cases) > LARGE_MATRIX and position >= LARGE_MATRIX_SAMPLE:
                 case.add_marker("slow")
-            elif position > 0:
+            elif case not in quick:
                 case.add_marker("extended")
 
 

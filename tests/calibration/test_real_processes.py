@@ -97,12 +97,12 @@ def test_under_launcher_only_rank_zero_writes(tmp_path):
 
 @pytest.mark.emu
 def test_emulated_links_measure_configured_goodput():
-    link = LinkSpec(bandwidth="200 Mbit/s", latency="0 s", mtu="1500 B")
-    slow = "100 Mbit/s"
+    link = LinkSpec(bandwidth="16 Mbit/s", latency="0 s", mtu="1500 B")
+    slow = "8 Mbit/s"
     given = cluster(Star(link=link), 3, overrides=Overrides(links=(LinkOverride(node=2, bandwidth=slow),)))
     before = Placement(given, 3)
     engine = EmulatedEngine()
-    budget = replace(TINY_BUDGET, target_seconds=0.1)
+    budget = replace(TINY_BUDGET, target_seconds=0.3)  # long against the burst of a rate limiter
     try:
         after = Placement(run_calibration(engine, given, 3, budget).cluster, 3)
         rates = {pair: after.bandwidth(*pair) for pair in all_rank_pairs(3)}

@@ -151,6 +151,10 @@ def any_source(ctx: Context) -> list[tuple[int, float]]:
     return seen
 
 
+def parent_process(ctx: Context) -> int:
+    return os.getppid()
+
+
 def streams(ctx: Context) -> tuple[list[int], bool]:
     first, second = ctx.rng("a"), ctx.rng("b")
     values = [int(torch.randint(1 << 30, (1,), generator=rng)) for rng in (first, second)]

@@ -8,11 +8,11 @@ import torch.distributed as dist
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.core.context import Context
 
-SIZE = 10_000_000
+SIZE = 4_000_000
 
 
 def time_all_reduces(ctx: Context) -> list[float]:
-    """Return the durations of 10 MB all-reduces, in seconds."""
+    """Return the durations of all-reduces of `SIZE` bytes, in seconds."""
     tensor, took = torch.ones(SIZE // 4), []
     for step in range(4):
         dist.barrier(ctx.workers)

@@ -17,9 +17,9 @@ from tests.engines.emulated.test_network import measure_stream
 
 def main(folder: Path) -> None:
     supervisor = NetworkSupervisorClient()
-    plan = make_network_plan(Placement(cluster(Star(link=LinkSpec(bandwidth="100 Mbit/s", latency="2 ms"))), 2))
+    plan = make_network_plan(Placement(cluster(Star(link=LinkSpec(bandwidth="20 Mbit/s", latency="2 ms"))), 2))
     network = supervisor.get_network(plan)
-    rate, _ = measure_stream(supervisor, network, 0, 1, 8_000_000, folder, 12.5e6)
+    rate, _ = measure_stream(supervisor, network, 0, 1, 2_000_000, folder, 2.5e6)
     who = folder / "who.json"
     supervisor.run_children(network, [ChildProcessSpec(1, {}, dumps(partial(programs.whoami, str(who))))], [1, 2], 5.0)
     supervisor.close()

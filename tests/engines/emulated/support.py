@@ -1,13 +1,11 @@
 """Checks whether this host supports emulation, and finds resources that tests have leaked."""
 
-import contextlib
 import functools
 import os
 import re
 import secrets
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 from geartrain.engines.launch.cleanup import RUN_ID_ENV
@@ -29,19 +27,6 @@ def emulation_skip_reason() -> str | None:
     """Return why network namespaces are unavailable, or None if they work."""
     done = subprocess.run([sys.executable, "-c", _PROBE_SCRIPT], capture_output=True, text=True, timeout=60)
     return None if done.returncode == 0 else f"no network namespaces here: {done.stderr.strip().splitlines()[-1]}"
-
-
-@contextlib.contextmanager
-def keep_cores_awake() -> Iterator[None]:
-    """Spin on every core at the lowest priority, which gives way to any other process."""
-    loop = f"import os\nwhile os.getppid() == {os.getpid()}: pass"  # also ends if the tests are killed
-    with contextlib.ExitStack() as stack:
-        for core in os.sched_getaffinity(0):
-            process = stack.enter_context(subprocess.Popen([sys.executable, "-S", "-c", loop]))
-            stack.callback(process.kill)
-            os.sched_setaffinity(process.pid, {core})
-            os.sched_setscheduler(process.pid, os.SCHED_IDLE, os.sched_param(0))
-        yield
 
 
 def cluster(topology, count=8, devices=1, overrides=None, flops=1e12) -> Cluster:

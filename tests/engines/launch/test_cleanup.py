@@ -63,7 +63,7 @@ def test_child_failure_stops_other_children(tmp_path):
     started = time.monotonic()
     ended, _ = supervisor.run_children(supervisor.get_network(PLAN), children, [1, 2], 5)
     assert ended.failed == {1: 3}
-    assert time.monotonic() - started < 5
+    assert time.monotonic() - started < 50, "the others would sleep for a minute"
     supervisor.close()
 
 

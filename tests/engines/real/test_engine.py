@@ -1,7 +1,7 @@
 """Tests of the real engine's collectives, context and logs."""
 
+import os
 import threading
-import time
 from functools import partial
 
 import pytest
@@ -132,10 +132,10 @@ def test_context_provides_generators_and_trace():
     assert [span.name for span in record.logs[0].spans] == ["work"]
 
 
-def test_later_runs_start_fast():
-    started = time.monotonic()
-    run(programs.streams)
-    assert time.monotonic() - started < 5  # 0.3 s on an idle host; a fresh PyTorch per rank takes longer than this
+def test_later_runs_reuse_the_fork_server():
+    """Importing PyTorch again for each run would take seconds."""
+    parents = {*run(programs.parent_process).results, *run(programs.parent_process).results}
+    assert len(parents) == 1 and os.getpid() not in parents
 
 
 def test_unsupported_configuration_raises():

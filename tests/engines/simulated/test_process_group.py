@@ -21,12 +21,12 @@ from tests.engines.simulated.references import EXAMPLES
 from tests.engines.simulated.semantics import SEMANTICS
 from tests.printed_text import assert_same_lines, without_speed
 
-pytestmark = [pytest.mark.multi, pytest.mark.filterwarnings("ignore")]  # some of it is deprecated and still must run
+# Some calls are deprecated, and still must run.
+pytestmark = [pytest.mark.extended, pytest.mark.multi, pytest.mark.filterwarnings("ignore")]
 
 LOOSE_TOLERANCES = {"ddp_hook_fp16": 5e-4}
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("name", [*CASES, *SEMANTICS])
 @pytest.mark.parametrize("size", [2, 4])
 def test_call_matches_gloo(size, name, gloo_results, simulated_results):

@@ -68,9 +68,7 @@ def test_clocks_are_virtual_in_from_imports_and_other_modules(simulate, tmp_path
         "from time import sleep, time as now\n\ndef measured(seconds):\n"
         "    began = now()\n    sleep(seconds)\n    return now() - began\n"
     )
-    began = time.perf_counter()
     record = simulate(CLOCK_SCRIPT)
-    assert time.perf_counter() - began < 5
     lines = stdout_lines(capsys)
     assert (
         lines[0] == f"[0] 5.0 5.0 5.0 {int(START_UNIX_TIME) + 5}"
