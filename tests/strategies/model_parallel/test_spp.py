@@ -22,7 +22,7 @@ from geartrain.distributed.parallel.uneven_pipeline.list_scheduling import (
     build_greedy_list_schedule,
     simulate_schedule_timeline,
 )
-from geartrain.distributed.parallel.uneven_pipeline.partitioner import HomogeneousStageCostModel, partition_stages
+from geartrain.distributed.parallel.uneven_pipeline.partitioner import partition_stages
 from geartrain.distributed.parallel.uneven_pipeline.stage_plan import parse_stage_plan
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.character_lm import CharacterLMTask
@@ -53,6 +53,7 @@ from tests.conformance.harness import (
 )
 from tests.conformance.tasks import IntegerGradTask, SequentialIntegerGradTask
 from tests.distributed.parallel.pipelines import DeepMLPTask, with_infinite_target
+from tests.strategies.model_parallel.spp_reference import HomogeneousStageCostModel, makespan_bound
 
 ENGINE = SimulatedEngine(DEFAULT_COMPUTE)
 
@@ -90,7 +91,7 @@ def test_list_ordering_is_within_its_bounds(duplex):
         given = random_times(draw, stages, duplex=duplex)
         total = build_greedy_list_schedule(given, count).total
         assert count * given.bottleneck <= total + 1e-9
-        assert total <= given.makespan_bound(count) + 1e-9
+        assert total <= makespan_bound(given, count) + 1e-9
 
 
 # Comparison with the optimal schedule
@@ -135,7 +136,7 @@ def test_list_ordering_on_tiny_instances_is_within_the_bound_of_the_best_order()
         given = random_times(draw, stages, duplex=True)
         best = best_total(given, count)
         total = build_greedy_list_schedule(given, count).total
-        assert best <= total + 1e-9 and total <= given.makespan_bound(count) + 1e-9
+        assert best <= total + 1e-9 and total <= makespan_bound(given, count) + 1e-9
 
 
 @pytest.mark.parametrize("count", [1, 2, 3])

@@ -78,10 +78,6 @@ class MicrobatchTimes:
         busiest += [channel.busy_time(self.duplex) for channel in self.channels]
         return max(*busiest, 0.0)
 
-    def makespan_bound(self, num_microbatches: int) -> float:
-        """Return an upper bound in seconds on a list-scheduled step, with one chunk per stage and no latency."""
-        return (num_microbatches + 4 * len(self.all_reduce_times) - 4) * self.bottleneck + max(self.all_reduce_times)
-
 
 class PassTimeInterval(NamedTuple):
     """Start and end time, in seconds, of one micro-batch's forward or backward pass on a pipeline stage."""
