@@ -124,7 +124,7 @@ def load(parameters, values):
     ("text", "factor"),
     [
         ("async_sgd:lr_schedule=constant", lambda t, tau: 1),
-        ("async_sgd:grads_per_update=3,lr_schedule=decaying,kappa=0.5", lambda t, tau: 1 / (1 + 0.5 * 1) / t),
+        ("async_sgd:grads_per_update=3,lr_schedule=decaying", lambda t, tau: 1 / (1 + 1) / t),
         ("async_sgd:grads_per_update=2,lr_schedule=per_update", lambda t, tau: 1 / max(1, tau)),
     ],
 )
@@ -290,8 +290,6 @@ def test_invalid_options_raise():
         parse("async_sgd:max_staleness=2,on_stale=block").roles(4)
     with pytest.raises(StrategyError, match="max_staleness"):
         parse("async_sgd:on_stale=block")
-    with pytest.raises(StrategyError, match=r"kappa=-1\.0"):
-        parse("async_sgd:kappa=-1")
 
 
 def test_lr_schedules_scale_with_staleness():
@@ -299,7 +297,6 @@ def test_lr_schedules_scale_with_staleness():
     for text, factor in [
         ("async_sgd:lr_schedule=constant", 1),
         ("async_sgd:lr_schedule=static", 1 / 4),
-        ("async_sgd:lr_schedule=static,kappa=0.5", 1 / 2.5),
         ("async_sgd:lr_schedule=static,max_staleness=1", 1 / 2),
         ("async_sgd:lr_schedule=per_update", (1 + 1 + 1 / 2 + 1 / 3) / 4),
         ("async_sgd:lr_schedule=decaying", (1 + 1 / 2 + 1 / 3 + 1 / 4) / 16),

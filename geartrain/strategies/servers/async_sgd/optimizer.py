@@ -3,19 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
 from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer
 from geartrain.training.strategy_api import Stateful
-
-
-class AsyncSGDOptions(Protocol):
-    """The options of `AsyncSGD` that training reads."""
-
-    @property
-    def lr_schedule(self) -> str: ...
-    @property
-    def kappa(self) -> float: ...
 
 
 class StalenessScaledUpdate(Stateful):
@@ -23,8 +13,8 @@ class StalenessScaledUpdate(Stateful):
 
     saved = ("_optimizer", "_updates")
 
-    def __init__(self, strategy: AsyncSGDOptions, optimizer: FlatShardOptimizer, max_staleness: int) -> None:
-        self._strategy = strategy
+    def __init__(self, lr_schedule: str, optimizer: FlatShardOptimizer, max_staleness: int) -> None:
+        self._lr_schedule = lr_schedule
         self._optimizer = optimizer
         self._max_staleness = max_staleness
         self._updates = 0
@@ -39,11 +29,11 @@ class StalenessScaledUpdate(Stateful):
 
     def _lr_factor(self, oldest: int) -> float:
         """Return the learning rate multiplier for an update whose stalest gradient is `oldest` updates old."""
-        if self._strategy.lr_schedule == "constant":
+        if self._lr_schedule == "constant":
             return 1.0
-        if self._strategy.lr_schedule == "per_update":
+        if self._lr_schedule == "per_update":
             return 1 / max(1, oldest)
-        factor = 1 / (1 + self._strategy.kappa * self._max_staleness)
-        if self._strategy.lr_schedule == "decaying":
+        factor = 1 / (1 + self._max_staleness)
+        if self._lr_schedule == "decaying":
             factor /= self._updates
         return factor

@@ -28,8 +28,8 @@ class AsyncSGD(AsyncServerStrategy):
         server:     once K gradients have arrived, the k-th computed tau_k updates ago:
                         w <- w - alpha_t * (1/K) sum_k g_k      the task's optimizer, its rate times alpha_t / alpha_0
 
-        lr_schedule = "static"       alpha_t = alpha_0 / (1 + kappa tau_max)
-                      "decaying"     alpha_t = alpha_0 / (t (1 + kappa tau_max))
+        lr_schedule = "static"       alpha_t = alpha_0 / (1 + tau_max)
+                      "decaying"     alpha_t = alpha_0 / (t (1 + tau_max))
                       "per_update"   alpha_t = alpha_0 / max(1, max_k tau_k)
 
     tau_max is max_staleness or, without a bound, ceil(W / K) - 1. For K = 1 the mean of tau is W - 1.
@@ -44,7 +44,6 @@ class AsyncSGD(AsyncServerStrategy):
         on_stale: how the limit is enforced: "drop" discards older gradients; "block" makes fast workers wait. With
             max_staleness = 0, "drop" is synchronous training with W - K backup workers.
         lr_schedule: how the learning rate depends on staleness, see above; "constant": it does not.
-        kappa: weight of the staleness in "static" and "decaying", 0 or more.
 
     Costs, per step, for M bytes of parameters: a worker sends M in one message, the server W M in W messages; dropped
     gradients, too, are sent and answered. At the end of a run, outside steps, a worker sends two elements and gets M.
@@ -76,7 +75,6 @@ class AsyncSGD(AsyncServerStrategy):
     max_staleness: int | None = None
     on_stale: StalePolicy = "drop"
     lr_schedule: Literal["constant", "static", "decaying", "per_update"] = "static"
-    kappa: float = 1.0
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -95,7 +93,7 @@ class AsyncSGD(AsyncServerStrategy):
         from geartrain.strategies.servers.async_sgd.optimizer import StalenessScaledUpdate
 
         max_staleness = self.server_config(num_workers).staleness_bound(num_workers)
-        return StalenessScaledUpdate(self, optimizer, max_staleness)
+        return StalenessScaledUpdate(self.lr_schedule, optimizer, max_staleness)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
