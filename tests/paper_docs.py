@@ -20,6 +20,7 @@ geartrain reproduce stanza
 
 The command takes a few minutes at most, prints what this page shows, and writes the figure to `runs/reproduce-NAME`.
 `--full` adds seeds and length. This page is generated from the results of the default length.
+Your numbers may differ slightly.
 
 - **Nothing ran on a GPU.** Step times come from a simulation of the paper's full-size job, and learning from a real
   but small task. A result that we do not reproduce does not refute the paper.
@@ -51,7 +52,16 @@ def papers_page() -> str:
             if result.paper.topic == topic:
                 rows.append(verdict_row(result))
                 entries.append(entry(result))
-    headers = ["paper", "verdict", "guessed", "headline claim", "paper", "ours", "speedup over best exact"]
+    headers = [
+        "paper",
+        "verdict",
+        "failed checks",
+        "guessed",
+        "headline claim",
+        "paper",
+        "ours",
+        "speedup over best exact",
+    ]
     parts = [
         "# The 42 papers",
         "<!-- Generated from geartrain/papers/recorded by `make papers`. Do not edit. -->",
@@ -71,7 +81,9 @@ def verdict_row(result: Reproduction) -> list[str]:
     speedup = "-" if isinstance(exact, str) else exact.text
     verdict = f"{result.verdict} (cause: {result.headline_cause})" if result.headline_cause else result.verdict
     guessed = ", ".join(result.paper.guessed) or "-"
-    return [link, verdict, guessed, headline.name, headline.published, headline.measured, speedup]
+    outcomes = [check.outcome for check in result.findings.checks]
+    failed = f"{outcomes.count('fails')} of {len(outcomes)}"
+    return [link, verdict, failed, guessed, headline.name, headline.published, headline.measured, speedup]
 
 
 def entry(result: Reproduction) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pkgutil
+import re
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -24,13 +25,14 @@ def paper_names() -> list[str]:
 
 
 def find_paper(name: str) -> str:
-    """Return the paper's name, given that or the name of a strategy that it introduces. Raises `UnknownNameError`."""
+    """Return the paper's name, given that, its arXiv number or one of its strategies. Raises `UnknownNameError`."""
     spelled = name.strip().lower().replace("_", "-")
     if spelled in paper_names():
         return spelled
     matches = []
     for result in recorded_verdicts().results:
-        if spelled.replace("-", "_") in result.paper.strategies:
+        arxiv_numbers = re.findall(r"arXiv (\d+\.\d+)", result.paper.citation)
+        if spelled in arxiv_numbers or spelled.replace("-", "_") in result.paper.strategies:
             matches.append(result.name)
     if len(matches) != 1:
         raise UnknownNameError("paper", name, matches or paper_names())

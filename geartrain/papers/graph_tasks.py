@@ -10,6 +10,7 @@ from geartrain.papers.lab import Lab
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.trace.time_breakdown import StepBreakdown, compute_run_time_breakdown
+from geartrain.report.number_format import format_workers
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
@@ -43,7 +44,7 @@ def simulate_graph_steps(
     trainer = Trainer(
         strategy=strategy, task=task, steps=warmup + steps, batch=batch_per_worker * workers, evaluate=False
     )
-    with lab.stage(f"timing {strategy} on {workers} workers"):
+    with lab.stage(f"timing {strategy} on {format_workers(workers)}"):
         record = SimulatedEngine(DEFAULT_COMPUTE).run(trainer, cluster, workers=workers)
     timed: list[StepBreakdown] = []
     for rank in compute_run_time_breakdown(record).ranks:

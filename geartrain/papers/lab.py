@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import pairwise
+from statistics import fmean
 from typing import Literal, TypeVar
 
 from geartrain.common.errors import RunError
@@ -21,6 +22,7 @@ from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
 from geartrain.planning.search import plan
 from geartrain.planning.types import PlanRequest
+from geartrain.report.number_format import format_workers
 from geartrain.report.run_result import RunResult
 from geartrain.report.trials import best_trials
 from geartrain.run.arguments import (
@@ -129,6 +131,16 @@ class TrainedRuns:
         """The main metric of the returned model on held-out data, or NaN if training diverged."""
         return [math.nan if run.diverged or run.metric is None else run.metric for run in self.runs]
 
+    @property
+    def errors(self) -> list[float]:
+        """One minus `metrics`, for tasks whose main metric is an accuracy."""
+        return [1 - accuracy for accuracy in self.metrics]
+
+    @property
+    def step_time(self) -> float:
+        """The mean simulated seconds of a step of the task itself, or infinity if a run diverged before any."""
+        return fmean(run.step_time or math.inf for run in self.runs)
+
     def seconds(self, step_time: float) -> list[float]:
         """Return the time to the target if each step takes `step_time` seconds."""
         return [steps * step_time for steps in self.steps]
@@ -194,8 +206,10 @@ class Lab:
         Args:
             steps: Including one for warm-up. Give more if the steps differ, as with queues or random peers.
         """
-        with self.stage(f"timing {strategy} on {job.workers} workers"):
-            return simulate(job.spec(strategy), steps=steps)
+        spec = job.spec(strategy)
+        model = spec.workload.name.partition(":")[0]
+        with self.stage(f"timing {model} with {strategy} on {format_workers(job.workers)}"):
+            return simulate(spec, steps=steps)
 
     def fastest(self, job: FullSizeJob, strategies: Sequence[StrategyLike]) -> Prediction:
         """Simulate several strategies, and return the step of the fastest. `spec.strategy` tells which it is."""
@@ -248,7 +262,7 @@ class Lab:
         if self.length == "short":
             job = replace(job, steps=min(job.steps, _SHORT_STEPS), lr_scales=job.lr_scales[:1])
             seeds = seeds[:1]
-        with self.stage(f"training {strategy} on {job.workers} workers"):
+        with self.stage(f"training {strategy} on {format_workers(job.workers)}"):
             results = compare(
                 task=job.task,
                 strategies=[strategy],

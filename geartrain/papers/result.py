@@ -11,7 +11,7 @@ from typing import Any, get_args
 from pydantic import TypeAdapter
 
 from geartrain.papers.checks import PaperVerdict, judge
-from geartrain.papers.findings import BarPlot, Findings, LinePlot, PaperSetting, ResultTable
+from geartrain.papers.findings import BarPlot, ExactComparison, Findings, LinePlot, PaperSetting, ResultTable
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.perf.trace.table_format import build_table
 from geartrain.report.charts import LineSeries, bar_chart, line_chart, stack_charts
@@ -216,16 +216,18 @@ class RecordedVerdicts(Result):
         """Yield the counts and a table of verdicts. `details` adds each paper's first line."""
         yield Paragraph(self.summary, "bold")
         yield Paragraph("")
-        speedups = []
+        failed = []
         for record in self.records():
-            speedups.append("-" if record["exact_speedup"] is None else f"{record['exact_speedup']:.2f}x")
+            failed.append(f"{record['failed_checks']} of {record['checks']}")
+        speedups = [_format_exact_speedup(result.findings.exact) for result in self.results]
         labels: dict[str, Sequence[str]] = {
             "name": [result.name for result in self.results],
             "verdict": [result.verdict for result in self.results],
             "guessed": [", ".join(result.paper.guessed) or "-" for result in self.results],
         }
-        yield build_table(labels, {"speedup over best exact": speedups})
+        yield build_table(labels, {"failed": failed, "speedup": speedups})
         yield Paragraph("")
+        yield Paragraph('"Failed" counts checks. The speedup is over the best exact strategy.')
         yield Paragraph(self.caveat)
         if details:
             for result in self.results:
@@ -241,6 +243,8 @@ class RecordedVerdicts(Result):
                 "name": result.name,
                 "verdict": result.verdict,
                 "headline": result.headline,
+                "checks": len(result.findings.checks),
+                "failed_checks": sum(check.outcome == "fails" for check in result.findings.checks),
                 "exact_speedup": None if isinstance(exact, str) else exact.speedup,
             }
             records.append(record)
@@ -255,6 +259,14 @@ class RecordedVerdicts(Result):
 
     def to_html(self) -> str:
         return render_result_page("Recorded verdicts", self.display_items(details=True))
+
+
+def _format_exact_speedup(exact: ExactComparison | str) -> str:
+    if isinstance(exact, str):
+        return "-"
+    if exact.speedup is None:
+        return "target missed"
+    return f"{exact.speedup:.2f}x"
 
 
 def _display_table(table: ResultTable) -> DisplayItem:

@@ -3,6 +3,7 @@
 import json
 import subprocess
 import sys
+from dataclasses import replace
 from importlib import import_module
 
 import pytest
@@ -10,6 +11,8 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import UnknownNameError
 from geartrain.papers.catalog import find_paper
+from geartrain.papers.checks import gain, needs_hardware
+from geartrain.papers.findings import against_exact
 from tests.cli.calls import run_cli
 
 
@@ -53,6 +56,24 @@ def test_papers_are_found_by_their_strategies():
     assert [find_paper(name) for name in ("gear", "ABS_SGD", "dear")] == ["gear-training", "abs-sgd", "dear"]
     with pytest.raises(UnknownNameError):
         find_paper("diloco")
+
+
+def test_papers_are_found_by_their_arxiv_numbers():
+    assert find_paper("2007.05105") == "adascale"
+    with pytest.raises(UnknownNameError):
+        find_paper("2007.0510")
+
+
+def test_list_shows_failed_checks_and_missed_targets():
+    recorded = gt.recorded_verdicts().results[0]
+    checks = [needs_hardware("speed", "5x", "an IPU"), gain("accuracy", 0.5, None)]
+    results = []
+    for exact in (against_exact("ddp", "time", 0.0), "The paper has no method."):
+        results.append(replace(recorded, findings=replace(recorded.findings, checks=checks, exact=exact)))
+    verdicts = gt.RecordedVerdicts(results)
+    assert [(record["failed_checks"], record["checks"]) for record in verdicts.records()] == [(1, 2), (1, 2)]
+    missed, no_method = (line for line in str(verdicts).splitlines() if line.startswith(recorded.name))
+    assert missed != no_method and "1 of 2" in missed
 
 
 def test_list_has_42_verdicts_and_needs_no_pytorch():

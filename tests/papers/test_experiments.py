@@ -43,6 +43,14 @@ def test_headline_has_only_a_shown_cause_of_its_own_gap():
     assert causes == ["our setting", None, None]
 
 
+def test_sasg_saves_exactly_the_uploads_that_it_skips():
+    # A count until an accuracy would add the noise of the first crossing, which once decided the verdict.
+    findings = RECORDED["sasg"].findings
+    (plot,) = findings.plots
+    assert findings.checks[0].value == pytest.approx(plot.lines["SGD"][-1][0] / plot.lines["SASG"][-1][0])
+    assert len(plot.lines["SGD"]) == len(plot.lines["SASG"])
+
+
 def test_progress_claims_no_total(capsys):
     with make_progress(True, 0) as reporter:
         lab = Lab("short", reporter)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 from functools import cache
 from statistics import fmean
@@ -67,7 +66,7 @@ def run(lab: Lab) -> Findings:
     trained["exact"] = lab.train(replace(job, workers=1), "ddp")
     step_times = {name: lab.simulate(full_size, strategy, steps=4).step_time for name, strategy in RINGS.items()}
     step_times["exact"] = exact.step_time
-    steps = {name: _steps_to_target(runs) for name, runs in trained.items()}
+    steps = {name: runs.steps_to_reach(TARGET) for name, runs in trained.items()}
     seconds = {name: [count * step_times[name] for count in steps[name]] for name in trained}
 
     larger = lab.simulate(_full_size(2 * workers), RINGS["random ring"], steps=4)
@@ -110,9 +109,7 @@ def run(lab: Lab) -> Findings:
 
 def _error_ratios(trained: dict[str, TrainedRuns]) -> list[float]:
     """Return the test error of the final model on the fixed ring, divided by that on the random ring."""
-    fixed = [1 - accuracy for accuracy in trained["fixed ring"].metrics]
-    random = [1 - accuracy for accuracy in trained["random ring"].metrics]
-    return speedups(fixed, random)
+    return speedups(trained["fixed ring"].errors, trained["random ring"].errors)
 
 
 def _unequal_data(lab: Lab, job: TrainingJob, trained: dict[str, TrainedRuns]) -> CauseOfGap:
@@ -152,12 +149,3 @@ def _two_classes(pair: int) -> DataSource:
 def _full_size(workers: int) -> FullSizeJob:
     job = FullSizeJob(workload=LSTM, cluster="ac922", workers=workers, batch=BATCH, compute=Roofline())
     return job.with_throughput(THROUGHPUT)
-
-
-def _steps_to_target(trained: TrainedRuns) -> list[float]:
-    """Read the steps from the evaluations, because a run that stops at the target has no final accuracy."""
-    steps = []
-    for result in trained.runs:
-        reached = [step for step, metrics in result.evaluations.items() if metrics["accuracy"] >= TARGET]
-        steps.append(min(reached, default=math.inf))
-    return steps

@@ -116,10 +116,10 @@ def run(lab: Lab) -> Findings:
         jobs[count] = replace(job, lr_scales=lab.pick(short=(scale,), default=(scale,), full=LR_SCALES))
     # With one minibatch in flight, AMPNet takes the steps of exact training, which one worker takes more cheaply.
     trained = {1: lab.train(replace(jobs[1], workers=1), "single")}
-    step_times = {1: _step_time(lab.train(replace(job, steps=10, target_metric=None), _strategy(1)))}
+    step_times = {1: lab.train(replace(job, steps=10, target_metric=None), _strategy(1)).step_time}
     for count in (CONTROL_IN_FLIGHT, IN_FLIGHT):
         trained[count] = lab.train(jobs[count], _strategy(count))
-        step_times[count] = _step_time(trained[count])
+        step_times[count] = trained[count].step_time
     seconds = {count: runs.seconds(step_times[count]) for count, runs in trained.items()}
 
     control = _check_steps(trained[CONTROL_IN_FLIGHT], trained[1])
@@ -170,10 +170,6 @@ def _check_steps(trained: TrainedRuns, baseline: TrainedRuns) -> ClaimCheck:
 
 def _strategy(in_flight: int) -> str:
     return f"ampnet:num_microbatches=1,max_in_flight={in_flight}"
-
-
-def _step_time(trained: TrainedRuns) -> float:
-    return fmean(result.step_time or math.nan for result in trained.runs)
 
 
 def _row(name: str, trained: TrainedRuns, step_time: float) -> list[str]:

@@ -100,10 +100,6 @@ def _train(lab: Lab, job: TrainingJob, strategy: str, lr_scale: float = 1.0) -> 
     return lab.train(replace(job, steps=steps, lr_scales=lr_scales), strategy)
 
 
-def _step_time(trained: TrainedRuns) -> float:
-    return fmean(run.step_time or math.inf for run in trained.runs)
-
-
 def _format_mean(values: list[float], digits: int) -> str:
     mean = fmean(values)
     return f"{mean:.{digits}f}" if math.isfinite(mean) else "missed"
@@ -125,7 +121,7 @@ def _compare_on_images(lab: Lab) -> tuple[ClaimCheck, ExactComparison, ResultTab
     rows = []
     curves = {}
     for name, runs in trained.items():
-        step_time = best_exact.step_time if name == "exact" else _step_time(runs)
+        step_time = best_exact.step_time if name == "exact" else runs.step_time
         seconds[name] = runs.seconds(step_time)
         curves[name] = runs.curve(step_time)
         rows.append([name, _format_mean(runs.steps, 0), f"{1e3 * step_time:.1f}", _format_mean(seconds[name], 1)])
@@ -149,7 +145,7 @@ def _compare_on_packages(lab: Lab) -> tuple[ClaimCheck, ResultTable, LinePlot]:
     exact = _train(lab, replace(job, workers=1), UNCACHED)
     timing_job = replace(job, steps=lab.pick(short=2, default=10))
     exact_strategies = lab.pick(short=["ddp"], default=["ddp", UNCACHED])
-    exact_step_time = min(_step_time(lab.train(timing_job, name, seeds=[0])) for name in exact_strategies)
+    exact_step_time = min(lab.train(timing_job, name, seeds=[0]).step_time for name in exact_strategies)
     longer_job = replace(job, steps=2 * job.steps)
     trained = {
         "exact": exact,
@@ -163,7 +159,7 @@ def _compare_on_packages(lab: Lab) -> tuple[ClaimCheck, ResultTable, LinePlot]:
     rows = []
     curves = {}
     for name, runs in trained.items():
-        step_time = exact_step_time if name == "exact" else _step_time(runs)
+        step_time = exact_step_time if name == "exact" else runs.step_time
         seconds[name] = [step_time * _steps_to_target_recall(run.evaluations) for run in runs.runs]
         curves[name] = runs.curve(step_time)
         steps = fmean(run.steps for run in runs.runs)

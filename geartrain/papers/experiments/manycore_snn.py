@@ -93,7 +93,7 @@ def run(lab: Lab) -> Findings:
         lr_scales=lab.pick(short=(1.0,), default=(1.0,), full=(0.3, 1.0)),
     )
     dense = lab.train(job, "single")
-    dense_step = dense.runs[0].step_time or math.nan
+    dense_step = dense.step_time
     checks = [needs_hardware("speedup over dense training on an A100", "5x to 10x", "a Graphcore IPU")]
     rows = [["dense", f"{fmean(dense.metrics):.3f}", "-", f"{1e3 * dense_step:.1f}"]]
     lines = {"dense": dense.curve()}
@@ -105,7 +105,7 @@ def run(lab: Lab) -> Findings:
         logged = sparse.runs[0].strategy_metrics
         spikes_per_step = fmean(logged["activity"].values()) * BATCH * TIME_STEPS * sum(HIDDEN_SIZES)
         dropped = fmean(logged["dropped_spikes"].values()) / spikes_per_step
-        step_times[limit] = sparse.runs[0].step_time or math.nan
+        step_times[limit] = sparse.step_time
         rows.append([name, f"{fmean(sparse.metrics):.3f}", f"{100 * dropped:.0f}", f"{1e3 * step_times[limit]:.1f}"])
         lines[name] = sparse.curve()
     return Findings(

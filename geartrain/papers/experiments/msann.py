@@ -126,7 +126,7 @@ def run(lab: Lab) -> Findings:
     rows = []
     lines = {}
     for name, (trained, steps, num_updates) in runs.items():
-        step_time = trained.runs[0].step_time or math.nan
+        step_time = trained.step_time
         rows.append([name, f"{steps:,.0f}", f"{num_updates:,.0f}", f"{1e3 * step_time:.2f}"])
         lines[name] = trained.curve()
         if name.startswith("MsANN"):
@@ -152,8 +152,8 @@ def run(lab: Lab) -> Findings:
         shown=gain("", deeper_saving, PUBLISHED_SAVING).outcome != "fails",
     )
 
-    exact_seconds = tuned.seconds(tuned.runs[0].step_time or math.nan)
-    multigrid_seconds = tuned_multigrid.seconds(tuned_multigrid.runs[0].step_time or math.nan)
+    exact_seconds = tuned.seconds(tuned.step_time)
+    multigrid_seconds = tuned_multigrid.seconds(tuned_multigrid.step_time)
     return Findings(
         checks=[
             gain("saving in weight updates to the same error", savings, PUBLISHED_SAVING),

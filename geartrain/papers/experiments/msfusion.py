@@ -17,8 +17,6 @@ from geartrain.papers.checks import ClaimCheck, gain, parity, speedups
 from geartrain.papers.findings import CauseOfGap, Findings, LinePlot, PaperSetting, ResultTable, against_exact
 from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.report.charts import ChartAxis
-from geartrain.report.run_result import RunResult
-from geartrain.run.compare.compare import compare
 from geartrain.strategies.submodel.msfusion import MSFusion
 from geartrain.training.task.definition import Task
 
@@ -120,8 +118,11 @@ def run(lab: Lab) -> Findings:
     timed_task: Task = lab.pick(short=task, default=_resnet_task())
     full_size = FullSizeJob(workload=task_workload(timed_task), cluster="ethernet-1g", workers=workers, batch=job.batch)
     exact = lab.best_exact(full_size)
-    step = _time_round(lab, timed_task, job)
-    ours_seconds = [steps * (step.step_time or 0.0)] * len(accuracies)
+    # MSfusion slices real modules, so meta tensors will not do. It runs one round after the warm-up step.
+    one_round = TrainingJob(
+        task=timed_task, cluster=full_size.cluster, workers=workers, batch=job.batch, steps=1 + OURS.period
+    )
+    ours_seconds = [steps * lab.train(one_round, OURS, seeds=[0]).step_time] * len(accuracies)
 
     rows = [[name, f"{100 * fmean(trained.metrics):.1f}"] for name, trained in runs.items()]
     curves = {name: trained.curve() for name, trained in runs.items()}
@@ -147,16 +148,15 @@ def run(lab: Lab) -> Findings:
 def _train_methods(lab: Lab, job: TrainingJob, task: ResizedFashionMNIST) -> dict[str, TrainedRuns]:
     narrow_task = replace(task, widths=tuple(round(WIDTH * width) for width in task.widths))
     return {
-        "MSfusion": lab.train(replace(job, task=task), OURS),
-        "FedRolex": lab.train(replace(job, task=task), FEDROLEX),
+        "MSfusion": lab.train(job, OURS),
+        "FedRolex": lab.train(job, FEDROLEX),
         "HeteroFL": lab.train(replace(job, task=narrow_task), HETEROFL),
     }
 
 
 def _error_reduction(runs: dict[str, TrainedRuns]) -> ClaimCheck:
-    errors = {name: [1 - accuracy for accuracy in trained.metrics] for name, trained in runs.items()}
-    best_baseline = min(errors["HeteroFL"], errors["FedRolex"], key=fmean)
-    ratios = speedups(best_baseline, errors["MSfusion"])
+    best_baseline = min(runs["HeteroFL"].errors, runs["FedRolex"].errors, key=fmean)
+    ratios = speedups(best_baseline, runs["MSfusion"].errors)
     return gain("reduction of the test error against the better of HeteroFL and FedRolex", ratios, None)
 
 
@@ -180,19 +180,3 @@ def _resnet_task() -> Task:
         loss=classification_loss,
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9),
     )
-
-
-def _time_round(lab: Lab, task: Task, job: TrainingJob) -> RunResult:
-    """Run one round after the warm-up step. MSfusion slices real modules, so meta tensors will not do."""
-    with lab.stage("timing MSfusion on ResNet-18"):
-        comparison = compare(
-            task=task,
-            strategies=[OURS],
-            cluster="ethernet-1g",
-            workers=job.workers,
-            batch=job.batch,
-            steps=1 + lab.pick(short=1, default=OURS.period),
-            jobs=1,
-            progress=False,
-        )
-    return comparison.results[0]

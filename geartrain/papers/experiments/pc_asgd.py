@@ -164,7 +164,7 @@ def _strategy(variant: str, delay: int) -> str:
 def _errors(lab: Lab, job: TrainingJob, variant: str, delay: int) -> list[float]:
     _, lr_scale = VARIANTS[variant]
     trained = lab.train(replace(job, lr_scales=(lr_scale,)), _strategy(variant, delay))
-    return [1 - accuracy for accuracy in trained.metrics]
+    return trained.errors
 
 
 def _against_exact(lab: Lab, job: TrainingJob) -> ExactComparison:

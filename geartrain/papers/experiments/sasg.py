@@ -1,8 +1,10 @@
-"""SASG against SGD, top-k and LASG, in the uploads and uploaded bytes until a test accuracy."""
+"""SASG against SGD and LASG, in the uploads and uploaded bytes of equally many steps."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import replace
 from statistics import fmean
 
 import torch
@@ -16,6 +18,7 @@ from geartrain.papers.checks import gain, parity, speedups
 from geartrain.papers.findings import CauseOfGap, Findings, LinePlot, PaperSetting, ResultTable, against_exact
 from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.report.charts import ChartAxis
+from geartrain.run.train import train
 from geartrain.training.task.definition import Task
 
 PAPER = PaperSetting(
@@ -29,9 +32,11 @@ PAPER = PaperSetting(
     trained="A network with one hidden layer on Fashion-MNIST, with the authors' ten workers, ten samples each, "
     "learning rate and threshold.",
     simulated="The same network on ten V100 at 10 Gbit/s.",
-    assumed="The paper has MNIST and 512 hidden units; the default run has 128, and stops after about one epoch "
-    "instead of ten. The published ranges span the authors' logs for CIFAR-10 and MNIST. We count no replies or "
-    "indices as uploaded bits. Plain top-k saves about as many bits, so they are in the table but not checked.",
+    assumed="The paper has MNIST and 512 hidden units; the default run has 128, and one epoch instead of ten. The "
+    "authors count uploads until an accuracy, as we first did, but two runs with the same seed then gave 0.99x and "
+    "1.21x. So we count them in equally many steps, and check the accuracy. Plain top-k is not trained: it uploads in "
+    "every step, and saves about as many bits. The published ranges span the authors' logs for CIFAR-10 and MNIST. We "
+    "count no replies or indices as uploaded bits.",
     differences="The server returns gradients instead of weights, so a reused upload gets the current learning rate. "
     "An upload is forced after 10 steps instead of 11.",
     based_on="The abstract, and the authors' code and logs.",
@@ -42,54 +47,37 @@ WORKERS = 10
 BATCH = 100
 LEARNING_RATE = 0.05  # The authors add the gradients of ten workers, with a step size of 0.005.
 DENSITY = 0.01
+ACCURACY_MARGIN = 0.01
 CLUSTER = "ethernet-10g"
-METHODS = {"SASG": "sasg", "LASG": "sasg:density=1", "top-k": "sasg:delay=1"}
+METHODS = {"SASG": "sasg", "LASG": "sasg:density=1"}
 # A baseline's uploads over SASG's, as means of three logged seeds: for CIFAR-10 and for MNIST.
-PUBLISHED_SAVINGS = {"SGD": (1.16, 2.53), "top-k": (1.16, 2.53), "LASG": (1.14, 1.41)}
-# Without pullovers, dresses, shirts and sneakers, which resemble other classes, the data is about as easy as MNIST.
-EASY_CLASSES = (0, 1, 4, 5, 8, 9)
+PUBLISHED_SAVINGS = {"SGD": (1.16, 2.53), "LASG": (1.14, 1.41)}
+# Five epochs, which is half of what the authors' SGD needs for MNIST.
+CONTROL_START = 3000
 
 
-@dataclass(frozen=True)
-class FashionMLP(Task):
-    """The paper's fully connected network with plain SGD."""
-
-    name = "fashion-mlp"
-
-    hidden: int
-    classes: tuple[int, ...] = tuple(range(10))
-
-    def __post_init__(self) -> None:
-        Task.__init__(
-            self,
-            model=lambda: nn.Sequential(
-                nn.Flatten(), nn.Linear(28 * 28, self.hidden), nn.ReLU(), nn.Linear(self.hidden, 10)
-            ),
-            train_data=lambda: self._dataset("train"),
-            eval_data=lambda: self._dataset("t10k"),
-            eval_batch_size=2000,
-            loss=classification_loss,
-            metrics=classification_metrics,
-            optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=LEARNING_RATE),
-        )
-
-    def _dataset(self, split: str) -> TensorDataset:
-        images, labels = load_split(split)
-        is_kept = torch.isin(labels, torch.tensor(self.classes))
-        return TensorDataset(images[is_kept], labels[is_kept])
+def _task(model: Callable[[], nn.Module]) -> Task:
+    return Task(
+        model=model,
+        train_data=TensorDataset(*load_split("train")),
+        eval_data=TensorDataset(*load_split("t10k")),
+        eval_batch_size=2000,
+        loss=classification_loss,
+        metrics=classification_metrics,
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=LEARNING_RATE),
+    )
 
 
 def run(lab: Lab) -> Findings:
-    """Train with each method until the target, and count its uploads."""
-    task = FashionMLP(hidden=lab.pick(short=8, default=128, full=512))
-    target = lab.pick(short=0.1, default=0.83, full=0.85)
+    """Train with each method for the same steps, and count its uploads."""
+    hidden = lab.pick(short=8, default=128, full=512)
+    task = _task(lambda: nn.Sequential(nn.Flatten(), nn.Linear(28 * 28, hidden), nn.ReLU(), nn.Linear(hidden, 10)))
     job = TrainingJob(
         task=task,
         workers=lab.pick(short=2, default=WORKERS),
         batch=BATCH,
-        steps=lab.pick(short=4, default=1200, full=2000),
+        steps=lab.pick(short=4, default=600, full=2000),
         cluster=CLUSTER,
-        target_metric=target,
         evaluate_every=lab.pick(short=4, default=50, full=100),
     )
     trained = {"SGD": lab.train(replace(job, workers=1), "single")}
@@ -98,47 +86,57 @@ def run(lab: Lab) -> Findings:
         trained[name] = lab.train(job, strategy)
         uploads_per_step[name] = _uploads_per_step(trained[name])
     uploads = {}
-    for name, runs in trained.items():
-        uploads[name] = [rate * steps for rate, steps in zip(uploads_per_step[name], runs.steps, strict=True)]
+    for name, rates in uploads_per_step.items():
+        uploads[name] = [rate * job.steps for rate in rates]
 
     workload = task_workload(task)
     exact = lab.best_exact(FullSizeJob(workload=workload, cluster=CLUSTER, workers=job.workers, batch=BATCH))
-    sasg_seconds = trained["SASG"].seconds(trained["SASG"].runs[0].step_time or 0.0)
-    time_speedups = speedups(trained["SGD"].seconds(exact.step_time), sasg_seconds)
+    sgd = trained["SGD"]
+    sasg = trained["SASG"]
+    target = round(min(*sgd.metrics, *sasg.metrics) - ACCURACY_MARGIN, 2)
+    exact_seconds = [steps * exact.step_time for steps in sgd.steps_to_accuracy(target)]
+    seconds = [steps * sasg.step_time for steps in sasg.steps_to_accuracy(target)]
+    time_speedups = speedups(exact_seconds, seconds)
 
     checks = []
     for name, published in PUBLISHED_SAVINGS.items():
         checks.append(gain(f"saving of uploads over {name}", speedups(uploads[name], uploads["SASG"]), published))
+    bit_savings = [saving / DENSITY for saving in speedups(uploads["SGD"], uploads["SASG"])]
+    checks.append(gain("saving of uploaded bits over SGD", bit_savings, None))
+    checks.append(parity("accuracy against SGD", sasg.metrics, sgd.metrics, ACCURACY_MARGIN, lower_is_better=False))
     rows = []
     lines = {}
     for name, runs in trained.items():
-        upload_bytes = workload.gradient_bytes * (DENSITY if name in ("SASG", "top-k") else 1.0)
+        upload_bytes = workload.gradient_bytes * (DENSITY if name == "SASG" else 1.0)
         count = fmean(uploads[name])
-        rows.append([name, f"{fmean(runs.steps):,.0f}", f"{count:,.0f}", f"{count * upload_bytes / 1e6:,.0f}"])
+        rows.append([name, f"{fmean(runs.metrics):.3f}", f"{count:,.0f}", f"{count * upload_bytes / 1e6:,.0f}"])
         lines[name] = runs.curve(uploads_per_step[name][0])
     accuracy = ChartAxis(title="test accuracy", include_zero=False)
     return Findings(
         checks=checks,
         exact=against_exact(str(exact.spec.strategy), f"time to {target:.0%} accuracy", time_speedups),
-        tables=[ResultTable(f"Until {target:.0%} accuracy", ["method", "steps", "uploads", "values sent [MB]"], rows)],
+        tables=[ResultTable(f"After {job.steps:,} steps", ["method", "accuracy", "uploads", "values sent [MB]"], rows)],
         plots=[LinePlot("Ten workers", ChartAxis(title="uploads, at each run's mean rate"), accuracy, lines, target)],
-        cause=_hard_data_cause(lab, job, replace(task, classes=EASY_CLASSES), fmean(uploads_per_step["SASG"])),
+        cause=_short_run_cause(lab, job, fmean(uploads_per_step["SASG"])),
     )
 
 
-def _hard_data_cause(lab: Lab, job: TrainingJob, easy_task: FashionMLP, uploads_per_step: float) -> CauseOfGap:
-    """Train for a fixed number of steps on easier data, and see whether workers skip more at SGD's accuracy."""
+def _short_run_cause(lab: Lab, job: TrainingJob, uploads_per_step: float) -> CauseOfGap:
+    """See whether workers skip more later in training. One worker gets there with SGD, which costs far less."""
+    with lab.stage("training five epochs with SGD"):
+        start = lab.pick(short=1, default=CONTROL_START)
+        model = train(job.task, steps=start, workers=1, batch=BATCH, engine="simulated", progress=False).model
     steps = lab.pick(short=2, default=200, full=400)
-    job = replace(job, task=easy_task, steps=steps, target_metric=None, evaluate_every=0)
+    job = replace(job, task=_task(lambda: deepcopy(model)), steps=steps, evaluate_every=0)
     sgd = lab.train(replace(job, workers=1), "single")
     sasg = lab.train(job, METHODS["SASG"])
     savings = [job.workers / rate for rate in _uploads_per_step(sasg)]
     saving = gain("", savings, PUBLISHED_SAVINGS["SGD"])
-    accuracy = parity("", sasg.metrics, sgd.metrics, 0.01, lower_is_better=False)
+    accuracy = parity("", sasg.metrics, sgd.metrics, ACCURACY_MARGIN, lower_is_better=False)
     return CauseOfGap(
         kind="our setting",
-        explanation=f"Fashion-MNIST is harder than MNIST, and workers skip {1 - uploads_per_step / job.workers:.0%} of "
-        f"their uploads. On six classes that are easy to tell apart, SASG saves {saving.measured} in {job.steps} "
+        explanation=f"Our run ends early, when workers skip only {1 - uploads_per_step / job.workers:.0%} of "
+        f"their uploads. After five epochs of SGD, SASG saves {saving.measured} in the next {job.steps} "
         f"steps, with an accuracy of {accuracy.measured} for SGD.",
         shown=saving.outcome == "holds" and accuracy.outcome == "holds",
     )

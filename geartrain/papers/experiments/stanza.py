@@ -82,6 +82,9 @@ def run(lab: Lab) -> Findings:
     for model in models:
         server, stanza = seconds[model, most]
         rows.append([model, f"{1e3 * server:,.0f}", f"{1e3 * stanza:,.0f}", f"{server / stanza:.1f}x"])
+    lines = {model: list(speedups[model].items()) for model in models}
+    lines["paper, largest"] = [(machine_counts[0], LARGEST_SPEEDUP), (most, LARGEST_SPEEDUP)]
+    lines["paper, smallest"] = [(machine_counts[0], SMALLEST_SPEEDUP), (most, SMALLEST_SPEEDUP)]
     exact = lab.best_exact(_job("AlexNet", most, workers=most), besides=PAPER.strategies)
     _, alexnet_seconds = seconds["AlexNet", most]
     return Findings(
@@ -96,7 +99,7 @@ def run(lab: Lab) -> Findings:
                 "Stanza against one parameter server",
                 ChartAxis(title="machines", ticks=machine_counts, include_zero=False),
                 ChartAxis(title="speedup"),
-                {model: list(speedups[model].items()) for model in models},
+                lines,
             )
         ],
         cause=cause,

@@ -66,8 +66,7 @@ DATASETS = {"packages": (load_words, 32768), "Fashion-MNIST": (load_images, 1638
 
 def seconds_per_sample(trained: TrainedRuns) -> float:
     """Return the simulated seconds per sample, or infinity if the run diverged before a step was timed."""
-    run = trained.runs[0]
-    return (run.step_time or float("inf")) / run.samples_per_step
+    return trained.step_time / trained.runs[0].samples_per_step
 
 
 def run(lab: Lab) -> Findings:

@@ -142,9 +142,8 @@ def _simulate_steps(lab: Lab, name: str, model: PublishedSteps, gpu: str) -> lis
     profile = load_profile(gpu)
     no_host = HostOverheads(between=0.0, before={}, after={}, inside={}, launch=0.0)
     steps = []
-    for batch, measured in list(zip(model.batches, model.measured[gpu], strict=True))[
-        : lab.pick(short=2, default=None)
-    ]:
+    published = list(zip(model.batches, model.measured[gpu], strict=True))
+    for batch, measured in lab.pick(short=published[:2], default=published):
         times = []
         for variant in (profile, replace(profile, overheads=no_host)):
             # The profile replaces the cluster's device, and one worker needs no network.
