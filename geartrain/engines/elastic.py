@@ -107,7 +107,7 @@ class ElasticRun:
             previous = checkpoint
             resume_config = replace(config, resume=checkpoint.path if checkpoint else None, resume_time=start_time)
             outcome = self._run_generation(replace(self._main, checkpoints=resume_config), placement, start_time)
-            if outcome.node_failure is None and outcome.exit_step is None:
+            if outcome.node_failure is None and (outcome.exit_step is None or outcome.record.interrupted):
                 return self._merge_records(outcome.record, placement, start_time, checkpoint)
             latest_path = latest_checkpoint(config.folder)
             checkpoint = read_checkpoint_metadata(latest_path) if latest_path else previous

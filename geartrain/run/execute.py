@@ -34,7 +34,7 @@ from geartrain.run.measurements import (
 )
 from geartrain.run.options import RunOptions
 from geartrain.run.preparation import describe_run, engine_for, is_exact_special_case, prepare, with_analytical_model
-from geartrain.run.resume import CHECKPOINT_DIR, recover_history
+from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
 from geartrain.run.run import Run, unchecked_copy
 from geartrain.run.trained_model import SavedModel
 from geartrain.training.checkpoint.files import merge_earlier_logs
@@ -120,7 +120,7 @@ def _train_and_measure(
             interrupted = record is not None and record.interrupted == str(error)
             if not options.in_comparison:
                 if interrupted:
-                    raise KeyboardInterrupt(str(error)) from None
+                    raise KeyboardInterrupt(describe_interruption(options.out)) from None
                 raise
             result = result.replace(
                 error=str(error), interrupted=interrupted, diverged=isinstance(error, NonFiniteLossError)

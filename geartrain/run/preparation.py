@@ -167,7 +167,7 @@ def _checkpoint_config(run: Run, options: RunOptions, task: Task) -> CheckpointC
         folder=options.out / CHECKPOINT_DIR,
         every=options.checkpoint_steps,
         every_seconds=options.checkpoint_seconds,
-        on_preemption=run.engine != "emulated" and bool(options.checkpoint_every) and not options.in_comparison,
+        on_preemption=bool(options.checkpoint_every) and not options.in_comparison,
         on_request=any(callback.steers for callback in options.callbacks),
         # A resumed comparison reads a finished run's result, so it needs no checkpoint of the end.
         last_step=None if options.in_comparison else options.steps,

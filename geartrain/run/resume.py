@@ -9,6 +9,7 @@ from pathlib import Path
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import read_json, validate_data
+from geartrain.common.options import Option
 from geartrain.common.output_files import make_folder, write_files_atomically
 from geartrain.perf.trace.run_files import MAX_RUN_FILE_BYTES, RUN_FILE, pretty_json
 from geartrain.report.run_result import Metric
@@ -17,6 +18,7 @@ from geartrain.run.options import RunOptions
 from geartrain.training.checkpoint.files import (
     CheckpointMetadata,
     find_last_valid_checkpoint,
+    latest_checkpoint,
     read_checkpoint_metadata,
     read_saved_logs,
 )
@@ -48,6 +50,17 @@ def with_resume_point(options: RunOptions, other_runs: Sequence[Path] = ()) -> R
         return replace(options, notes=(*options.notes, *notes))
     notes = [f"{problem}; using {checkpoint.name}" for problem in problems]
     return replace(options, start=read_checkpoint_metadata(checkpoint), notes=(*options.notes, *notes))
+
+
+def describe_interruption(folder: Path | None) -> str:
+    """Say what Ctrl-C has left of the training in `folder`, and how to continue it."""
+    if folder is None:
+        return f"Interrupted. Nothing was saved, because checkpoints need the option {Option('out')}."
+    resume = Option("resume", True)
+    checkpoint = latest_checkpoint(folder / CHECKPOINT_DIR)
+    if checkpoint is None:
+        return f"Interrupted before the first checkpoint, so {resume} would start at step 1."
+    return f"Interrupted. Run it again with {resume} to continue from {checkpoint.name}."
 
 
 @dataclass(frozen=True)

@@ -98,7 +98,7 @@ def train(
         out: Folder for the checkpoints, the final model, the result, the logs and these arguments as a config file.
             All machines must have access to it. It may be an fsspec URL, such as "s3://bucket/run".
         checkpoint_every: Steps between checkpoints, or a duration such as "30 min". One more is saved after the last
-            step, and on SIGTERM or SIGUSR1. 0 disables them all. Default: 500 if `out` is given.
+            step, and on Ctrl-C, SIGTERM or SIGUSR1. 0 disables them all. Default: 500 if `out` is given.
         keep_checkpoints: Number of recent checkpoints to keep.
         keep_best: The name of a metric, such as "loss". Every evaluation then saves a checkpoint, and the best one is
             kept too; see `RunResult.best_model`. Needs `evaluate_every`. Default: that of the resumed run.
@@ -123,6 +123,7 @@ def train(
         ConfigurationError: If an argument is invalid, or if `out` holds a run that would be lost.
         RunError: If a rank fails or hangs, or if the loss diverges. The checkpoints are kept.
         PreemptedError: After SIGTERM or SIGUSR1. Call again with `resume=True`.
+        KeyboardInterrupt: After Ctrl-C, once the checkpoint is saved. A second Ctrl-C does not wait for it.
 
     Example:
         >>> result = train("digits", workers=2, steps=5, engine="simulated", cluster="ethernet-10g")

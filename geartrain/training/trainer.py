@@ -183,6 +183,11 @@ class Trainer:
         """The strategy's behavior when a worker is lost."""
         return self.strategy.on_lost_worker
 
+    @property
+    def saves_on_preemption(self) -> bool:
+        """Whether SIGTERM, SIGUSR1 and Ctrl-C make the workers save a checkpoint before they exit."""
+        return self.checkpoints is not None and self.checkpoints.on_preemption
+
     def services(self, num_workers: int) -> Sequence[ServicePlacement]:
         """Return the non-training ranks, such as servers, that the strategy needs for `num_workers` workers."""
         return self.strategy.roles(num_workers).services

@@ -103,6 +103,7 @@ def train(
     from geartrain.cli.launch import run_on_rank_zero
     from geartrain.cli.output import print_json, print_notes, print_text
     from geartrain.engines.launch.multinode.elastic_host import TrainingRequest
+    from geartrain.run.resume import describe_interruption
 
     def command() -> int:
         if sys.stderr.isatty():  # a pretrained model takes long to reach the progress bar
@@ -135,7 +136,7 @@ def train(
             )
         except KeyboardInterrupt:
             if len(task) == 1 and layer_groups is None:
-                print_notes(_describe_interruption(folder))
+                print_notes(describe_interruption(folder))
             else:
                 print_notes("Interrupted. Add --resume to continue each task from its last checkpoint, if it has one.")
             return 130
@@ -158,20 +159,6 @@ def train(
     # The parser has read `config` as flags, so the Python files that it names count as named by the user.
     with trust_command_line_scripts([*task, strategy or ""], print_notes):
         raise typer.Exit(run_on_rank_zero(command, timeout, request))
-
-
-def _describe_interruption(folder: Path) -> str:
-    """Say what Ctrl-C has left of the training in `folder`."""
-    from geartrain.run.resume import CHECKPOINT_DIR
-    from geartrain.training.checkpoint.files import list_checkpoints
-
-    checkpoints = list_checkpoints(folder / CHECKPOINT_DIR)
-    if checkpoints:
-        return f"Interrupted. Add --resume to continue from the checkpoint {checkpoints[-1].name}."
-    return (
-        "Interrupted before the first checkpoint, so --resume would start at step 1. "
-        "To keep progress, lower --checkpoint-every, or stop with SIGTERM."
-    )
 
 
 def _parse_checkpoint_interval(text: str | None) -> int | str | None:

@@ -44,8 +44,8 @@ from geartrain.engines.launch.local_launcher import (
 from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import LaunchProgram, RankJob
 from geartrain.engines.launch.restart_tracker import RestartTracker
-from geartrain.engines.launch.signals import raise_on_signals
-from geartrain.engines.real.engine import FunctionProgram, ScriptProgram
+from geartrain.engines.launch.signals import raise_on_signals, save_on_signals
+from geartrain.engines.real.engine import FunctionProgram, ScriptProgram, saves_on_preemption
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, list_fault_events
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
@@ -108,7 +108,8 @@ class EmulatedEngine(Engine):
             )
         placement = Placement(cluster, workers, services)
         program = FunctionProgram(main, workers, seed, (None,) * placement.num_ranks, placement.nodes)
-        return _run_emulated(program, placement, self.compute, seed, self.timeout, self.start)
+        preemptible = self.start == "fork" and saves_on_preemption(main)  # torchrun's store passes on no requests
+        return _run_emulated(program, placement, self.compute, seed, self.timeout, self.start, preemptible=preemptible)
 
     def close(self) -> None:
         """Remove all networks that this process has created."""
@@ -145,6 +146,7 @@ def _run_emulated(
     timeout: float,
     start_method: StartMethod,
     prefix_output: bool = False,
+    preemptible: bool = False,
 ) -> RunRecord:
     check_faults_supported(placement.cluster, EmulatedEngine.name)
     _check_speed_overrides(placement, compute)
@@ -162,7 +164,13 @@ def _run_emulated(
     emulated = EmulatedProgram(program, rank_configs, supervisor.run_id, compute, seed, fault_schedule)
     try:
         record = launch(
-            emulated, roles, prefix_output=prefix_output, timeout=timeout, engine=EmulatedEngine.name, start=start
+            emulated,
+            roles,
+            prefix_output=prefix_output,
+            timeout=timeout,
+            engine=EmulatedEngine.name,
+            start=start,
+            preemptible=preemptible,
         )
     except RunError as error:
         if isinstance(error.record, RunRecord):
@@ -215,13 +223,15 @@ def _run_processes(
     with ExitStack() as stack:
         descriptors = stack.enter_context(output_descriptors(len(job.roles), prefix_output))
         stack.enter_context(raise_on_signals())
+        if job.preemptible:
+            stack.enter_context(save_on_signals(job.request_save))
         # Auxiliary processes go last, so that the indices of the others equal their ranks.
         children = sorted(
             make_child_process_specs(network, placement, job, prefix_output, start_method),
             key=lambda child: child.auxiliary,
         )
         result, outcome.interrupted = supervisor.run_children(
-            network, children, descriptors, KILL_GRACE_SECONDS, fault_schedule
+            network, children, descriptors, KILL_GRACE_SECONDS, fault_schedule, job.stop_signal
         )
     outcome.failed_exit_codes = dict(result.failed)
     outcome.link_bytes = {link: float(nbytes) for link, (nbytes, _) in result.link_traffic.items() if nbytes}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
@@ -15,7 +16,8 @@ from geartrain.engines.emulated.start_signal import signal_program_start
 from geartrain.engines.launch.cleanup import RUN_ID_ENV
 from geartrain.engines.launch.linux_syscalls import minimize_timer_slack
 from geartrain.engines.launch.loopback import create_server_store
-from geartrain.engines.launch.rank_process import LaunchProgram, RankProcess
+from geartrain.engines.launch.preemption import PREEMPTION_POLL_SECONDS, PreemptionMonitor
+from geartrain.engines.launch.rank_process import LaunchProgram, RankJob, RankProcess
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.fault_schedule import FaultSchedule
@@ -132,8 +134,15 @@ class EmulationHooks:
         }
 
 
-def serve_rendezvous_store(address: str, port: int) -> None:
-    """Serve the rendezvous store until this process exits, as torchrun's agent would."""
+def serve_rendezvous_store(address: str, port: int, job: RankJob) -> None:
+    """Serve the rendezvous store until this process exits, as torchrun's agent would.
+
+    It also passes on a pre-emption, since the calling process cannot reach a store inside the emulated network.
+    """
     store = create_server_store(address, port)
-    while store is not None:
+    if job.preemptible:
+        monitor = PreemptionMonitor(job.folder, store, job.roles.count("worker"))
+        while not monitor.poll():
+            time.sleep(PREEMPTION_POLL_SECONDS)
+    while True:
         signal.pause()

@@ -74,7 +74,7 @@ def make_child_process_specs(
         Path(job.folder, PICKLED_JOB_FILE).write_bytes(pickle.dumps((multiprocessing_spawn_data(), job)))
     else:
         yield ChildProcessSpec(
-            host_by_rank[0], {}, pickle.dumps(partial(serve_rendezvous_store, master, port)), auxiliary=True
+            host_by_rank[0], {}, pickle.dumps(partial(serve_rendezvous_store, master, port, job)), auxiliary=True
         )
     for rank, host in enumerate(host_by_rank):
         output = (2 * rank, 2 * rank + 1) if prefix_output else (0, 1)

@@ -238,7 +238,7 @@ class _SupervisedRun:
             self._failed[index] = status
 
     def _terminate_ranks(self) -> None:
-        self._signal_ranks(signal.SIGTERM)
+        self._signal_ranks(self._request.stop_signal)
         self._kill_at = time.monotonic() + self._request.grace_seconds
 
     def _signal_ranks(self, signum: signal.Signals) -> None:

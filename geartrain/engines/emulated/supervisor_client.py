@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import secrets
+import signal
 import socket
 import subprocess
 import sys
@@ -106,12 +107,19 @@ class NetworkSupervisorClient:
         descriptors: Sequence[int],
         grace: float,
         fault_schedule: FaultSchedule | None = None,
+        stop_signal: signal.Signals = signal.SIGTERM,
     ) -> tuple[EmulatedRunResult, str | None]:
         """Fork processes and wait for them. Return the result and the name of any interrupting signal."""
         with self._close_if_interrupted():
             self._control.send(
                 RunChildrenRequest(
-                    network.plan, tuple(children), multiprocessing_spawn_data(), len(descriptors), grace, fault_schedule
+                    network.plan,
+                    tuple(children),
+                    multiprocessing_spawn_data(),
+                    len(descriptors),
+                    grace,
+                    fault_schedule,
+                    stop_signal,
                 )
             )
             with socket.socket(fileno=os.dup(self._control.fileno())) as channel:

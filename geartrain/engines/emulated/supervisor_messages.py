@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -54,6 +55,7 @@ class RunChildrenRequest:
         preparation_data: The client's modules and paths, for `multiprocessing.spawn.prepare`.
         grace_seconds: Seconds that the other processes get to exit after one fails, before they are killed.
         fault_schedule: The link faults to inject.
+        stop_signal: The signal that ends a process at once.
     """
 
     plan: NetworkPlan
@@ -62,6 +64,7 @@ class RunChildrenRequest:
     num_descriptors: int = 2
     grace_seconds: float = 5.0
     fault_schedule: FaultSchedule | None = None
+    stop_signal: signal.Signals = signal.SIGTERM
 
 
 @dataclass(frozen=True)

@@ -33,6 +33,7 @@ from geartrain.engines.launch.child_processes import KILL_GRACE_SECONDS, configu
 from geartrain.engines.launch.cleanup import new_run_folder
 from geartrain.engines.launch.elastic_agent import LocalRunAgent
 from geartrain.engines.launch.loopback import LOOPBACK_ENV
+from geartrain.engines.launch.preemption import has_received_ctrl_c
 from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     NOT_STARTED,
@@ -115,7 +116,7 @@ def launch(
         can_lose: Decides whether a hung rank can be killed while the others continue.
         max_restarts: Limit on restarts of all ranks after a failure.
         send: Sends a signal to a rank. See `Watchdog`.
-        preemptible: See `RankJob`. It needs a `start` from `make_supervised_rank_starter`.
+        preemptible: See `RankJob`. It needs a `start` that runs a `PreemptionMonitor`.
 
     Raises:
         ConfigurationError: If the program cannot be pickled.
@@ -144,6 +145,9 @@ def launch(
         with watchdog:
             attempts = RestartTracker(job, outcome, watchdog, max_restarts)
             (start or _run_processes)(job, prefix_output, outcome, attempts)
+        # An error while the workers were saving says more than the Ctrl-C that asked them to.
+        if has_received_ctrl_c(folder) and not outcome.failed_exit_codes:
+            outcome.interrupted = "SIGINT"
         if outcome.interrupted and NOT_STARTED in read_current_steps(folder):
             kill_fork_server()
         attempts.collect_exit_reports()

@@ -1,6 +1,6 @@
-"""Turns a scheduler's warning, SIGTERM or SIGUSR1, into a request to the workers to save a checkpoint and exit.
+"""Turns SIGTERM, SIGUSR1 or Ctrl-C into a request to the workers to save a checkpoint and exit.
 
-The signal may reach any of a job's processes. Each of them only creates `PREEMPTION_FILE` in its run folder, which is
+The signal may reach any of a job's processes. Each of them only creates a marker file in its run folder, which is
 forwarded to the supervisor from other hosts. See `geartrain.training.checkpoint.requests` for the workers' side.
 """
 
@@ -8,75 +8,40 @@ from __future__ import annotations
 
 import logging
 import signal
-import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from geartrain.common.torch_compat import make_prefix_store
 from geartrain.engines.launch.control_plane import append_coordination_message, coordination_log_prefix, read_messages
-from geartrain.engines.launch.signals import preemption_signals
+from geartrain.engines.launch.signals import saving_message
 from geartrain.training.checkpoint.requests import ANSWER, LEFT_LOOP, MIN_PATIENCE_SECONDS, SAVE_AND_EXIT, STEP_OVERDUE
 from geartrain.training.core.control_plane import SAVE_REQUEST_LOG_NAME, WORKER_LOST
 
 logger = logging.getLogger(__name__)
 
-PREEMPTION_FILE = "preempted"
+PREEMPTION_POLL_SECONDS = 0.1  # chosen
 
-_DUPLICATE_SIGNAL_SECONDS = 1.0
-"""Signals this close together count as one: Slurm signals every process, and torchrun passes its signal on as well."""
+_PREEMPTION_FILE = "preempted"
+_CTRL_C_FILE = "interrupted"
 
 
-def announce_preemption(folder: str) -> None:
-    """Mark the run in `folder` as pre-empted, unless it has ended. Safe in a signal handler."""
+def announce_preemption(folder: str, signum: int) -> None:
+    """Mark the run in `folder` as pre-empted by `signum`, unless it has ended. Safe in a signal handler."""
+    name = _CTRL_C_FILE if signum == signal.SIGINT else _PREEMPTION_FILE
     with suppress(FileNotFoundError):
-        Path(folder, PREEMPTION_FILE).touch()
+        Path(folder, name).touch()
 
 
 def is_preempted(folder: str) -> bool:
-    """Return whether any process of the run in `folder` has announced a pre-emption."""
-    return Path(folder, PREEMPTION_FILE).exists()
+    """Return whether any process of the run in `folder` has announced a pre-emption, including one by Ctrl-C."""
+    return Path(folder, _PREEMPTION_FILE).exists() or has_received_ctrl_c(folder)
 
 
-@contextmanager
-def announce_preemption_on_signals(run_folders: Callable[[], list[str]]) -> Iterator[None]:
-    """Announce a pre-emption in `run_folders()` on the first SIGTERM or SIGUSR1. Main thread only.
-
-    If there are no such folders, and on a second signal, the signal has the effect that it had before.
-    """
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    first_signal_time: float | None = None
-
-    def on_signal(signum: int, frame: Any) -> None:
-        nonlocal first_signal_time
-        if first_signal_time is None:
-            folders = run_folders()
-            if folders:
-                first_signal_time = time.monotonic()
-                for folder in folders:
-                    announce_preemption(folder)
-                return
-        elif time.monotonic() - first_signal_time < _DUPLICATE_SIGNAL_SECONDS:
-            return
-        previous = previous_handlers[signal.Signals(signum)]
-        if callable(previous):
-            previous(signum, frame)
-        elif previous != signal.SIG_IGN:
-            signal.signal(signum, signal.SIG_DFL)
-            signal.raise_signal(signum)
-
-    previous_handlers = {signum: signal.getsignal(signum) for signum in preemption_signals()}
-    for signum in previous_handlers:
-        signal.signal(signum, on_signal)
-    try:
-        yield
-    finally:
-        for signum, handler in previous_handlers.items():
-            signal.signal(signum, handler)
+def has_received_ctrl_c(folder: str) -> bool:
+    """Return whether any process of the run in `folder` has announced a pre-emption by Ctrl-C."""
+    return Path(folder, _CTRL_C_FILE).exists()
 
 
 class PreemptionMonitor:
@@ -95,7 +60,7 @@ class PreemptionMonitor:
         if self._request_time is None:
             if not is_preempted(self._folder):
                 return False
-            logger.warning("the job is pre-empted; saving a checkpoint. Send the signal again to end without one")
+            logger.warning(saving_message(has_received_ctrl_c(self._folder)))
             append_coordination_message(self._log, [SAVE_AND_EXIT])
             self._request_time = time.monotonic()
         entries = read_messages(self._log, self._num_read)

@@ -39,7 +39,7 @@ from geartrain.common.logs import inherit_verbose_logging
 from geartrain.engines.launch.linux_syscalls import retain_freed_heap_memory
 from geartrain.engines.launch.preemption import announce_preemption
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
-from geartrain.engines.launch.signals import preemption_signals
+from geartrain.engines.launch.signals import save_signals
 from geartrain.engines.launch.watchdog.heartbeat import HeartbeatWriter
 from geartrain.perf.trace.rank_log import RankLog
 
@@ -49,9 +49,7 @@ BEFORE_FIRST_STEP = -1  # In the steps file: the rank is running but has not beg
 NOT_STARTED = -2  # In the steps file: the rank's process has not started.
 TIME_ORIGIN_FILE = "clock"  # Holds rank 0's time origin on the monotonic clock.
 _STEP_NUMBER_STRUCT = struct.Struct("q")
-_PEER_LOST_GRACE_SECONDS = (
-    1.0  # Seconds a rank waits after losing a peer, so that the peer's exit is seen first; chosen.
-)
+_PEER_LOST_GRACE_SECONDS = 1.0  # A rank waits this long after losing a peer, so that the peer's exit is seen first.
 INSIDE_RANK_ENV_VAR = "GEARTRAIN_RANK"  # Set in ranks and their children, which must ignore an enclosing launch.
 _real_exit = os._exit
 EARLY_EXIT_CODE = 70  # Replaces exit code 0 if the program has not finished; chosen.
@@ -114,7 +112,7 @@ class RankJob:
         environ: The parent's environment. The fork server may have started with a different one.
         program: A pickled `LaunchProgram`.
         signing_key: Authenticates the objects that ranks exchange. It is never sent over the network.
-        preemptible: Whether SIGTERM and SIGUSR1 make the workers save a checkpoint before they exit.
+        preemptible: Whether SIGTERM, SIGUSR1 and Ctrl-C make the workers save a checkpoint before they exit.
         timeout: Seconds without progress after which the run is aborted.
         elastic: Whether hosts may leave and join the run, including the one that holds the store.
     """
@@ -134,6 +132,13 @@ class RankJob:
     def stop_signal(self) -> signal.Signals:
         """The signal with which we end a rank at once. A rank cannot tell our SIGTERM from a scheduler's."""
         return signal.SIGUSR2 if self.preemptible else signal.SIGTERM
+
+    def request_save(self, signum: int) -> bool:
+        """Ask the workers to save and exit because of a signal. Return False if they have nothing to save."""
+        if signum == signal.SIGINT and max(read_current_steps(self.folder)) < 0:  # no rank has begun a step
+            return False
+        announce_preemption(self.folder, signum)
+        return True
 
 
 def run_rank(job: RankJob) -> bool:
@@ -192,7 +197,7 @@ class RankProcess:
             self.heartbeat = HeartbeatWriter(job.folder, rank, self.recorder)
         signums = {signal.SIGINT, job.stop_signal}
         if job.preemptible:
-            signums.update(preemption_signals())
+            signums.update(save_signals())
         call_on_signals(signums, self._on_signal)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `start_fork_server`
         self._treat_early_exit_as_failure()
@@ -246,10 +251,10 @@ class RankProcess:
     def _on_signal(self, signum: int) -> None:
         if signum == self.job.stop_signal:
             self._exit_on_signal(signal.SIGTERM)
-        elif signum == signal.SIGINT:
-            self._exit_on_signal(signum)
+        elif self.job.preemptible:
+            announce_preemption(self.job.folder, signum)
         else:
-            announce_preemption(self.job.folder)
+            self._exit_on_signal(signum)
 
     def _exit_on_signal(self, signum: int) -> None:
         self._write_exit_report(pickle.dumps(ExitReport("stopped", self.recorder.snapshot(), signal=signum)))

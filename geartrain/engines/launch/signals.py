@@ -1,12 +1,17 @@
-"""Converts termination signals into exceptions in the process that supervises the ranks."""
+"""Turns signals to the process that supervises the ranks into exceptions, or into a request for a checkpoint."""
 
 from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
+
+# Signals this close together count as one: Slurm signals every process, and torchrun passes its signal on as well.
+_DUPLICATE_SIGNAL_SECONDS = 1.0
+_DUPLICATE_CTRL_C_SECONDS = 0.1  # less than a person needs to press it twice
 
 
 class SignalReceived(BaseException):
@@ -23,19 +28,64 @@ def preemption_signals() -> tuple[signal.Signals, ...]:
     return (signal.SIGTERM, signal.SIGUSR1)
 
 
-@contextmanager
-def raise_on_signals() -> Iterator[None]:
+def save_signals() -> tuple[signal.Signals, ...]:
+    """Return the signals on which a training saves a checkpoint and exits."""
+    return (*preemption_signals(), signal.SIGINT)
+
+
+def saving_message(is_ctrl_c: bool) -> str:
+    """Return what to tell the user while the workers finish their step."""
+    if is_ctrl_c:
+        return "Saving a checkpoint after this step. Press Ctrl-C again to stop without one."
+    return "the job is pre-empted; saving a checkpoint. Send the signal again to end without one"
+
+
+def raise_on_signals() -> AbstractContextManager[None]:
     """Raise `SignalReceived` on SIGTERM, SIGHUP or SIGQUIT, so that the partial record is kept. Main thread only."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
 
     def on_signal(signum: int, frame: Any) -> None:
         raise SignalReceived(signal.Signals(signum).name)
 
-    previous_handlers = {signum: signal.signal(signum, on_signal) for signum in termination_signals()}
+    return _handle_signals(termination_signals(), on_signal)
+
+
+def save_on_signals(request_save: Callable[[int], bool]) -> AbstractContextManager[None]:
+    """Call `request_save(signum)` on the first of the `save_signals`. Main thread only.
+
+    If that returns False because there is nothing to save, and on a second signal, the signal has its earlier effect.
+    """
+    previous_handlers = {signum: signal.getsignal(signum) for signum in save_signals()}
+    if previous_handlers[signal.SIGINT] == signal.SIG_IGN:  # a shell's background job; Ctrl-C is meant for another
+        del previous_handlers[signal.SIGINT]
+    request_time: float | None = None
+
+    def on_signal(signum: int, frame: Any) -> None:
+        nonlocal request_time
+        duplicate_seconds = _DUPLICATE_CTRL_C_SECONDS if signum == signal.SIGINT else _DUPLICATE_SIGNAL_SECONDS
+        if request_time is None:
+            if request_save(signum):
+                request_time = time.monotonic()
+                return
+        elif time.monotonic() - request_time < duplicate_seconds:
+            return
+        previous = previous_handlers[signal.Signals(signum)]
+        if callable(previous):
+            previous(signum, frame)
+        elif previous != signal.SIG_IGN:
+            signal.signal(signum, signal.SIG_DFL)
+            signal.raise_signal(signum)
+
+    return _handle_signals(previous_handlers, on_signal)
+
+
+@contextmanager
+def _handle_signals(signums: Iterable[signal.Signals], handler: Callable[[int, Any], None]) -> Iterator[None]:
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    previous_handlers = {signum: signal.signal(signum, handler) for signum in signums}
     try:
         yield
     finally:
-        for signum, handler in previous_handlers.items():
-            signal.signal(signum, handler)
+        for signum, previous in previous_handlers.items():
+            signal.signal(signum, previous)

@@ -26,23 +26,20 @@ from geartrain.engines.launch.local_launcher import RankLossPolicy, StartRanksFn
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
 from geartrain.engines.launch.lost_peers import announce_unreachable_rank
 from geartrain.engines.launch.membership_listener import MembershipListener
-from geartrain.engines.launch.preemption import PreemptionMonitor, announce_preemption_on_signals, is_preempted
+from geartrain.engines.launch.preemption import PREEMPTION_POLL_SECONDS, PreemptionMonitor, is_preempted
 from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import (
     RankJob,
-    exit_report_path,
     read_current_steps,
     read_exit_reports,
     run_rank,
 )
 from geartrain.engines.launch.restart_tracker import RestartTracker, exited_for_restart
-from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
+from geartrain.engines.launch.signals import SignalReceived, raise_on_signals, save_on_signals
 from geartrain.engines.launch.watchdog.heartbeat import mark_rank_lost
 from geartrain.training.checkpoint.requests import PREEMPTED
 
 logger = logging.getLogger(__name__)
-
-_POLL_SECONDS = 0.1  # between checks for a pre-emption; chosen
 
 
 class RegroupingNeeded(Exception):
@@ -117,7 +114,7 @@ def _run_ranks_with_restarts(
     try:
         with raise_on_signals(), ExitStack() as stack:
             if job.preemptible:
-                stack.enter_context(announce_preemption_on_signals(lambda: [job.folder]))
+                stack.enter_context(save_on_signals(job.request_save))
             run.run_attempt()
             if hosts.membership is not None:
                 hosts.membership.check_leadership()
@@ -192,7 +189,7 @@ class _AttemptRunner:
             if membership is not None and not is_regrouping and membership.wants_regrouping():
                 is_regrouping = True
                 request_regrouping(store, membership.steps_per_period)
-            wait([process.sentinel for process in running.values()], _POLL_SECONDS)
+            wait([process.sentinel for process in running.values()], PREEMPTION_POLL_SECONDS)
             for rank, process in list(running.items()):
                 if (status := process.wait(0)) is None:
                     continue
@@ -240,14 +237,8 @@ def can_lose_worker(job: RankJob, rank: int, outcome: LaunchOutcome) -> bool:
 
     The last remaining worker cannot be lost.
     """
-    workers = job.roles.count("worker")
-    if (
-        job.roles[rank] != "worker"
-        or len(outcome.lost_worker_exit_codes) + 1 == workers
-        or read_current_steps(job.folder)[rank] < 0
-    ):
+    is_last_worker = len(outcome.lost_worker_exit_codes) + 1 == job.roles.count("worker")
+    if job.roles[rank] != "worker" or is_last_worker or read_current_steps(job.folder)[rank] < 0:
         return False
-    report = (
-        read_exit_reports(job.folder, len(job.roles))[rank] if exit_report_path(job.folder, rank).exists() else None
-    )
+    report = read_exit_reports(job.folder, len(job.roles))[rank]
     return report is None or (report.status == "stopped" and report.signal != signal.SIGINT)

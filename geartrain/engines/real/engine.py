@@ -130,7 +130,7 @@ class RealEngine(Engine):
             nodes = placement.nodes
             devices = assign_devices(workers, (0,) * size, [_visible_devices()] * size)
         program = FunctionProgram(main, workers, seed, self._select_devices(devices, workers), nodes, survives)
-        preemptible = _saves_on_preemption(main)
+        preemptible = saves_on_preemption(main)
         kwargs = launch_kwargs(hosts, survives, preemptible)
         return launch(program, roles, timeout=self.timeout, max_restarts=self.max_restarts, **kwargs)
 
@@ -158,10 +158,11 @@ def _visible_devices() -> tuple[str, ...]:
     return tuple(map(str, range(torch.cuda.device_count()))) if torch.cuda.is_available() else ()
 
 
-def _saves_on_preemption(main: Callable[[Context], Any]) -> bool:
+def saves_on_preemption(main: Callable[[Context], Any]) -> bool:
+    """Return whether `main` saves a checkpoint when its job is pre-empted."""
     if isinstance(main, MultiModelTrainer):
-        return all(_saves_on_preemption(trainer) for trainer in main.trainers)
-    return isinstance(main, Trainer) and main.checkpoints is not None and main.checkpoints.on_preemption
+        return all(trainer.saves_on_preemption for trainer in main.trainers)
+    return isinstance(main, Trainer) and main.saves_on_preemption
 
 
 def launch_kwargs(

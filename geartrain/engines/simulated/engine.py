@@ -16,6 +16,7 @@ from geartrain.common.torch_compat import add_group_to_world, set_default_group
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
 from geartrain.engines.base import Engine
 from geartrain.engines.elastic import ElasticRun, ElasticSegmentResult
+from geartrain.engines.launch.signals import save_on_signals
 from geartrain.engines.simulated.accelerator import (
     AcceleratorOpCosts,
     AcceleratorPool,
@@ -210,16 +211,18 @@ class SimulatedEngine(Engine):
 
             return run_main
 
-        is_preemptible = isinstance(main, Trainer) and main.checkpoints is not None and main.checkpoints.on_preemption
+        is_preemptible = isinstance(main, Trainer) and main.saves_on_preemption
         with (
             configure_process_for_simulation(),
             host_gpus_hidden() if accelerator_costs is None else including_generator_of(device),
             intercept_os_exit(lambda: current_sim_thread() is not None),
-            simulation.preemption.on_signals() if is_preemptible else nullcontext(),
+            save_on_signals(simulation.preemption.request_save) if is_preemptible else nullcontext(),
         ):
             for rank in range(simulation.placement.num_ranks):
                 ranks.start(rank, simulation.placement.role(rank), body(rank))
             record = run_ranks(ranks)
+        if simulation.preemption.is_ctrl_c:
+            record.interrupted = "SIGINT"
         if accelerator_costs is not None:
             record.notes.extend(accelerator_costs.notes())
         return record

@@ -65,7 +65,7 @@ class CheckpointConfig:
         folder: Checkpoint folder, used by this run only.
         every: Steps between checkpoints. 0 disables periodic saving.
         every_seconds: Seconds of real time between checkpoints. 0 disables these.
-        on_preemption: Save and exit on SIGTERM or SIGUSR1.
+        on_preemption: Save and exit on SIGTERM, SIGUSR1 or Ctrl-C.
         on_request: Be ready to save after any step, because a callback may ask for it.
         last_step: Also save after this many steps, if there are periodic checkpoints.
         resume: Checkpoint to resume from; see `latest_checkpoint`. None starts from scratch and discards the

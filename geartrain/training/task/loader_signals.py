@@ -10,12 +10,12 @@ from collections.abc import Callable
 
 
 def init_loader_worker(init: Callable[[int], None] | None, worker_id: int) -> None:
-    """A `worker_init_fn` that calls `init`, and ignores SIGUSR1 and any SIGTERM that is not from the loader."""
+    """A `worker_init_fn` that calls `init`, and ignores SIGTERM, SIGUSR1 and SIGINT unless the loader sends them."""
     if init is not None:
         init(worker_id)
     if sys.platform != "linux":  # only there can we learn who sent a signal
         return
-    signums = {signal.SIGTERM, signal.SIGUSR1}
+    signums = {signal.SIGTERM, signal.SIGUSR1, signal.SIGINT}
     loader_pid = os.getppid()
 
     def exit_on_signal_from_loader() -> None:

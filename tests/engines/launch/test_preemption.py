@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -13,6 +13,7 @@ import torch
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, PreemptedError
+from geartrain.engines.launch.signals import save_on_signals
 from geartrain.training.checkpoint.files import list_checkpoints, read_checkpoint_metadata
 from tests.engines.launch.launching import ROOT, free_port
 
@@ -81,13 +82,14 @@ def test_a_signal_saves_a_checkpoint_that_resumes_exactly(tmp_path, fault, strat
     assert_resumes_exactly(tmp_path, strategy)
 
 
-def signalling_task(marker):
-    """In its third step, it sends SIGUSR1 to its own process, once, and waits for the request to arrive."""
+def signalling_task(marker, signum=signal.SIGUSR1, pid=None):
+    """In its third step, it signals `pid` or its own process, once, and waits for the request to arrive."""
 
     def after_step(model, step):
         if step >= 2 and not marker.exists():
-            marker.touch()
-            os.kill(os.getpid(), signal.SIGUSR1)
+            with suppress(FileExistsError):  # another worker was faster
+                marker.touch(exist_ok=False)
+                os.kill(pid or os.getpid(), signum)
         if marker.exists() and not marker.with_name("resumed").exists():
             time.sleep(0.3)
 
@@ -115,6 +117,37 @@ def test_a_signal_saves_a_simulated_run(tmp_path, strategy):
     torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize(
+    "engine",
+    [
+        "simulated",
+        pytest.param("real", marks=[pytest.mark.multi, pytest.mark.extended]),
+        pytest.param("emulated", marks=[pytest.mark.emu, pytest.mark.slow]),
+    ],
+)
+def test_ctrl_c_saves_a_checkpoint_that_resumes_exactly(tmp_path, engine):
+    task = signalling_task(tmp_path / "signalled", signal.SIGINT, os.getpid())
+    options = {"steps": STEPS, "batch": 4, "workers": 2, "engine": engine, "cluster": "ethernet-1g"}
+    with pytest.raises(KeyboardInterrupt):
+        gt.train(task, out=tmp_path / "run", **options)
+    (tmp_path / "resumed").touch()
+    resumed = gt.train(task, out=tmp_path / "run", resume=True, **options)
+    assert 3 <= resumed.resumed_from < STEPS
+    whole = gt.train(task, **options)
+    torch.testing.assert_close(resumed.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("can_save", [True, False])
+def test_ctrl_c_stops_at_once_the_second_time_or_with_nothing_to_save(can_save):
+    num_survived = 0
+    with pytest.raises(KeyboardInterrupt), save_on_signals(lambda signum: can_save):
+        for _ in range(2):
+            signal.raise_signal(signal.SIGINT)
+            num_survived += 1
+            time.sleep(0.2)  # signals in quick succession count as one
+    assert num_survived == int(can_save)
+
+
 @pytest.mark.multi
 @pytest.mark.extended
 def test_a_signal_saves_every_model_in_training_and_begins_no_other(tmp_path):
@@ -131,9 +164,10 @@ def test_a_signal_saves_every_model_in_training_and_begins_no_other(tmp_path):
 
 @pytest.mark.multi
 @pytest.mark.slow
-def test_a_signal_to_the_second_host_saves_on_both(tmp_path):
-    with start_hosts(tmp_path, "command SIGTERM", "--strategy", "diloco:period=20", hosts=2) as processes:
-        assert exit_codes(processes) == [75, 75]
+@pytest.mark.parametrize(("fault", "code"), [("command SIGTERM", 75), ("command SIGINT", 130)])
+def test_a_signal_to_the_second_host_saves_on_both(tmp_path, fault, code):
+    with start_hosts(tmp_path, fault, "--strategy", "diloco:period=20", hosts=2) as processes:
+        assert exit_codes(processes) == [code, code]
     assert_resumes_exactly(tmp_path, "diloco:period=20")
 
 

@@ -54,8 +54,8 @@ from geartrain.engines.launch.multinode.host_directory import HostDirectory, Lea
 from geartrain.engines.launch.multinode.membership import LeadershipLost, Membership, membership_of
 from geartrain.engines.launch.multinode.messages import CommandResult, Hello
 from geartrain.engines.launch.multinode.rank_spawner import RankSpawner
-from geartrain.engines.launch.preemption import announce_preemption_on_signals
 from geartrain.engines.launch.rank_process import INSIDE_RANK_ENV_VAR
+from geartrain.engines.launch.signals import save_on_signals
 
 logger = logging.getLogger(__name__)
 
@@ -243,7 +243,7 @@ class _CommandProcess:
 
     def follow(self, connection: SignedConnection, *, is_known: bool) -> CommandResult | None:
         """Start ranks for the leader at the other end. Return the command's result, or None if the leader is lost."""
-        with announce_preemption_on_signals(self._spawner.preemptible_run_folders):
+        with save_on_signals(self._spawner.request_save):
             result = self._spawner.serve(connection, None if is_known else self._hello)
         if result is None and self.host is not None and self.host.has_started:
             logger.warning("%s has lost contact with the leading process, and looks for one", self._hello.info.name)

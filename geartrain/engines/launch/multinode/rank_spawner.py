@@ -39,6 +39,7 @@ from geartrain.engines.launch.multinode.messages import (
     SignalRankRequest,
     StartRankRequest,
 )
+from geartrain.engines.launch.preemption import announce_preemption
 from geartrain.engines.launch.rank_process import NOT_STARTED, RankJob, create_steps_file, read_current_steps
 from geartrain.engines.launch.store_failover import NEW_STORE_FILE
 from geartrain.engines.launch.supervisor import run_rank_with_env
@@ -135,9 +136,12 @@ class RankSpawner:
                 return silence_limit(rank.job.timeout)
         return silence_limit(self._idle_timeout)
 
-    def preemptible_run_folders(self) -> list[str]:
-        """Return the run folders of the running ranks that save a checkpoint when they are pre-empted."""
-        return [rank.folder for rank in list(self._ranks.values()) if rank.job.preemptible and rank.is_running]
+    def request_save(self, signum: int) -> bool:
+        """Ask the workers to save and exit because of a signal. Return False if no rank that would do so runs here."""
+        ranks = [rank for rank in list(self._ranks.values()) if rank.job.preemptible and rank.is_running]
+        for rank in ranks:
+            announce_preemption(rank.folder, signum)
+        return bool(ranks)
 
     def _handle_request(self, request: Any) -> None:
         match request:
