@@ -26,6 +26,7 @@ from geartrain.report.training_progress import open_progress_display
 from geartrain.run.callbacks import RunCallbacks
 from geartrain.run.config import CONFIG_FILE
 from geartrain.run.engines import EngineFactory, create_engines
+from geartrain.run.learning import loss_warnings, unchanged_weight_warnings
 from geartrain.run.measurements import (
     empty_step_warnings,
     with_evaluation_times,
@@ -44,8 +45,11 @@ from geartrain.training.checkpoint.final_model import (
     TARGET_WEIGHTS_DIR,
     WEIGHTS_DIR,
     atomic_output_folder,
-    export_final_model,
+    export_model,
+    load_final_weights,
+    read_final_weights,
 )
+from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.task.stream import uneven_epochs_notes
 from geartrain.training.trainer import Trainer, WorkerResult, check_finished
 
@@ -263,17 +267,31 @@ def keep_model(
         if not weights.exists() and options.start:
             # The target was met before the number of workers changed, by the run that wrote the checkpoint.
             weights = options.start.path.absolute().parents[1] / TARGET_WEIGHTS_DIR
-    if options.out is not None:
-        try:
-            export_final_model(trainer.task, options.seed, folder, weights)
-        except RunError as error:
-            if not options.in_comparison:
-                raise
-            return result.replace(error=str(error))  # keep the measurements
+    try:
+        warnings = _convert_weights(trainer, weights, None if options.out is None else folder / MODEL_DIR)
+    except RunError as error:
+        if not options.in_comparison:
+            raise
+        return result.replace(error=str(error))  # keep the measurements
     if options.in_comparison:
         return result  # which may have to leave a forked process, and the task need not be picklable
+    result = result.with_warnings([*loss_warnings(result.losses, result.metrics.get("loss")), *warnings])
     result = _keep_best_model(result, trainer, options, folder)
     return result.with_model(SavedModel(trainer.task, options.seed, weights, in_memory=options.out is None))
+
+
+def _convert_weights(trainer: Trainer, source: Path, target: Path | None) -> list[str]:
+    """Save the sharded weights in `source` as a plain model in `target`, if any. Return warnings about them."""
+    with report_invalid_state(source):
+        weights = read_final_weights(source)
+        model = trainer.task.build_model(trainer.seed)
+        warnings = unchanged_weight_warnings(trainer.task, model, weights)
+        if target is None:
+            return warnings
+        load_final_weights(model, weights)
+    del weights  # saving may need as much memory again
+    export_model(trainer.task, model, target)
+    return warnings
 
 
 def _keep_best_model(result: RunResult, trainer: Trainer, options: RunOptions, folder: Path) -> RunResult:
@@ -286,7 +304,7 @@ def _keep_best_model(result: RunResult, trainer: Trainer, options: RunOptions, f
         return result.replace(
             notes=(*result.notes, f"no evaluation gave a finite {options.keep_best}, so none is best")
         )
-    export_final_model(trainer.task, options.seed, folder, best.path, BEST_MODEL_DIR)
+    _convert_weights(trainer, best.path, folder / BEST_MODEL_DIR)
     result = result.replace(
         best_step=best.step,
         best_metric=options.keep_best,

@@ -18,7 +18,7 @@ from geartrain.run.options import RunOptions
 from geartrain.training.checkpoint.files import (
     CheckpointMetadata,
     find_last_valid_checkpoint,
-    latest_checkpoint,
+    list_checkpoints,
     read_checkpoint_metadata,
     read_saved_logs,
 )
@@ -57,10 +57,10 @@ def describe_interruption(folder: Path | None) -> str:
     if folder is None:
         return f"Interrupted. Nothing was saved, because checkpoints need the option {Option('out')}."
     resume = Option("resume", True)
-    checkpoint = latest_checkpoint(folder / CHECKPOINT_DIR)
-    if checkpoint is None:
+    checkpoints = list_checkpoints(folder / CHECKPOINT_DIR)
+    if not checkpoints:
         return f"Interrupted before the first checkpoint, so {resume} would start at step 1."
-    return f"Interrupted. Run it again with {resume} to continue from {checkpoint.name}."
+    return f"Interrupted. Run it again with {resume} to continue from {checkpoints[-1].name}."
 
 
 @dataclass(frozen=True)

@@ -75,6 +75,7 @@ class TrainManyResult:
         for name, result in self.results.items():
             quality = format_metrics(result.metrics) or f"training loss {result.final_loss:.3g}"
             lines.append(f"  {name}: {quality}")
+            lines += [f"    warning: {warning}" for warning in result.warnings]
         for name, error in self.errors.items():
             lines.append(f"  {name}: stopped, because {error}")
         return wrap_text("\n".join(lines))

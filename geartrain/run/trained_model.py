@@ -11,7 +11,7 @@ from torch import nn
 
 from geartrain.common.errors import OutputError
 from geartrain.training.checkpoint.files import file_checksum
-from geartrain.training.checkpoint.final_model import build_trained_model, read_final_weights, save_model
+from geartrain.training.checkpoint.final_model import load_final_weights, read_final_weights, save_model
 from geartrain.training.task.definition import Task
 
 
@@ -36,7 +36,7 @@ class SavedModel:
 
     def load(self) -> nn.Module:
         if self._module is None:
-            self._module = build_trained_model(self._task, self._seed, self._read_weights())
+            self._module = load_final_weights(self._task.build_model(self._seed), self._read_weights())
         return self._module
 
     def save(self, folder: Path) -> None:

@@ -7,6 +7,8 @@ import torch
 from torch import nn
 
 import geartrain as gt
+from geartrain.common.errors import StrategyError
+from geartrain.run.learning import loss_warnings
 from geartrain.training.task.unsaved_state import LOST_STATE_WARNING, OUTSIDE_STATE_WARNING
 from tests.training.task.parts import cross_entropy, make_task, network
 
@@ -78,7 +80,63 @@ def test_steps_after_the_end_of_the_schedule_warn(decay_steps, num_warnings):
     assert len(train(make_task(lr_scheduler=schedule)).warnings) == num_warnings
 
 
-@pytest.mark.parametrize(("count", "num_warnings"), [(0, 1), (4, 0)])
+@pytest.mark.parametrize(("count", "num_warnings"), [(0, 2), (4, 0)])
 def test_steps_without_items_warn(count, num_warnings):
     result = train(make_task(loss=lambda model, batch: (cross_entropy(model, batch), count)), workers=1)
     assert len(result.as_json()["warnings"]) == num_warnings
+
+
+@pytest.mark.parametrize(
+    ("losses", "evaluation_loss", "warns"),
+    [
+        ([1, 50, 4e3, 4e5], None, True),
+        ([-5, 80, 4e3, 4e5], None, True),
+        ([2.5] + [8] * 20, None, True),
+        ([0, 0, 0], None, True),
+        ([5, 3, 1], 210, True),
+        ([5, 3, 1], float("nan"), True),
+        ([5, 3, 1, 600], 4, False),  # an outlier
+        ([5, 90, 90, 90, 4], 4, False),  # it has recovered
+        ([5, 0.001], 6, False),  # it overfits
+        ([-1] + [-50] * 20, -50, False),
+    ],
+)
+def test_loss_warns_if_it_ends_far_above_its_start(losses, evaluation_loss, warns):
+    assert bool(loss_warnings(dict(enumerate(losses, 1)), evaluation_loss)) == warns
+
+
+def test_loss_that_exploded_before_a_resume_warns(tmp_path):
+    task = make_task(
+        model=lambda: nn.Linear(4, 1),
+        loss=lambda model, batch: model(batch[0]).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=5),
+    )
+    for steps in (4, 5):
+        result = train(task, workers=1, steps=steps, out=tmp_path, resume=True)
+    assert result.final_loss > 1000 * result.losses[1]
+    assert len(result.warnings) == 1
+
+
+@pytest.mark.parametrize(("dtype", "num_warnings"), [(torch.bfloat16, 1), (torch.float32, 0)])
+def test_updates_that_are_rounded_away_warn(dtype, num_warnings):
+    task = make_task(
+        model=lambda: nn.Linear(4, 256, dtype=dtype),
+        loss=lambda model, batch: model(batch[0].to(dtype)).float().square().mean(),
+        optimizer=lambda model: torch.optim.Adam(model.parameters(), lr=5e-5),
+    )
+    assert len(train(task, workers=1).warnings) == num_warnings
+
+
+@pytest.mark.parametrize(("first_optimized", "num_warnings"), [(0, 1), (1, 0)])
+def test_detached_backbone_warns_only_if_the_optimizer_holds_it(first_optimized, num_warnings):
+    task = make_task(
+        model=lambda: nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 1)),
+        loss=lambda model, batch: model[1](model[0](batch[0]).detach()).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model[first_optimized:].parameters(), lr=0.01),
+    )
+    assert len(train(task, workers=1).warnings) == num_warnings
+
+
+def test_lbfgs_is_refused():
+    with pytest.raises(StrategyError):
+        train(make_task(optimizer=lambda model: torch.optim.LBFGS(model.parameters())))

@@ -28,7 +28,6 @@ from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.checkpoint.barrier import CheckpointBarrier
 from geartrain.training.checkpoint.frozen import check_same_base, omitted_checksums
 from geartrain.training.checkpoint.health import is_running_statistic
-from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
 from geartrain.training.core.worker import Worker
@@ -99,9 +98,8 @@ def read_final_weights(folder: Path) -> dict[str, Any]:
     return read_model_state(folder)
 
 
-def build_trained_model(task: Task, seed: int, weights: Mapping[str, Any]) -> nn.Module:
-    """Return the task's model with the given weights, in eval mode."""
-    model = task.build_model(seed)
+def load_final_weights(model: nn.Module, weights: Mapping[str, Any]) -> nn.Module:
+    """Load the result of `read_final_weights` into a newly built `model`, and return that in eval mode."""
     omitted = omitted_checksums(weights)
     if omitted:
         check_same_base(model, omitted)
@@ -162,14 +160,9 @@ def _untied_state_dict(model: nn.Module) -> dict[str, Tensor]:
     return tensors
 
 
-def export_final_model(
-    task: Task, seed: int, run_folder: Path, weights_folder: Path | None = None, name: str = MODEL_DIR
-) -> None:
-    """Convert a run's sharded weights, by default the final ones, to a plain model in its subfolder `name`."""
-    weights_folder = weights_folder or run_folder / WEIGHTS_DIR
-    with report_invalid_state(weights_folder):
-        model = build_trained_model(task, seed, read_final_weights(weights_folder))
-    with atomic_output_folder(run_folder / name) as folder:
+def export_model(task: Task, model: nn.Module, target: Path) -> None:
+    """Replace the folder `target`, which may be a URL, by what `save_model` writes."""
+    with atomic_output_folder(target) as folder:
         save_model(task, model, folder)
         for path in folder.glob("*.safetensors"):
             set_default_permissions(path)

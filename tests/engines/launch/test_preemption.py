@@ -127,7 +127,9 @@ def test_a_signal_saves_a_simulated_run(tmp_path, strategy):
 )
 def test_ctrl_c_saves_a_checkpoint_that_resumes_exactly(tmp_path, engine):
     task = signalling_task(tmp_path / "signalled", signal.SIGINT, os.getpid())
-    options = {"steps": STEPS, "batch": 4, "workers": 2, "engine": engine, "cluster": "ethernet-1g"}
+    options = {"steps": STEPS, "batch": 4, "workers": 2, "engine": engine}
+    if engine != "real":
+        options["cluster"] = "ethernet-1g"
     with pytest.raises(KeyboardInterrupt):
         gt.train(task, out=tmp_path / "run", **options)
     (tmp_path / "resumed").touch()
