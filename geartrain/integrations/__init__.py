@@ -1,1 +1,1 @@
-"""Integrations with other training libraries and experiment trackers, installed as package extras."""
+"""Integrations with other training libraries, installed as package extras."""

@@ -52,7 +52,7 @@ class GeartrainStrategy(DDPStrategy):
     ) -> None:
         super().__init__(process_group_backend=process_group_backend, timeout=timeout, start_method=start_method)
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
-        self._accumulating = False
+        self._sync_control = _BackwardSyncControl()
         self._validation = ExitStack()
 
     def configure_ddp(self) -> None:
@@ -66,22 +66,16 @@ class GeartrainStrategy(DDPStrategy):
             self.lightning_module,
             self.optimizers,
             num_microbatches=trainer.accumulate_grad_batches,
-            last_backward=lambda: not self._accumulating,
+            last_backward=lambda: not self._sync_control.accumulating,
             uses_grad_scaler=getattr(self.precision_plugin, "scaler", None) is not None,
             clips_gradients=bool(trainer.gradient_clip_val),
         )
         if trainer.ckpt_path is not None:
             self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path))
 
-    @contextmanager
-    def block_backward_sync(self) -> Iterator[None]:
+    def block_backward_sync(self) -> AbstractContextManager[None]:
         """Mark the backward passes inside this block as gradient accumulation, so that they do not synchronize."""
-        previous = self._accumulating
-        self._accumulating = True
-        try:
-            yield
-        finally:
-            self._accumulating = previous
+        return self._sync_control.no_backward_sync(self.lightning_module, enabled=True)
 
     def optimizer_step(
         self, optimizer: Optimizer, closure: Callable[[], Any], model: Any = None, **options: Any
@@ -226,11 +220,8 @@ class _BackwardSyncControl:
 
     accumulating = False
 
-    def no_backward_sync(self, module: nn.Module, enabled: bool) -> AbstractContextManager[None]:
-        return self._set_accumulating(enabled)
-
     @contextmanager
-    def _set_accumulating(self, enabled: bool) -> Iterator[None]:
+    def no_backward_sync(self, module: nn.Module, enabled: bool) -> Iterator[None]:
         previous = self.accumulating
         self.accumulating = enabled
         try:

@@ -340,7 +340,8 @@ class _WorkerLoop:
         self._compiled_blocks = CompiledBlocks(trainer.task, worker.model) if trainer.compile else None
         self._defers_reads = False
         if ctx.has_own_gpu and isinstance(worker, HookedWorker):
-            self._defers_reads = worker.defers_reads = True
+            self._defers_reads = True
+            worker.defers_reads = True
         self._unchecked_steps: deque[_UncheckedStep] = deque()
         self._nonfinite_step: int | None = None
         self._guard = ParameterGuard(ctx, trainer.strategy, trainer.task, worker)
@@ -367,17 +368,14 @@ class _WorkerLoop:
 
     def run(self) -> WorkerResult:
         try:
-            return self._train_with_prefetching()
+            # Simulated ranks are threads, which must not fork, and loading takes them no virtual time.
+            if isinstance(self._batches, ShardedBatches) and not self._ctx.control_plane.has_virtual_clock:
+                with self._batches.prefetching():
+                    return self._train()
+            return self._train()
         finally:
             if self._save_requests:
                 self._save_requests.close()
-
-    def _train_with_prefetching(self) -> WorkerResult:
-        # Simulated ranks are threads, which must not fork, and loading takes them no virtual time.
-        if isinstance(self._batches, ShardedBatches) and not self._ctx.control_plane.has_virtual_clock:
-            with self._batches.prefetching():
-                return self._train()
-        return self._train()
 
     def _train(self) -> WorkerResult:
         trainer = self._trainer
@@ -425,15 +423,15 @@ class _WorkerLoop:
         if is_finite and resize_step is None and preempted_step is None:
             metrics = self._finish(completed_steps)
             reporter.end(completed_steps, metrics)
-        resume_notes = self._checkpoint_manager.resume_notes() if self._checkpoint_manager else []
+        sharded = self._batches if isinstance(self._batches, ShardedBatches) else None
         return WorkerResult(
             losses=self._losses,
             samples=self._samples,
             metrics=metrics,
-            notes=[*self._worker.notes, *self._step_notes(), *resume_notes],
+            notes=self._notes(),
             warnings=self._warnings(),
-            data_notes=self._data_notes(),
-            stream_epochs=self._stream_epochs(),
+            data_notes=[] if sharded is None else sharded.notes,
+            stream_epochs=[] if sharded is None else sharded.stream_epochs,
             evaluations=list(self._monitor.evaluations.items()),
             reached=self._monitor.reached,
             nonfinite_step=self._nonfinite_step,
@@ -442,11 +440,13 @@ class _WorkerLoop:
             preempted_step=preempted_step,
         )
 
-    def _step_notes(self) -> list[str]:
-        notes = []
+    def _notes(self) -> list[str]:
+        notes = list(self._worker.notes)
         # A simulated GPU runs compiled code eagerly, and estimates what fusion would save.
         if self._compiled_blocks is not None and not self._ctx.control_plane.has_virtual_clock:
             notes += self._compiled_blocks.notes()
+        if self._checkpoint_manager:
+            notes += self._checkpoint_manager.resume_notes()
         return notes
 
     def _warnings(self) -> list[str]:
@@ -464,12 +464,6 @@ class _WorkerLoop:
         rates = [group.get("lr") for group in self._optimizer.param_groups]
         # Reading a rate that is a tensor would wait for the GPU.
         return all(not isinstance(rate, Tensor) and rate == 0 for rate in rates)
-
-    def _data_notes(self) -> list[str]:
-        return self._batches.notes if isinstance(self._batches, ShardedBatches) else []
-
-    def _stream_epochs(self) -> list[int]:
-        return self._batches.stream_epochs if isinstance(self._batches, ShardedBatches) else []
 
     def _has_completed_schedule(self) -> bool:
         worker = self._early_ending_worker

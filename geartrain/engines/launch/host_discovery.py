@@ -58,20 +58,12 @@ def local_host_info(address: str = "") -> HostInfo:
     """Return the `HostInfo` of this process."""
     name = socket.gethostname()
     # Pods and emulated machines share a kernel, and copies of a virtual machine share its boot id.
-    parts = [
-        name,
-        *_read_text_if_exists(Path("/proc/sys/kernel/random/boot_id")),
-        *_read_symlink_if_exists(Path("/proc/self/ns/net")),
-    ]
+    parts = [name]
+    with suppress(FileNotFoundError):
+        parts.append(Path("/proc/sys/kernel/random/boot_id").read_text().strip())
+    with suppress(FileNotFoundError):
+        parts.append(os.readlink("/proc/self/ns/net"))
     return HostInfo("/".join(parts), name, _cuda_device_ids(), address)
-
-
-def _read_text_if_exists(path: Path) -> list[str]:
-    return [path.read_text().strip()] if path.exists() else []
-
-
-def _read_symlink_if_exists(path: Path) -> list[str]:
-    return [os.readlink(path)] if path.exists() else []
 
 
 def _cuda_device_ids() -> tuple[str, ...]:
@@ -120,7 +112,8 @@ class LaunchTopology:
         size = self.env.size
         machines = self.num_machines
         where = f"on {machines} machines" if machines > 1 else f"on {self.host_infos[0].name}"
-        return f"{size} process{'es' * (size > 1)} {where}, started by {self.env.launcher}; {self._describe_devices()}"
+        processes = "1 process" if size == 1 else f"{size} processes"
+        return f"{processes} {where}, started by {self.env.launcher}; {self._describe_devices()}"
 
     def _describe_devices(self) -> str:
         if self.all_on_cuda:
@@ -204,11 +197,8 @@ def read_store_value(store: Any, key: str, schema: type[T]) -> T:
 
 def _connect_store(env: LaunchEnv, timeout: timedelta) -> Any:
     """Connect to the launcher's store, or to one hosted by rank 0, on loopback if all ranks are local."""
-    if (
-        IS_POSIX
-        and env.address in (LOOPBACK_ADDRESS, "localhost")
-        and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-    ):
+    launcher_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    if IS_POSIX and env.address in (LOOPBACK_ADDRESS, "localhost") and not launcher_has_store:
         first = env.rank == 0
         return BoundTCPStore(LOOPBACK_ADDRESS, env.port, env.size, first, timeout=timeout, multi_tenant=True)
     return next(iter(rendezvous("env://", env.rank, env.size, timeout=timeout)))[0]
@@ -278,11 +268,7 @@ def source_address_for(host: str, port: int) -> str:
 
 def interface_with_address(address: str) -> str | None:
     """Return the non-loopback interface with the IPv4 `address`, or None."""
-    return next(
-        (
-            name
-            for name, local_address in ipv4_interfaces().items()
-            if local_address == address and name != LOOPBACK_INTERFACE
-        ),
-        None,
-    )
+    for name, local_address in ipv4_interfaces().items():
+        if local_address == address and name != LOOPBACK_INTERFACE:
+            return name
+    return None

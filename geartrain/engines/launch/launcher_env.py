@@ -157,11 +157,10 @@ def _parse_launch_env(names: _LauncherEnvVarNames, environ: Mapping[str, str]) -
         # a pod is a machine of its own, with one process in it
         local_rank = 0
         local_size = 1
-    if names.launcher == "srun":
-        local_size = _slurm_local_size(environ)
     address = environ.get("MASTER_ADDR")
     port = _int_from_env(environ, "MASTER_PORT")
     if names.launcher == "srun":
+        local_size = _slurm_local_size(environ)
         if local_size != size:
             address = address or first_slurm_host(environ.get("SLURM_STEP_NODELIST", ""))
         port = port or _slurm_port(environ)

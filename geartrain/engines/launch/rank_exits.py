@@ -64,9 +64,7 @@ class LaunchOutcome:
 
     def to_run_record(self) -> RunRecord:
         """Return the run record, or raise the error that ended the run with the partial record attached."""
-        unreported = any(
-            report is None and rank not in self.lost_worker_exit_codes for rank, report in enumerate(self.exit_reports)
-        )
+        unreported = self._unreported_ranks()
         try:
             if self.interrupted is None and (self.failed_exit_codes or self.hang_diagnosis or unreported):
                 self._raise_root_cause()
@@ -74,6 +72,11 @@ class LaunchOutcome:
             error.record = self._build_run_record(type(error).__name__)
             raise
         return self._build_run_record(self.interrupted)
+
+    def _unreported_ranks(self) -> list[int]:
+        """Return the ranks that wrote no exit report, except those that the run continued without."""
+        silent = [rank for rank, report in enumerate(self.exit_reports) if report is None]
+        return [rank for rank in silent if rank not in self.lost_worker_exit_codes]
 
     def _build_run_record(self, interrupted: str | None) -> RunRecord:
         logs = [
@@ -105,9 +108,8 @@ class LaunchOutcome:
         if report is not None and report.failure is not None:
             _raise_rank_failure(report.failure, rank, step, where, during)
         if report is not None and report.status == "stopped" and report.signal == signal.SIGINT:
-            if (
-                _UNKNOWN_EXIT_CODE in self.failed_exit_codes.values()
-            ):  # PyTorch also sends SIGINT when a rank's parent dies
+            # PyTorch also sends SIGINT when a rank's parent dies.
+            if _UNKNOWN_EXIT_CODE in self.failed_exit_codes.values():
                 raise RankFailed(f"the process that started the ranks was killed{during}", rank=rank, step=step)
             self.interrupted = "SIGINT"
             return
@@ -151,11 +153,7 @@ class LaunchOutcome:
 
         Ranks that died without a report come first, then those that raised, were stopped by a signal or lost a peer.
         """
-        unreported = [
-            rank
-            for rank, report in enumerate(self.exit_reports)
-            if report is None and rank not in self.lost_worker_exit_codes
-        ]
+        unreported = self._unreported_ranks()
         seen = [rank for rank in self.failed_exit_codes if rank in unreported]
         started = [rank for rank in unreported if self.last_step_by_rank[rank] != NOT_STARTED]
         raised = sorted(

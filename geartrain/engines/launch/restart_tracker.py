@@ -87,11 +87,8 @@ class RestartTracker:
         end_time = now - float(_read_text_if_exists(folder / TIME_ORIGIN_FILE) or self._job.time_origin)
         exited_cleanly = exited_for_restart(record.results)
         last_save_time = float(_read_text_if_exists(folder / LAST_SAVE_FILE) or 0.0)
-        self._past_attempts.append(
-            _FinishedAttempt(
-                _recover_killed_logs(record, start, outcome), start, end_time, last_save_time, exited_cleanly, reason
-            )
-        )
+        record = _recover_killed_logs(record, start, outcome)
+        self._past_attempts.append(_FinishedAttempt(record, start, end_time, last_save_time, exited_cleanly, reason))
         logger.warning("%s; all ranks restart (%d of at most %d)", reason, self.num_restarts, self.max_restarts)
         outcome.reset()
         for path in (*folder.glob("rank-*"), folder / ATTEMPT_START_FILE, folder / LAST_SAVE_FILE):
@@ -101,12 +98,9 @@ class RestartTracker:
 
     def collect_exit_reports(self) -> None:
         """Store the watchdog's diagnosis and the ranks' exit reports in the run's `LaunchOutcome`."""
-        num_ranks = len(self._job.roles)
-        self._outcome.hang_diagnosis, self._outcome.killed_worker_reasons = (
-            self._watchdog.verdict,
-            self._watchdog.removed,
-        )
-        self._outcome.exit_reports = read_exit_reports(self._job.folder, num_ranks)
+        self._outcome.hang_diagnosis = self._watchdog.verdict
+        self._outcome.killed_worker_reasons = self._watchdog.removed
+        self._outcome.exit_reports = read_exit_reports(self._job.folder, len(self._job.roles))
         self._outcome.last_step_by_rank = read_current_steps(self._job.folder)
 
     def merge_records(self, record: RunRecord) -> RunRecord:
@@ -126,9 +120,8 @@ class RestartTracker:
             # An attempt that failed before it had set its clock to that of a checkpoint has an earlier end time.
             failure_time = max(attempt.end_time, next_start.checkpoint_time)
             start = attempt.start or replace(next_start, start_time=failure_time)
-            until = max(
-                start.start_time, next_start.checkpoint_time if next_start.log_folder else attempt.last_save_time
-            )
+            save_time = next_start.checkpoint_time if next_start.log_folder else attempt.last_save_time
+            until = max(start.start_time, save_time)
             end_time = until if attempt.exited_cleanly else failure_time
             generations.append(
                 RestartGeneration(
@@ -174,12 +167,12 @@ def _recover_killed_logs(record: RunRecord, start: RestartAttemptInfo | None, ou
     """Return `record` with the logs of killed ranks restored up to their last checkpoint."""
     if start is None or start.log_folder is None:
         return record
-    logs = [
-        log
-        if outcome.exit_reports[log.rank]
-        else _load_checkpointed_log(log, parse_location(start.log_folder) / LOG_DIR, start.start_time)
-        for log in record.logs
-    ]
+    logs = list(record.logs)
+    for rank, report in enumerate(outcome.exit_reports):
+        if report is None:
+            logs[rank] = _load_checkpointed_log(
+                logs[rank], parse_location(start.log_folder) / LOG_DIR, start.start_time
+            )
     return replace(record, logs=logs)
 
 

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 from geartrain.engines.launch.child_processes import ChildProcess, ProcessHandle, stop_processes
 from geartrain.engines.launch.control_plane import announce_lost_worker, request_regrouping
 from geartrain.engines.launch.launcher_env import make_torchrun_env
-from geartrain.engines.launch.local_launcher import RankLossPolicy, StartRanksFn, start_fork_server
+from geartrain.engines.launch.local_launcher import RankLossPolicy, start_fork_server
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
 from geartrain.engines.launch.lost_peers import announce_unreachable_rank
 from geartrain.engines.launch.membership_listener import MembershipListener
@@ -97,12 +97,7 @@ def run_rank_with_env(job: RankJob, rank_env: dict[str, str]) -> bool:
     return run_rank(job)
 
 
-def make_supervised_rank_starter(hosts: RankLaunchBackend, can_lose: RankLossPolicy) -> StartRanksFn:
-    """Return a function that runs ranks on `hosts` and tolerates the dead workers that `can_lose` allows."""
-    return partial(_run_ranks_with_restarts, hosts, can_lose)
-
-
-def _run_ranks_with_restarts(
+def supervise_ranks(
     hosts: RankLaunchBackend,
     can_lose: RankLossPolicy,
     job: RankJob,
@@ -110,6 +105,7 @@ def _run_ranks_with_restarts(
     outcome: LaunchOutcome,
     attempts: RestartTracker,
 ) -> None:
+    """Run ranks on `hosts`, and tolerate the dead workers that `can_lose` allows. See `StartRanksFn`."""
     run = _AttemptRunner(hosts, can_lose, job, prefix_output, outcome, attempts)
     try:
         with raise_on_signals(), ExitStack() as stack:
@@ -168,9 +164,8 @@ class _AttemptRunner:
         processes: dict[int, ProcessHandle] = {}
         try:
             for rank in range(len(self._job.roles)):
-                processes[rank] = self._hosts.start_rank(
-                    self._job, rank, self._torchrun_env(rank, store.port), self._prefix
-                )
+                rank_env = self._torchrun_env(rank, store.port)
+                processes[rank] = self._hosts.start_rank(self._job, rank, rank_env, self._prefix)
             self._monitor_ranks(dict(processes), store)
         finally:
             stop_processes(processes.values(), signum=self._job.stop_signal)

@@ -100,7 +100,6 @@ class RealBackgroundTask(BackgroundTask):
         self._ctx = ctx
         self._fn = fn
         self._ended = False
-        self._error = None
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -202,7 +201,9 @@ class RealContext(Context):
             self, recorder, self._rngs, config.make_store, config.elastic, config.failover
         )
         self._tasks: list[RealBackgroundTask] = []
-        self._num_groups = self._num_datagrams = self._num_memories = 0
+        self._num_groups = 0
+        self._num_datagrams = 0
+        self._num_memories = 0
         self._lock = threading.Lock()
 
     def rng(self, purpose: str) -> torch.Generator:
@@ -270,12 +271,13 @@ class RealContext(Context):
             return True
         with self.recorder.record_blocked_time(reason):
             while not condition():
-                remaining = None if deadline is None else deadline - self.clock.now()
-                if remaining is not None and remaining <= 0:
-                    return False
-                self.changed.wait(
-                    min(remaining, poll) if remaining is not None and poll is not None else remaining or poll
-                )
+                timeout = poll
+                if deadline is not None:
+                    remaining = deadline - self.clock.now()
+                    if remaining <= 0:
+                        return False
+                    timeout = min(remaining, poll or remaining)
+                self.changed.wait(timeout)
         self.recorder.arrivals += 1
         return True
 

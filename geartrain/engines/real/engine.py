@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, ClassVar, Literal
 
 import numpy as np
@@ -44,7 +45,7 @@ from geartrain.engines.launch.store_failover import StoreFailover
 from geartrain.engines.launch.supervisor import (
     LocalRankLaunchBackend,
     can_lose_worker,
-    make_supervised_rank_starter,
+    supervise_ranks,
 )
 from geartrain.engines.real.context import RankConfig, RealContext
 from geartrain.engines.real.host_activity import HostActivityRecorder
@@ -172,10 +173,10 @@ def launch_kwargs(
     can_lose = can_lose_worker if survives else requires_all_ranks
     kwargs: dict[str, Any] = {"can_lose": can_lose, "preemptible": preemptible}
     if hosts is not None:
-        kwargs["start"] = make_supervised_rank_starter(hosts, can_lose)
+        kwargs["start"] = partial(supervise_ranks, hosts, can_lose)
         kwargs["send"] = hosts.signal_rank
     elif survives or preemptible:
-        kwargs["start"] = make_supervised_rank_starter(LocalRankLaunchBackend(), can_lose)
+        kwargs["start"] = partial(supervise_ranks, LocalRankLaunchBackend(), can_lose)
     return kwargs
 
 
@@ -207,9 +208,8 @@ def launch_script(
         raise ConfigurationError(f"the number of ranks must be at least 1, got {ranks}")
     check_int_range("max_restarts", max_restarts, minimum=0)
     leader = current_coordinator()
-    kwargs = launch_kwargs(
-        leader.make_rank_launch_backend(leader.assign_ranks(ranks, ())) if leader else None, survives=False
-    )
+    hosts = leader.make_rank_launch_backend(leader.assign_ranks(ranks, ())) if leader else None
+    kwargs = launch_kwargs(hosts, survives=False)
     return launch(
         ScriptProgram(main),
         ["worker"] * ranks,

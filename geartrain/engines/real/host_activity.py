@@ -58,8 +58,12 @@ class HostActivityRecorder:
                 self._end_interval(category)
 
     def _on_garbage_collection(self, phase: str, info: dict[str, int]) -> None:
-        if info["generation"] == 2:
-            (self._begin_interval if phase == "start" else self._end_interval)(TimeCategory.GARBAGE_COLLECTION)
+        if info["generation"] != 2:
+            return
+        if phase == "start":
+            self._begin_interval(TimeCategory.GARBAGE_COLLECTION)
+        else:
+            self._end_interval(TimeCategory.GARBAGE_COLLECTION)
 
     def _begin_interval(self, category: TimeCategory) -> bool:
         if self._open is not None or threading.get_ident() != threading.main_thread().ident:

@@ -38,22 +38,17 @@ from geartrain.common.torch_compat import (
     CollectiveCall,
     ForwardCollectiveFn,
     ForwardingGroup,
-    ProcessGroupArgs,
     add_group_to_world,
     at_end_of_backward,
     in_backward,
-    make_gloo_group,
     recv_source_rank,
-    register_backend,
     wrap_new_groups,
 )
 from geartrain.common.torch_compat.process_groups import coalesce_batches_of_forwarding_groups
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.perf.capture.call_sites import current_comm_call_site
 from geartrain.perf.comm.collectives import plan_collective
-from geartrain.perf.trace.rank_log import BlockedInterval, CommOp, RankLog
-
-BACKEND = "geartrain-gloo"
+from geartrain.perf.trace.rank_log import BlockedInterval, CommOp
 
 HostMessages = Literal["none", "tagged", "all"]
 """Which sends and receives of CUDA tensors a group copies to the host and passes to gloo. NCCL carries the rest.
@@ -109,11 +104,12 @@ def estimate_gloo_traffic(
     kind: str, size: int, rank: int, nbytes: int, element_size: int, root: int
 ) -> tuple[int, int]:
     """Return the bytes and messages that a group rank sends under gloo's algorithm."""
-    total = messages = 0
+    total = 0
+    messages = 0
     for phase, algorithm in GLOO_ALGORITHMS[kind]:
         plan = plan_collective(phase, size, nbytes, element_size=element_size, root=root, algorithm=algorithm)
-        total = total + plan.sent[rank]
-        messages = messages + plan.messages[rank]
+        total += plan.sent[rank]
+        messages += plan.messages[rank]
     return total, messages
 
 
@@ -336,7 +332,8 @@ class RecordedWork(dist.Work):
         done = self._work.wait(timeout) if timeout else self._work.wait()
         if self._target is not None and self._host is not None:
             self._target.data.copy_(self._host)  # a pipeline receives into tensors that require gradients
-        self._host = self._target = None
+        self._host = None
+        self._target = None
         self._group.release(self)
         return done
 
@@ -357,10 +354,8 @@ class RecordedWork(dist.Work):
 
     def _wait_and_record(self) -> None:
         # Errors surface in the code that waits on the future.
-        try:
+        with suppress(RuntimeError):
             self.wait()
-        except RuntimeError:
-            return
 
     def exception(self) -> Any:
         return self._work.exception()
@@ -404,23 +399,6 @@ def make_rank_group(
     return group
 
 
-_recorder: RankLogRecorder | None = None
-
-
-def set_process_recorder(recorder: RankLogRecorder) -> None:
-    """Log this process's communication to `recorder` for all groups created with the "geartrain-gloo" backend."""
-    global _recorder
-    _recorder = recorder
-    register_backend(BACKEND, _create_group)
-
-
-def _create_group(request: ProcessGroupArgs) -> dist.ProcessGroup:
-    recorder = _recorder or RankLogRecorder(RankLog(request.ranks[request.group_rank], "worker"))
-    set_process_recorder(recorder)
-    inner = make_gloo_group(request.store, request.group_rank, request.group_size, request.timeout)
-    return RecordingGroup(inner, recorder, request.name, request.ranks)
-
-
 def log_all_process_groups(recorder: RankLogRecorder, through_host: HostMessages = "none") -> None:
     """Make every process group created later in this process, with any backend, log its operations to `recorder`.
 
@@ -428,5 +406,4 @@ def log_all_process_groups(recorder: RankLogRecorder, through_host: HostMessages
         through_host: See `HostMessages`.
     """
     coalesce_batches_of_forwarding_groups()
-    set_process_recorder(recorder)
     wrap_new_groups(lambda group, name, ranks: RecordingGroup(group, recorder, name, ranks, through_host))

@@ -77,9 +77,9 @@ def _create_context() -> RealContext:
     recorder.recording = False
     try:
         _init_default_group()
-        ctx = RealContext(
-            _make_rank_config(process), recorder, dist.group.WORLD, _new_process_group("everyone", range(_world_size()))
-        )
+        config = _make_rank_config(process)
+        everyone = _new_process_group("everyone", range(config.world_size))
+        ctx = RealContext(config, recorder, dist.group.WORLD, everyone)
     finally:
         recorder.recording = recording
     atexit.register(_on_exit, ctx)
@@ -108,12 +108,8 @@ def _init_default_group() -> None:
     )
 
 
-def _world_size() -> int:
-    return dist.get_world_size()
-
-
 def _make_rank_config(process: RankProcess | None) -> RankConfig:
-    size = _world_size()
+    size = dist.get_world_size()
     hosts = _all_gather_host_ids()
     names = list(dict.fromkeys(hosts))
     return RankConfig(
@@ -126,7 +122,7 @@ def _make_rank_config(process: RankProcess | None) -> RankConfig:
         nodes=tuple(names.index(host) for host in hosts),
         make_group=_new_process_group,
         exit_with_error=_exit_with_error if process is None else process.fail,
-        on_step=_noop_on_step if process is None else process.on_step,
+        on_step=(lambda step: None) if process is None else process.on_step,
     )
 
 
@@ -134,7 +130,7 @@ def _all_gather_host_ids() -> list[int]:
     """Return a hash of each rank's host. This sends tensors, since object collectives unpickle what peers send."""
     digest = hashlib.sha256(local_host_info().machine.encode()).digest()
     host_id = torch.tensor([int.from_bytes(digest[:8], signed=True)], device=_default_device())
-    host_ids = [torch.empty_like(host_id) for _ in range(_world_size())]
+    host_ids = [torch.empty_like(host_id) for _ in range(dist.get_world_size())]
     dist.all_gather(host_ids, host_id)
     return torch.cat(host_ids).tolist()
 
@@ -161,10 +157,6 @@ def _exit_with_error(error: BaseException) -> None:
     os._exit(1)
 
 
-def _noop_on_step(step: int) -> None:
-    return
-
-
 def _on_exit(ctx: RealContext) -> None:
     """Mark the context as shutting down and release process groups that the script destroyed.
 
@@ -172,6 +164,6 @@ def _on_exit(ctx: RealContext) -> None:
     """
     ctx.shutting_down = True
     if not dist.is_initialized():
-        _script_state.context = _script_state.default_group = None
+        clear_script_context()
         del ctx.workers, ctx.everyone
         gc.collect()

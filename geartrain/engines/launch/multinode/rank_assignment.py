@@ -62,6 +62,8 @@ def assign_devices(
         machines, visible: Node index and visible device IDs of each rank.
     """
     devices = assign_exclusive_devices(machines, visible)
+    if None in devices[:num_workers]:
+        return (None,) * len(devices)
     if None in devices:
-        devices = (*devices[:num_workers], *(None for _ in devices[num_workers:]))
-    return devices if None not in devices[:num_workers] else (None,) * len(devices)
+        return devices[:num_workers] + (None,) * (len(devices) - num_workers)
+    return devices

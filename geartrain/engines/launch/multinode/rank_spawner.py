@@ -233,7 +233,8 @@ class _RankHostProcess:
             if lines:
                 self._slot.send_message(RankOutput(stream, b"".join(prefix + line + b"\n" for line in lines)))
         if rest:
-            self._slot.send_message(RankOutput(stream, prefix + rest + b"\n" * bool(prefix)))
+            ending = b"\n" if prefix else b""
+            self._slot.send_message(RankOutput(stream, prefix + rest + ending))
 
 
 class _SpawnedRank:
@@ -298,11 +299,8 @@ class _SpawnedRank:
         """Send the rank's step, heartbeat and changed files to the job's first process."""
         files = {}
         for path in Path(self.folder).iterdir():
-            if (
-                path.name in _UNFORWARDED_FILE_NAMES
-                or path.suffix in _UNFORWARDED_FILE_SUFFIXES
-                or path.name.startswith(".")
-            ):
+            is_partial = path.name.startswith(".")
+            if is_partial or path.name in _UNFORWARDED_FILE_NAMES or path.suffix in _UNFORWARDED_FILE_SUFFIXES:
                 continue
             stat = path.stat()
             if self._file_versions.get(path.name) != (stat.st_mtime_ns, stat.st_size):

@@ -204,10 +204,9 @@ class HeartbeatWriter:
         busy = False
         for name, thread in list(self._recorder.task_threads.items()):
             cpu_time = procfs.thread_cpu_time(thread)
-            busy |= (
-                name not in self._recorder.waits
-                and cpu_time > self._cpu_times.get(name, cpu_time) + _BUSY_CPU_FRACTION * HEARTBEAT_INTERVAL
-            )
+            used = cpu_time - self._cpu_times.get(name, cpu_time)
+            if name not in self._recorder.waits and used > _BUSY_CPU_FRACTION * HEARTBEAT_INTERVAL:
+                busy = True
             self._cpu_times[name] = cpu_time
         return busy
 

@@ -23,7 +23,6 @@ from geartrain.engines.launch.watchdog.hang_diagnosis import (
     HangDiagnosis,
     RankCondition,
     RankHeartbeatStatus,
-    describe_fault,
     diagnose_hang,
     truncate_source_line,
 )
@@ -33,9 +32,7 @@ from geartrain.engines.launch.watchdog.tcp_counters import reverse_connection_ke
 logger = logging.getLogger(__name__)
 
 _STALE_HEARTBEAT_AGE = 4 * HEARTBEAT_INTERVAL  # Seconds until the process status is checked; chosen.
-_SUSPENDED_GAP_SECONDS = (
-    10 * HEARTBEAT_INTERVAL
-)  # A longer gap between checks means this process was suspended; chosen.
+_SUSPENDED_GAP_SECONDS = 10 * HEARTBEAT_INTERVAL  # A longer gap between checks means this process was suspended.
 
 
 SignalRankFn = Callable[[int, Heartbeat, signal.Signals], None]
@@ -124,9 +121,8 @@ class Watchdog:
 
     def _read_heartbeats(self, now: float) -> None:
         """Read new heartbeats and update each rank's time of last progress."""
-        beats = [
-            new or old for new, old in zip(read_heartbeats(self._folder, len(self._roles)), self._beats, strict=True)
-        ]
+        latest = read_heartbeats(self._folder, len(self._roles))
+        beats = [new or old for new, old in zip(latest, self._beats, strict=True)]
         before = _inter_rank_bytes(self._beats)
         after = _inter_rank_bytes(beats)
         for rank, (old, new) in enumerate(zip(self._beats, beats, strict=True)):
@@ -156,15 +152,9 @@ class Watchdog:
 
     def _abort_or_warn_if_stalled(self, observations: Sequence[RankHeartbeatStatus]) -> None:
         stalled = [observation.stalled_seconds >= self._timeout for observation in observations]
-        stopped = [
-            rank
-            for rank, observation in enumerate(observations)
-            if observation.condition == "stopped" and stalled[rank]
-        ]
+        stopped = any(rank.condition == "stopped" and rank.stalled_seconds >= self._timeout for rank in observations)
+        spinning = any(rank.condition == "hangs" and rank.heartbeat.spinning for rank in observations)
         conditions = {observation.condition for observation in observations}
-        spinning = any(
-            observation.condition == "hangs" and observation.heartbeat.spinning for observation in observations
-        )
         is_stuck = spinning or "waits" in conditions or {"hangs", "finished"} <= conditions
         if stopped or (all(stalled) and is_stuck):
             self._abort_hung_ranks(observations)
@@ -184,24 +174,18 @@ class Watchdog:
 
     def _abort_hung_ranks(self, observations: Sequence[RankHeartbeatStatus]) -> None:
         verdict = diagnose_hang(observations, self._roles, self._timeout)
-        if (
-            verdict.rank is not None
-            and observations[verdict.rank].condition != "finished"
-            and self._can_lose(verdict.rank)
-        ):
-            self.removed[verdict.rank] = describe_fault(observations[verdict.rank])
-            logger.info(
-                "killing %s, which %s; the others continue", self._rank_label(verdict.rank), self.removed[verdict.rank]
-            )
-            self._signal_rank(verdict.rank, observations[verdict.rank], signal.SIGKILL)
+        culprit = verdict.rank
+        if culprit is not None and observations[culprit].condition != "finished" and self._can_lose(culprit):
+            self.removed[culprit] = verdict.fault
+            logger.info("killing %s, which %s; the others continue", self._rank_label(culprit), verdict.fault)
+            self._signal_rank(culprit, observations[culprit], signal.SIGKILL)
             self._last_progress = [time.monotonic()] * len(self._roles)
             return
         self.verdict = verdict
         logger.info("ending the run after %g s without progress", self._timeout)
         for rank, observation in enumerate(observations):
-            self._signal_rank(
-                rank, observation, signal.SIGKILL if observation.condition == "stopped" else self._stop_signal
-            )
+            signum = signal.SIGKILL if observation.condition == "stopped" else self._stop_signal
+            self._signal_rank(rank, observation, signum)
 
     def _signal_rank(self, rank: int, observation: RankHeartbeatStatus, signum: signal.Signals) -> None:
         if observation.condition not in ("finished", "lost"):
