@@ -17,6 +17,7 @@ from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.perf.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
 from geartrain.perf.compute.models import OpCost
 from geartrain.perf.compute.op_table import OpSignature, OpTimingEntry, TimingTable
+from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 
@@ -87,6 +88,7 @@ def measure_op_timing_table(
 def _time_ops_at_batch_size(task: Task, batch: int, repeats: int) -> dict[OpSignature, OpTimingEntry]:
     model = task.build_model(seed=0)
     optimizer = task.build_optimizer(model)
+    reject_lbfgs(optimizer)
     data = [task.example_batch(batch)]
 
     def step() -> None:

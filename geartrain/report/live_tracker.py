@@ -82,6 +82,7 @@ class LiveTracker(Callback):
         self._kind = choice.kind
         self._destination = choice.destination(run.name, folder)
         self._shares_folder = choice.kind == "tensorboard" and bool(choice.target)
+        self._has_local_database = TRACKER_WRITERS[choice.kind].has_local_database()
         self._run = run
         self._writer: TrackerWriter | None = None
         self._queue: queue.SimpleQueue[Point | Callable[[], None] | None] = queue.SimpleQueue()
@@ -116,6 +117,8 @@ class LiveTracker(Callback):
             self._thread.join(0.1)
 
     def _is_hung(self) -> bool:
+        if self._writer is None and self._has_local_database:
+            return False  # exiting while its tables are created would leave it unusable for all later runs
         busy_since = self._busy_since
         return busy_since is not None and time.monotonic() - busy_since > PATIENCE_SECONDS
 

@@ -65,6 +65,11 @@ class TrackerWriter(ABC):
     last_step = 0
 
     @classmethod
+    def has_local_database(cls) -> bool:
+        """Return whether a new writer may have to create a database on this machine."""
+        return False
+
+    @classmethod
     def import_libraries(cls) -> None:
         """Raise `ConfigurationError` if the tracker's library is not installed."""
         for module in cls.modules:
@@ -205,6 +210,10 @@ class MLflowWriter(TrackerWriter):
         self._id = self._client.create_run(experiment, tags={_MLFLOW_ID_TAG: run.run_id}, run_name=run.name).info.run_id
         params = [self._mlflow.entities.Param(name, str(value)) for name, value in run.config.items()]
         self._client.log_batch(self._id, params=params)
+
+    @classmethod
+    def has_local_database(cls) -> bool:
+        return str(import_module("mlflow").get_tracking_uri()).startswith("sqlite:")
 
     def _experiment_id(self, name: str) -> Any:
         if self._client.get_experiment_by_name(name) is None:

@@ -11,7 +11,7 @@ import pytest
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.report import live_tracker
-from geartrain.report.tracker_writers import TRACKER_WRITERS, TrackerWriter
+from geartrain.report.tracker_writers import TRACKER_WRITERS, TrackedRun, TrackerWriter
 from tests.training.test_callbacks import make_task, train
 
 pytestmark = pytest.mark.filterwarnings("default")
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.filterwarnings("default")
 
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
-    """On a busy machine, MLflow takes longer than the default to create its database."""
+    """On a busy machine, a tracker takes longer than the default to start."""
     monkeypatch.setattr(live_tracker, "PATIENCE_SECONDS", 300)
 
 
@@ -159,6 +159,23 @@ def test_broken_tracker_is_reported_once_and_training_finishes(problem, monkeypa
         assert train(log_to="wandb", log_every=1).steps == 6
     release.set()
     assert len([record for record in caplog.records if record.name == live_tracker.__name__]) == 1
+
+
+def test_run_waits_for_a_local_database_to_be_created(monkeypatch):
+    created = threading.Event()
+
+    def create_slowly(writer, target, run):
+        time.sleep(0.5)
+        created.set()
+        raise ConnectionError
+
+    monkeypatch.setattr(TRACKER_WRITERS["mlflow"], "__init__", create_slowly)
+    monkeypatch.setattr(TRACKER_WRITERS["mlflow"], "has_local_database", lambda: True)
+    monkeypatch.setattr(live_tracker, "PATIENCE_SECONDS", 0)
+    tracker = live_tracker.LiveTracker(live_tracker.TrackerChoice("mlflow", ""), TrackedRun("run", "id", {}), None)
+    tracker.on_start(0)
+    tracker.close(None)
+    assert created.is_set()
 
 
 @pytest.mark.parametrize("log_to", ["tensorbord", "csv:tables", "wandb", 3])

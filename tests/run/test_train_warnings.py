@@ -137,6 +137,6 @@ def test_detached_backbone_warns_only_if_the_optimizer_holds_it(first_optimized,
     assert len(train(task, workers=1).warnings) == num_warnings
 
 
-def test_lbfgs_is_refused():
+def test_lbfgs_is_refused_before_its_step_is_timed():
     with pytest.raises(StrategyError):
-        train(make_task(optimizer=lambda model: torch.optim.LBFGS(model.parameters())))
+        train(make_task(optimizer=lambda model: torch.optim.LBFGS(model.parameters())), cluster="local")
