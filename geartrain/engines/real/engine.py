@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, ClassVar, Literal
 
 import numpy as np
@@ -44,7 +45,7 @@ from geartrain.engines.launch.store_failover import StoreFailover
 from geartrain.engines.launch.supervisor import (
     LocalRankLaunchBackend,
     can_lose_worker,
-    make_supervised_rank_starter,
+    supervise_ranks,
 )
 from geartrain.engines.real.context import RankConfig, RealContext
 from geartrain.engines.real.host_activity import HostActivityRecorder
@@ -130,7 +131,7 @@ class RealEngine(Engine):
             nodes = placement.nodes
             devices = assign_devices(workers, (0,) * size, [_visible_devices()] * size)
         program = FunctionProgram(main, workers, seed, self._select_devices(devices, workers), nodes, survives)
-        preemptible = _saves_on_preemption(main)
+        preemptible = saves_on_preemption(main)
         kwargs = launch_kwargs(hosts, survives, preemptible)
         return launch(program, roles, timeout=self.timeout, max_restarts=self.max_restarts, **kwargs)
 
@@ -158,10 +159,11 @@ def _visible_devices() -> tuple[str, ...]:
     return tuple(map(str, range(torch.cuda.device_count()))) if torch.cuda.is_available() else ()
 
 
-def _saves_on_preemption(main: Callable[[Context], Any]) -> bool:
+def saves_on_preemption(main: Callable[[Context], Any]) -> bool:
+    """Return whether `main` saves a checkpoint when its job is pre-empted."""
     if isinstance(main, MultiModelTrainer):
-        return all(_saves_on_preemption(trainer) for trainer in main.trainers)
-    return isinstance(main, Trainer) and main.checkpoints is not None and main.checkpoints.on_preemption
+        return all(trainer.saves_on_preemption for trainer in main.trainers)
+    return isinstance(main, Trainer) and main.saves_on_preemption
 
 
 def launch_kwargs(
@@ -171,10 +173,10 @@ def launch_kwargs(
     can_lose = can_lose_worker if survives else requires_all_ranks
     kwargs: dict[str, Any] = {"can_lose": can_lose, "preemptible": preemptible}
     if hosts is not None:
-        kwargs["start"] = make_supervised_rank_starter(hosts, can_lose)
+        kwargs["start"] = partial(supervise_ranks, hosts, can_lose)
         kwargs["send"] = hosts.signal_rank
     elif survives or preemptible:
-        kwargs["start"] = make_supervised_rank_starter(LocalRankLaunchBackend(), can_lose)
+        kwargs["start"] = partial(supervise_ranks, LocalRankLaunchBackend(), can_lose)
     return kwargs
 
 
@@ -206,9 +208,8 @@ def launch_script(
         raise ConfigurationError(f"the number of ranks must be at least 1, got {ranks}")
     check_int_range("max_restarts", max_restarts, minimum=0)
     leader = current_coordinator()
-    kwargs = launch_kwargs(
-        leader.make_rank_launch_backend(leader.assign_ranks(ranks, ())) if leader else None, survives=False
-    )
+    hosts = leader.make_rank_launch_backend(leader.assign_ranks(ranks, ())) if leader else None
+    kwargs = launch_kwargs(hosts, survives=False)
     return launch(
         ScriptProgram(main),
         ["worker"] * ranks,
