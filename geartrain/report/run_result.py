@@ -154,11 +154,9 @@ class RunResult(RunSetup):
         resumed_from: The step of the checkpoint that the run resumed from, or None.
         lost_workers: Why each worker was lost that training continued without, by rank.
         participants: Who took part in which steps, if hosts could leave and join the run.
-        notes: Warnings, e.g. about a damaged checkpoint that was skipped.
-        warnings: The notes that qualify "Trained": the model may differ from that of a plain, uninterrupted loop for
-            a reason in the task, this could not be checked, or steps learned nothing.
-        strategy_warnings: What the strategy does differently on this task than a reader would expect.
-        target_warnings: Why the value that was compared with a target may not be that of all the held-out data.
+        notes: All remarks on the run, e.g. about a damaged checkpoint that was skipped.
+        warnings: The notes that qualify the first line of `train` or the verdict of `compare`. For example, the model
+            may differ from that of a plain loop, steps learned nothing, or a target was judged inexactly.
         losses: Training loss of the global batch, by step.
         loss_times: When the last worker finished each step, in seconds since the first step began. Pauses for
             evaluation and checkpoints do not count.
@@ -214,8 +212,6 @@ class RunResult(RunSetup):
     participants: list[ParticipantSchema] = Field(default_factory=list)
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
-    strategy_warnings: tuple[str, ...] = ()
-    target_warnings: tuple[str, ...] = ()
 
     metrics: dict[str, Metric] = Field(default_factory=dict)
     best_step: Count | None = None

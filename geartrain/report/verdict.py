@@ -182,9 +182,8 @@ def _rank_group(group: RunGroup) -> Verdict:
     warnings = []
     if finished:  # otherwise the headline says it all
         for trial, search in zip(trials, searches, strict=True):
-            warnings += _warnings(trial, search)
-    for run in group.runs:
-        warnings += run.target_warnings
+            warnings += _trial_warnings(trial, search)
+    warnings += _run_warnings(trials)
     if any(TRAINING_SET_LOSS in run.metrics for run in group.runs):
         warnings.append(
             "The task evaluates no loss on held-out data, so the target loss is judged on a fixed set of training "
@@ -553,12 +552,29 @@ def _explain_speedup(fast: RunResult, slow: RunResult) -> str:
 # --- warnings ---
 
 
-def _warnings(trial: Trial, search: Sequence[Trial]) -> list[str]:
+def _run_warnings(trials: Sequence[Trial]) -> list[str]:
+    """Return each of the runs' own warnings once, after the strategies that have it unless these are all."""
+    strategies_by_warning: dict[str, set[str]] = {}
+    for trial in trials:
+        for run in trial.runs:
+            for warning in run.warnings:
+                strategies_by_warning.setdefault(warning, set()).add(trial.strategy)
+    all_strategies = {trial.strategy for trial in trials}
+    warnings = []
+    for warning, strategies in strategies_by_warning.items():
+        if strategies == all_strategies:
+            warnings.append(warning)
+        else:
+            warnings.append(f"{', '.join(sorted(strategies))}: {warning}")
+    return warnings
+
+
+def _trial_warnings(trial: Trial, search: Sequence[Trial]) -> list[str]:
     """Return the caveats about a strategy's best trial. `search` has its trials at all learning rates."""
     if not trial.succeeded:
         return [f"{trial.description} did not finish, so it is not ranked"]
     run = trial.runs[0]
-    warnings = list(run.strategy_warnings)
+    warnings = []
     if not all(seed.covers_period for seed in trial.runs):
         warnings.append(
             f"the timed steps do not cover its period of {run.steps_per_period} steps, so its step time and traffic "

@@ -163,10 +163,9 @@ def _train_and_measure(
 def initial_result(setup: RunSetup, run: Run, options: RunOptions, notes: tuple[str, ...]) -> RunResult:
     """Return the result as it stands before the first step, with the history up to the checkpoint of a resumed run."""
     result = RunResult.of(setup, notes=(*options.notes, *notes), versions=software_versions())
-    result = result.replace(target_warnings=options.target_warnings)
     result = result.with_warnings(options.warnings)
-    if run.task is not None:
-        result = result.replace(strategy_warnings=tuple(run.strategy.warnings_for_task(run.task)))
+    if options.in_comparison and run.task is not None:  # lost overlap, for example, changes a ranking but no model
+        result = result.with_warnings(run.strategy.warnings_for_task(run.task))
     if options.start is None or options.out is None:
         return result
     history, history_notes = recover_history(options.out, options.start)

@@ -37,7 +37,6 @@ class RunOptions:
         out: The folder for this run's files, which may be a URL. The caller creates and locks it.
         start: The checkpoint to resume from; see `with_resume_point`.
         notes: Warnings that were found before the run, to show and keep with it.
-        target_warnings: See `RunResult`.
         warnings: Those that qualify its first line; see `RunResult.warnings`.
         in_comparison: The run's measurements are wanted more than its model. It also gets the analytical model's
             prediction and, if the cluster injects faults, the times without them. A failure becomes its result.
@@ -77,7 +76,6 @@ class RunOptions:
     log_to: Sequence[TrackerChoice] = ()
     log_every: int = DEFAULT_LOG_EVERY
     notes: tuple[str, ...] = ()
-    target_warnings: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
 
     in_comparison: bool = False

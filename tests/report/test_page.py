@@ -62,7 +62,7 @@ def test_every_string_in_a_run_folder_is_escaped(tmp_path):
     run["versions"] = {name + HOSTILE_TEXT: version for name, version in run["versions"].items()}
     run["config"][HOSTILE_TEXT] = {HOSTILE_TEXT: HOSTILE_TEXT}
     del run[CHECKSUM_KEY]
-    run["notes"] = run["strategy_warnings"] = [""]
+    run["notes"] = run["warnings"] = [""]
     run["memory_shortage"] = ""
     (folder / "run.json").write_bytes(checksummed_json(inject_markup(run)))  # an attacker can write a valid checksum
     steps = [json.dumps(inject_markup(json.loads(line))) for line in (folder / "steps.jsonl").read_text().splitlines()]

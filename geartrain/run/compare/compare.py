@@ -246,14 +246,15 @@ def build_grid(
     if first.task is not None:
         advice = f"take fewer {Option('workers')}, or a smaller model"
         model_bytes = check_models_fit_in_ram(task, max(run.workers for run in runs), advice, options.seed)
-    task_warnings = validate_task(task, max(run.batch for run in runs), options.seed)
+    warnings = validate_task(task, max(run.batch for run in runs), options.seed)
     if options.has_target and not isinstance(task, TimingOnlyTask):
         model = task.build_model(options.seed)
         _check_targets(task, model, options)
-        options = replace(options, target_warnings=_target_warnings(task, model, options))
+        warnings += _target_warnings(task, model, options)
         del model  # tracing builds another one
     if follow_schedule:
         options = replace(options, steps=task.schedule_steps() or options.steps)
+    options = replace(options, warnings=(*warnings, *task.warnings_for_steps(options.steps)))
 
     if jobs is None:
         jobs = 1
@@ -269,7 +270,6 @@ def build_grid(
         lr_scales=lr_scales,
         baseline=None if is_specialized else parse("single"),
         processes=jobs,
-        task_warnings=(*task_warnings, *task.warnings_for_steps(options.steps)),
     )
 
 

@@ -169,7 +169,7 @@ class Comparison(Result):
             yield Paragraph("")
         for line in self.failure_messages():
             yield Paragraph(line, "red")
-        for line in (*self._lost_worker_messages(), *self.grid.task_warnings):
+        for line in self._lost_worker_messages():
             yield Paragraph(line, "yellow")
         legends = trials_legend(self.grid)
         if details:
@@ -194,7 +194,8 @@ class Comparison(Result):
         for result in self.results:
             setting = result.replace(seed_varies=False, lr_scale=None).description
             for note in result.notes:
-                runs_by_note.setdefault((setting, note), []).append(result)
+                if note not in result.warnings:  # the verdict shows those
+                    runs_by_note.setdefault((setting, note), []).append(result)
         lines = []
         for (setting, note), runs in runs_by_note.items():
             name = runs[0].description if len(runs) == 1 else setting

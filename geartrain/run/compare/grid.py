@@ -72,7 +72,6 @@ class Grid:
         added_lr_scales: The scales that extend a search whose best scale was at its edge, by `search_key`.
         baseline: The single-worker strategy that efficiency is measured against, or None to omit efficiency.
         processes: Number of simulated runs at the same time; above 1, they run in separate processes.
-        task_warnings: Warnings about the task, shown below the table.
         arguments, restorable, files, earlier_workers: See `SavedGrid`.
     """
 
@@ -84,7 +83,6 @@ class Grid:
     added_lr_scales: Mapping[SearchKey, Sequence[float]] = field(default_factory=dict)
     baseline: Strategy | None = None
     processes: int = 1
-    task_warnings: Sequence[str] = ()
     arguments: Mapping[str, Any] = field(default_factory=dict)
     restorable: bool = False
     files: Mapping[str, str] = field(default_factory=dict)
