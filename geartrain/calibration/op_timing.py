@@ -13,6 +13,7 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import TaskError
+from geartrain.common.os_features import IS_POSIX
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.perf.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
 from geartrain.perf.compute.models import OpCost
@@ -96,10 +97,14 @@ def _time_ops_at_batch_size(task: Task, batch: int, repeats: int) -> dict[OpSign
         step()
     step_time = statistics.median(_time_step(step) for _ in range(repeats))
     times: list[tuple[OpCost, float]] = []
+    previous_end = _busy_seconds()
 
     def keep_time(op: ExecutedOp) -> None:
+        nonlocal previous_end
         if op.cost is not ZERO_COST:
-            times.append((op.cost, op.seconds))
+            # The wall time is the more precise one, unless another program interrupted the operation.
+            times.append((op.cost, min(op.seconds, _busy_seconds() - previous_end)))
+        previous_end = _busy_seconds()
 
     with OpRecorder(keep_time):
         step()
@@ -115,10 +120,15 @@ def _train_step(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, 
     optimizer.step()
 
 
+def _busy_seconds() -> float:
+    """Read a clock that stands still while other programs have this thread's core. That of Windows is too coarse."""
+    return time.thread_time() if IS_POSIX else time.perf_counter()
+
+
 def _time_step(step: Callable[[], None]) -> float:
-    begin = time.perf_counter()
+    begin = _busy_seconds()
     step()
-    return time.perf_counter() - begin
+    return _busy_seconds() - begin
 
 
 def _build_timing_entries(

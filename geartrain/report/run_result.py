@@ -118,6 +118,11 @@ class RunSetup(BaseModel):
         return self.target_loss is not None or self.target_metric is not None
 
     @property
+    def is_single(self) -> bool:
+        """Whether the strategy is `single`, which has one worker and is compared with any number of them."""
+        return self.strategy.partition(":")[0] == "single"
+
+    @property
     def label(self) -> str:
         """The strategy, followed by the learning-rate scale and the seed if they vary."""
         return self.strategy + self._variation()
@@ -376,7 +381,9 @@ class RunResult(RunSetup):
 
     @property
     def covers_period(self) -> bool:
-        """Whether the timed steps include a whole period, and so all communication, of the strategy."""
+        """Whether a whole period, and so all communication, of the strategy was timed after its warm-up."""
+        if 0 < self.steps <= self.warmup_steps:  # the warm-up was timed, for lack of other steps
+            return False
         return self.timed_steps >= self.steps_per_period
 
     @property

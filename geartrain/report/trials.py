@@ -78,6 +78,12 @@ class Trial:
         """Whether a seed's first evaluation met the target, which makes the mean time to it only an upper bound."""
         return any(run.meets_target_at_once for run in self.runs)
 
+    @property
+    def ignores_seed(self) -> bool:
+        """Whether several seeds gave the same training, as when the task sets a seed of its own."""
+        first, *others = self.runs
+        return bool(others and first.losses) and all(run.losses == first.losses for run in others)
+
     def statistics(self, quantity: Quantity) -> SeedStatistics | None:
         """Return the mean and the deviation of `quantity` over the seeds.
 

@@ -31,6 +31,9 @@ Basis = Literal["time to target", "step time"]
 _TIE_TOLERANCE = 0.05
 """Relative difference up to which two times, losses or traffic volumes count as equal."""
 
+_MEASURED_TIE_TOLERANCE = 0.15
+"""The same for simulated times that rest on one measurement of the operators, which all seeds share. A heuristic."""
+
 _MAX_NAMED_TIES = 3
 
 _LEAD_IN_DEVIATIONS = {2: 3.04, 3: 1.60, 4: 1.22, 5: 1.03}
@@ -47,6 +50,7 @@ class Scope:
     Attributes:
         subject, cluster, engine: What the compared runs have in common.
         workers: The number of workers of the ranked runs: the largest that allows a ranking. 0 if no run finished.
+            `single` is ranked with them, on one worker.
         basis: What the runs are ranked by.
         ranked: The strategies that have a place in the ranking, the best first.
         unranked: The others, because they failed, missed the target or were not timed over a whole period.
@@ -142,15 +146,16 @@ def _rank_group(group: RunGroup) -> Verdict:
     trials = [best_trial(search) for search in searches]
     finished = [trial for trial in trials if trial.statistics("step_time")]
     reached = [trial for trial in finished if trial.statistics("time_to_target")]
-    workers = max((trial.workers for trial in reached or finished), default=0)
-    rivals = [trial for trial in finished if trial.workers == workers]
+    reached_in_parallel = [trial for trial in reached if not trial.runs[0].is_single]
+    workers = max((trial.workers for trial in reached_in_parallel or finished), default=0)
+    rivals = [trial for trial in finished if trial.workers == workers or trial.runs[0].is_single]
 
     if not finished:
         answer = _Answer("not checked", "No run finished, so there is nothing to compare")
     elif reached:
         unfinished_searches = []
         for trial, search in zip(trials, searches, strict=True):
-            if trial.workers == workers and next_lr_scale(search) is not None:
+            if trial in rivals and next_lr_scale(search) is not None:
                 unfinished_searches.append(trial.strategy)
         answer = _rank_by_time_to_target(rivals, reached, unfinished_searches)
     else:
@@ -160,11 +165,13 @@ def _rank_group(group: RunGroup) -> Verdict:
     if group.title:
         setting.append(group.title)
     if len({trial.workers for trial in finished}) > 1:
-        setting.append(format_workers(workers))
+        setting.append(format_workers(answer.ranking[0].workers if answer.ranking else workers))
     suffix = f" ({', '.join(setting)})." if setting else "."
     outcome = answer.outcome
     headline = answer.headline + suffix
     reasons = list(answer.reasons)
+    if answer.ranking and not reached:
+        reasons += _describe_faster_setting(answer.ranking[0], finished)
 
     first = group.runs[0]
     if finished and first.has_target and not reached:
@@ -222,8 +229,14 @@ def _learn_differently(trials: Sequence[Trial]) -> bool:
     return len({run.strategy for run in runs}) > 1 and not all(run.is_exact for trial in trials for run in trial.runs)
 
 
-def _is_tie(best: float, other: float) -> bool:
-    return other - best <= _TIE_TOLERANCE * abs(best)
+def _is_tie(best: float, other: float, tolerance: float = _TIE_TOLERANCE) -> bool:
+    return other - best <= tolerance * abs(best)
+
+
+def _time_tolerance(run: RunResult) -> float:
+    if run.config.get("compute") == "measured":
+        return _MEASURED_TIE_TOLERANCE
+    return _TIE_TOLERANCE
 
 
 def _has_timing_noise(trial: Trial) -> bool:
@@ -277,14 +290,14 @@ def _describe_time_to_target(trial: Trial) -> str:
 def _rank_by_time_to_target(
     rivals: Sequence[Trial], reached: Sequence[Trial], unfinished_searches: Collection[str]
 ) -> _Answer:
-    """Rank `rivals`, which have the same number of workers.
+    """Rank `rivals`, which have the same number of workers, except for `single`.
 
     Args:
         reached: All trials that reach the target.
         unfinished_searches: The rivals whose best learning rate is the lowest or the highest that was tried.
     """
     overall = sorted(reached, key=lambda trial: _time_to_target(trial).mean)
-    ranking = [trial for trial in overall if trial.workers == rivals[0].workers]
+    ranking = [trial for trial in overall if trial in rivals]
     best = ranking[0]
     outcome, headline = _judge_lead(best, [trial for trial in rivals if trial is not best], unfinished_searches)
 
@@ -325,11 +338,7 @@ def _judge_lead(best: Trial, others: Sequence[Trial], unfinished_searches: Colle
         if _leads(best, other):
             continue
         if not other.statistics("time_to_target"):
-            stopped = format_time(min(run.training_time or 0.0 for run in other.runs if run.time_to_target is None))
-            return "not checked", (
-                f"{best.strategy} {reaches}, but {other.strategy} ran out of steps after {stopped} and might still be "
-                f"faster; raise {Option('steps')}"
-            )
+            return "not checked", f"{best.strategy} {reaches}, but {_describe_stopped_rival(best, other)}"
         if not _differ_only_in_speed(best, other):
             for trial in (best, other):
                 if trial.meets_target_at_once:
@@ -352,6 +361,8 @@ def _doubt_about_lead(best: Trial, other: Trial, unfinished_searches: Collection
         return _describe_early_target(other)
     if min(len(best.runs), len(other.runs)) == 1:
         return f"one seed cannot tell whether it is faster; add {Option('seeds', 3)}"
+    if best.ignores_seed and other.ignores_seed:
+        return "all seeds gave the same training; let them choose the task's weights or its data order"
     if other.strategy in unfinished_searches:
         return f"{other.strategy} may be faster at a learning rate that was not tried; widen {Option('lr_scales')}"
     synchronized = fmean(_time_of_next_synchronization(run) for run in best.runs)
@@ -361,6 +372,13 @@ def _doubt_about_lead(best: Trial, other: Trial, unfinished_searches: Collection
             f"{format_time(synchronized)}; shorten its period"
         )
     return None
+
+
+def _describe_stopped_rival(best: Trial, other: Trial) -> str:
+    if _leads_with_every_seed(best, other):  # more steps could only make the rival's times longer
+        return f"its lead over {other.strategy} may be chance; raise {Option('seeds')}"
+    stopped = format_time(min(run.training_time or 0.0 for run in other.runs if run.time_to_target is None))
+    return f"{other.strategy} ran out of steps after {stopped} and might still be faster; raise {Option('steps')}"
 
 
 def _describe_early_target(trial: Trial) -> str:
@@ -412,8 +430,12 @@ def _least_times_to_target(trial: Trial) -> list[float]:
 
 def _leads(best: Trial, other: Trial) -> bool:
     """Return whether `best` meets the target sooner than `other`, by more than the seeds' spread explains."""
+    times = _least_times_to_target(best)
+    other_times = _least_times_to_target(other)
+    if _is_tie(fmean(times), fmean(other_times), _time_tolerance(best.runs[0])):
+        return False
     if not _differ_only_in_speed(best, other):
-        return _leads_beyond_spread(_least_times_to_target(best), _least_times_to_target(other))
+        return _leads_beyond_spread(times, other_times)
     if _has_timing_noise(best) and not _has_faster_steps(best, other):
         return False
     # Both compute the same weights, so a seed is as lucky for one as for the other.
@@ -435,6 +457,10 @@ def _time_per_sample(run: RunResult) -> float:
     return (run.step_time or 0.0) / max(run.samples_per_timed_step, 1)
 
 
+def _has_equal_steps(best: RunResult, other: RunResult) -> bool:
+    return _is_tie(_time_per_sample(best), _time_per_sample(other), _time_tolerance(best))
+
+
 def _has_faster_steps(best: Trial, other: Trial) -> bool:
     """Return whether `best` needs less time per sample than `other`, by more than the seeds' spread explains."""
     times = [_time_per_sample(run) for run in best.runs]
@@ -442,26 +468,34 @@ def _has_faster_steps(best: Trial, other: Trial) -> bool:
     return _leads_beyond_spread(times, other_times)
 
 
-def _achieved_loss(trial: Trial) -> float | None:
-    """Return the evaluation loss, or else the mean of all training losses, since that of one step is noisy."""
-    loss = trial.statistics("evaluation_loss")
-    if loss is not None:
-        return loss.mean
-    losses = [value for run in trial.runs for value in run.losses.values()]
-    return fmean(losses) if losses else None
+def _doubt_about_learning(best: Trial, other: Trial) -> str | None:
+    """Return a sign that `best` learns less than another exact strategy, or None.
+
+    Batch norm and losses that couple samples depend on how a batch is split.
+    """
+    loss = best.statistics("evaluation_loss")
+    other_loss = other.statistics("evaluation_loss")
+    if loss and other_loss:
+        if _is_tie(other_loss.mean, loss.mean):
+            return None
+        return f"its loss is {loss.mean:.3g} where {other.strategy} has {other_loss.mean:.3g}"
+    # A lower training loss need not be better: a contrastive one falls with the size of a micro-batch.
+    means = []
+    for trial in (best, other):
+        if not all(run.losses for run in trial.runs):
+            return None
+        means.append(fmean(fmean(run.losses.values()) for run in trial.runs))
+    if _is_tie(min(means), max(means)):
+        return None
+    return f"its training loss differs from that of {other.strategy}, so either may learn less"
 
 
 def _doubt_about_step_time(best: Trial, others: Sequence[Trial]) -> str | None:
     """Return why the shortest step among exact strategies makes no winner, or None if it does."""
-    # Batch norm and losses that couple samples depend on how a batch is split, so exact strategies can learn less.
-    loss = _achieved_loss(best)
     for other in others:
-        other_loss = _achieved_loss(other)
-        if loss is not None and other_loss is not None and not _is_tie(other_loss, loss):
-            return (
-                f"its loss is {loss:.3g} where {other.strategy} has {other_loss:.3g}; compare them with a "
-                f"{Option('target_loss')}"
-            )
+        doubt = _doubt_about_learning(best, other)
+        if doubt is not None:
+            return f"{doubt}; compare them with a {Option('target_loss')}"
     if not _has_timing_noise(best):
         return None
     if any(len(trial.runs) == 1 for trial in (best, *others)):
@@ -476,14 +510,14 @@ def _rank_by_step_time(rivals: Sequence[Trial]) -> _Answer:
     # A run that ends before its strategy first synchronizes would look fastest, since it has sent nothing.
     timed = [trial for trial in rivals if trial.mean_run().covers_period]
     if not timed:
-        return _Answer("not checked", "No strategy was timed over a whole period")
+        return _Answer("not checked", f"No strategy ran long enough to be timed; raise {Option('steps')}")
     ranking = sorted(timed, key=lambda trial: _time_per_sample(trial.mean_run()))
     fastest, *others = (trial.mean_run() for trial in ranking)
     per_step = f"{format_time(fastest.step_time or 0.0)} per step"
     if not others:
         return _Answer("not checked", f"{fastest.strategy} takes {per_step}", ranking=ranking)
 
-    tied = [run for run in others if _is_tie(_time_per_sample(fastest), _time_per_sample(run))]
+    tied = [run for run in others if _has_equal_steps(fastest, run)]
     outcome: Outcome
     if _learn_differently(rivals):
         outcome = "not checked"
@@ -507,6 +541,19 @@ def _rank_by_step_time(rivals: Sequence[Trial]) -> _Answer:
             return _Answer("not checked", f"{fastest.strategy} takes {per_step}, but {doubt}", ranking=ranking)
     verb = "wins" if outcome == "winner" else "is fastest"
     return _Answer(outcome, f"{fastest.strategy} {verb} with {per_step}", reasons, ranking)
+
+
+def _describe_faster_setting(best: Trial, trials: Sequence[Trial]) -> list[str]:
+    """Return a sentence if a trial with fewer workers is faster than the `best` of the ranked ones."""
+    ranked = best.mean_run()
+    runs = [trial.mean_run() for trial in trials]
+    usable = [run for run in runs if run.step_time and run.covers_period and not run.memory_shortage]
+    fastest = min(usable, key=_time_per_sample, default=ranked)
+    if _has_equal_steps(fastest, ranked):
+        return []
+    ratio = format_number(_time_per_sample(ranked) / _time_per_sample(fastest), 2)
+    workers = format_workers(fastest.workers)
+    return [f"With {workers}, {fastest.strategy} processes {ratio} times as many samples per second."]
 
 
 def _describe_ties(tied: Sequence[RunResult]) -> str:
@@ -576,9 +623,12 @@ def _trial_warnings(trial: Trial, search: Sequence[Trial]) -> list[str]:
     run = trial.runs[0]
     warnings = []
     if not all(seed.covers_period for seed in trial.runs):
+        reason = f"the timed steps do not cover its period of {run.steps_per_period} steps"
+        if run.steps <= run.warmup_steps:
+            reason = "only its warm-up was timed"
         warnings.append(
-            f"the timed steps do not cover its period of {run.steps_per_period} steps, so its step time and traffic "
-            f"are not representative; train for {run.warmup_steps + run.steps_per_period} steps or more"
+            f"{reason}, so its step time and traffic are not representative; train for "
+            f"{run.warmup_steps + run.steps_per_period} steps or more"
         )
     if run.exact_as is not None:
         warnings.append(f"as {run.exact_as}, it is exact training and learns as ddp does")

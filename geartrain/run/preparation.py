@@ -255,8 +255,10 @@ def describe_run(run: Run, options: RunOptions, engines: EngineFactory) -> RunSe
     }
     if options.simulates_on_gpu(run):
         config["device"] = options.device
-    # The default number of steps for a workload leaves room for the strategy's profiling; that for a task does not.
-    profiling_steps = strategy.profiling_steps if run.workload else 0
+    # Where step times are ranked, they must be those of the steady state. A time to target includes all steps.
+    profiling_steps = 0
+    if options.in_comparison and not options.has_target:
+        profiling_steps = strategy.profiling_steps
     return RunSetup(
         strategy=str(strategy),
         engine=run.engine,

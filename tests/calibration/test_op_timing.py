@@ -1,5 +1,8 @@
 """Tests for timing the operations of real training steps."""
 
+import itertools
+import time
+
 import pytest
 
 from geartrain.calibration.op_timing import _build_timing_entries, measure_op_timing_table
@@ -35,3 +38,10 @@ def test_corrected_op_times_sum_to_step_time():
 def test_empty_batch_sizes_raises():
     with pytest.raises(TaskError, match="batch size"):
         measure_op_timing_table(Digits(), [])
+
+
+def test_time_that_other_programs_take_is_not_counted(monkeypatch):
+    hours = itertools.count(step=3600.0)
+    monkeypatch.setattr(time, "perf_counter", lambda: next(hours))
+    table = measure_op_timing_table(Digits(), [2], repeats=1)
+    assert max(entry.seconds for entry in table.entries.values()) < 60

@@ -32,6 +32,8 @@ SLOW = FAST.replace(strategy="servers", step_time=0.030, exposed_communication=0
 TIED = FAST.replace(strategy="ring", step_time=0.0102)
 FAILED = FAST.replace(strategy="broken", step_time=0.001, error="rank 1 was killed")
 LOSSY = FAST.replace(strategy="top_k", effect="lossy")
+SINGLE = FAST.replace(strategy="single", workers=1, step_time=0.005)
+LOCAL = FAST.replace(config={"compute": "measured"})
 UNSYNCHRONIZED = FAST.replace(strategy="diloco", step_time=0.002, steps_per_period=50, effect="local steps")
 
 
@@ -136,6 +138,24 @@ def searching(run, *times):
         ([*measured_to_target(FAST, 5), *measured_to_target(SLOW, 6)], "not checked", ("ddp", "servers")),
         ([*measured_to_target(FAST, 4, 6), *measured_to_target(SLOW, 5, 7)], "no winner", ("ddp", "servers")),
         ([*measured_to_target(FAST, 1, 2), *measured_to_target(SLOW, 7, 8)], "winner", ("ddp", "servers")),
+        # One worker competes with any number.
+        ([FAST, SINGLE], "winner", ("single", "ddp")),
+        ([*reaching(FAST, 1), *reaching(SINGLE, 2)], "winner", ("ddp", "single")),
+        ([*reaching(FAST, None), *reaching(SINGLE, 2)], "winner", ("single",)),
+        # Measured operators differ from one comparison to the next.
+        ([LOCAL, LOCAL.replace(strategy="ring", step_time=0.011)], "no winner", ("ddp", "ring")),
+        ([LOCAL, LOCAL.replace(strategy="ring", step_time=0.013)], "winner", ("ddp", "ring")),
+        ([*reaching(LOCAL, 1), *reaching(LOCAL.replace(strategy="ring"), 1.1)], "no winner", ("ddp", "ring")),
+        # A strategy may leave a part of the first step to the second.
+        ([FAST.replace(steps=1), SLOW.replace(steps=1)], "not checked", ()),
+        # Seeds that change nothing count as one.
+        (
+            [*reaching(FAST.replace(losses={1: 2}), 2, 2), *reaching(LOSSY.replace(losses={1: 3}), 3, 3)],
+            "not checked",
+            ("ddp", "top_k"),
+        ),
+        # A lower training loss may only be that of smaller micro-batches.
+        ([FAST.replace(losses={1: 1}), SLOW.replace(losses={1: 2})], "not checked", ("ddp", "servers")),
         # A shorter step does not win if it learns less.
         ([FAST.replace(metrics={"loss": 2}), SLOW.replace(metrics={"loss": 1})], "not checked", ("ddp", "servers")),
         ([FAST.replace(losses={1: 2}), SLOW.replace(losses={1: 1})], "not checked", ("ddp", "servers")),
@@ -204,6 +224,21 @@ def test_missed_target_is_the_first_line():
 def test_fewer_workers_that_reach_the_target_sooner_are_named():
     verdict = verdict_of(*reaching(FAST, 3), *reaching(SLOW, 4), *reaching(SLOW.replace(workers=2), 1))
     assert (verdict.winner, verdict.scope.workers) == ("ddp", 4) and "2 workers, servers" in verdict.reasons[-1]
+
+
+@pytest.mark.parametrize(("samples", "is_named"), [(100, True), (25, False)])
+def test_fewer_workers_with_more_throughput_are_named(samples, is_named):
+    verdict = verdict_of(FAST, SLOW, FAST.replace(workers=1, step_time=0.005, samples_per_step=samples))
+    assert ("1 worker" in verdict.reasons[-1]) == is_named
+
+
+@pytest.mark.parametrize(("time", "option"), [(1, "steps"), (3, "seeds")])
+def test_more_steps_are_advised_only_if_a_rival_can_catch_up(time, option):
+    assert verdict_of(*reaching(FAST, 2, 2), *reaching(LOSSY, time, None)).headline.endswith(f"{option}.")
+
+
+def test_warning_names_its_strategies_unless_all_have_it():
+    assert verdict_of(FAST.replace(warnings=("a", "b")), SLOW.replace(warnings=("a",))).warnings == ("a", "ddp: b")
 
 
 def test_strategy_is_judged_at_its_best_learning_rate():

@@ -9,17 +9,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from torch import nn
-
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.errors import ConfigurationError, RunError, TaskError
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.input_files import track_input_files
-from geartrain.common.metric_names import is_lower_better, loss_name
 from geartrain.common.options import Option, on_command_line
 from geartrain.common.os_features import IS_POSIX
 from geartrain.common.resource_limits import MAX_SEED, check_int_range, max_parallel_runs
 from geartrain.engines.launch.multinode.command import run_multinode_command
-from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.tasks.workload_cache import task_workload_if_traceable
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.perf.compute.models import ComputeModel
@@ -31,17 +27,15 @@ from geartrain.run.compare.comparison import Comparison
 from geartrain.run.compare.grid import Grid
 from geartrain.run.compare.output_folder import OP_TIMINGS_FILE
 from geartrain.run.compare.runner import run_grid
+from geartrain.run.compare.targets import prepare_targets
 from geartrain.run.engines import create_engines
 from geartrain.run.options import RunOptions, as_folder
 from geartrain.run.preparation import training_task
-from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid
-from geartrain.strategies import parse
+from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid, unchecked_copy
+from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.callbacks import DEFAULT_LOG_EVERY
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.task.definition import Task
 from geartrain.training.task.dry_run import validate_task
-from geartrain.training.task.evaluation import batch_dependence, evaluate_metrics, with_loss
-from geartrain.training.task.sharded_batches import ShardedBatches
 
 _Value = TypeVar("_Value")
 
@@ -61,7 +55,7 @@ Within them, the number covers whole synchronization periods of all compared str
 """
 
 MAX_PERIOD_COVERED_BY_DEFAULT = 1000
-"""Longest synchronization period, in steps, that a comparison's default length is extended to cover."""
+"""Longest synchronization period or warm-up, in steps, that a comparison's default length is extended to cover."""
 
 MAX_NUM_SEEDS = 100
 """Largest count that `seeds` accepts. A larger number was probably meant as a seed."""
@@ -107,7 +101,8 @@ def compare(
     Args:
         task, workload, strategies, cluster, workers, batch, engine, compute, batch_split: See `geartrain.Run`.
             `strategies`, `cluster` and `workers` also accept several values. Default strategies: parameter_server,
-            peer_to_peer and ddp, or those written for a specialized task such as a graph.
+            peer_to_peer and ddp, or those written for a specialized task such as a graph. `single` always runs on
+            one worker, with the global batch of the most workers, and is ranked against them.
         steps: Number of training steps. Default: 50 for a task, 3 for a workload; more if needed to time a whole
             period of each strategy. With a target, up to `Task.schedule_steps()`, or else 500.
         seeds: A number of seeds, which start at 0, or a list of particular ones. A seed determines the weights, the
@@ -117,7 +112,8 @@ def compare(
             strategy gets up to four more.
         target_loss: Stop a run when its model's loss on `eval_data` is at most this. A task without such data is
             judged on a fixed set of training samples, unless they are a stream.
-        target_metric: Stop a run when the task's main metric is this or better.
+        target_metric: Stop a run when the task's main metric is this or better. One that is no mean over samples,
+            such as F1 or RMSE, is computed on all of `eval_data` in one batch, if that is small enough.
         evaluate_every: Steps between evaluations on worker 0. With a target, it is rounded up to whole periods of each
             strategy, and by default starts at 10 and grows with the run. Otherwise the default is only at the end.
         charge_evaluation: Count periodic evaluations as training time.
@@ -169,6 +165,7 @@ def compare(
             compute=compute,
             batch_split=batch_split,
         )
+        runs = _with_single_on_one_worker(runs)
         has_target = target_loss is not None or target_metric is not None
         options = RunOptions(
             steps=_default_steps(runs, has_target) if steps is None else steps,
@@ -247,11 +244,10 @@ def build_grid(
         advice = f"take fewer {Option('workers')}, or a smaller model"
         model_bytes = check_models_fit_in_ram(task, max(run.workers for run in runs), advice, options.seed)
     warnings = validate_task(task, max(run.batch for run in runs), options.seed)
-    if options.has_target and not isinstance(task, TimingOnlyTask):
-        model = task.build_model(options.seed)
-        _check_targets(task, model, options)
-        warnings += _target_warnings(task, model, options)
-        del model  # tracing builds another one
+    if options.has_target:
+        task, target_warnings = prepare_targets(task, options)
+        runs = [unchecked_copy(run, task=task) for run in runs]
+        warnings = (*warnings, *target_warnings)
     if follow_schedule:
         options = replace(options, steps=task.schedule_steps() or options.steps)
     options = replace(options, warnings=(*warnings, *task.warnings_for_steps(options.steps)))
@@ -268,78 +264,40 @@ def build_grid(
         engines=create_engines(runs, options, timings_file=options.out / OP_TIMINGS_FILE if options.out else None),
         seeds=seeds,
         lr_scales=lr_scales,
-        baseline=None if is_specialized else parse("single"),
+        baseline=None if is_specialized else Single(),
         processes=jobs,
     )
 
 
+def _with_single_on_one_worker(runs: Sequence[Run]) -> list[Run]:
+    """Return `runs` with one run of `single` on each cluster: on one worker, with the batch of the most workers."""
+    most_workers = max(run.workers for run in runs)
+    kept = []
+    for run in runs:
+        if not isinstance(run.strategy, Single):
+            kept.append(run)
+        elif run.workers == most_workers:
+            kept.append(unchecked_copy(run, workers=1))
+    return kept
+
+
 def _default_steps(runs: Sequence[Run], has_target: bool) -> int:
     periods = [run.strategy.steps_per_period for run in runs]
-    longest = max((period for period in periods if period <= MAX_PERIOD_COVERED_BY_DEFAULT), default=1)
+    longest = _longest_covered(periods)
+    profiling_steps = _longest_covered(run.strategy.profiling_steps for run in runs)
+    if has_target:
+        return max(DEFAULT_STEPS_WITH_TARGET, WARMUP_STEPS + longest)
     if runs[0].task is not None:
-        steps = DEFAULT_STEPS_WITH_TARGET if has_target else DEFAULT_TASK_STEPS
-        return max(steps, WARMUP_STEPS + longest)
+        return max(DEFAULT_TASK_STEPS, WARMUP_STEPS + profiling_steps + longest)
     cycle = math.lcm(MIN_WORKLOAD_STEPS, *periods)
     if cycle > MAX_WORKLOAD_STEPS:
         cycle = max(longest, MIN_WORKLOAD_STEPS)
     # One whole cycle must remain after the steps in which a strategy profiles.
-    profiling_cycles = math.ceil(max(run.strategy.profiling_steps for run in runs) / cycle)
-    return WARMUP_STEPS + cycle * (1 + profiling_cycles)
+    return WARMUP_STEPS + cycle * (1 + math.ceil(profiling_steps / cycle))
 
 
-def _target_warnings(task: Task, model: nn.Module, options: RunOptions) -> tuple[str, ...]:
-    """Return a warning for each target whose mean over batches may not be its value on all the held-out data."""
-    try:
-        depends_on_batches = batch_dependence(task, model)
-    except Exception as error:  # evaluation itself never needs such small batches
-        return (
-            "The target is judged by a mean over batches. Whether that is its value on all of eval_data was not "
-            f"checked, because a trial on few samples raised {type(error).__name__}.",
-        )
-    warnings = []
-    for index, (name, depends) in enumerate(depends_on_batches.items()):
-        is_target_metric = index == 0 and options.target_metric is not None
-        is_target_loss = name == "loss" and options.target_loss is not None
-        if depends and (is_target_metric or is_target_loss):
-            warnings.append(
-                f"The target is judged by the mean {name} of batches, which is not the {name} of all of eval_data. "
-                "Return (mean, count), or set the task's eval_batch_size to the size of eval_data."
-            )
-    return tuple(warnings)
-
-
-def _check_targets(task: Task, model: nn.Module, options: RunOptions) -> None:
-    """Raise `ConfigurationError` if the task lacks the metric, or if its untrained model already meets the targets."""
-    try:
-        metrics = evaluate_metrics(task, model)
-    except RunError as error:  # nothing runs yet
-        raise TaskError(str(error)) from error
-    if options.target_metric is not None and not metrics:
-        raise ConfigurationError("task {!r} has no metric; give {} instead", task.name, Option("target_loss"))
-    if options.target_loss is not None:
-        batches = task.batches(0, 1, 1, options.seed)
-        if "loss" not in metrics and isinstance(batches, ShardedBatches) and batches.source.size is None:
-            raise ConfigurationError(
-                "{} needs eval_data if train_data is a stream: only its first samples could stand in, and a model may "
-                "fit those and no others\n  give the task eval_data, such as a few hundred samples of all kinds",
-                Option("target_loss", options.target_loss),
-            )
-        metrics = with_loss(task, model, metrics)
-    targets = options.targets
-    if targets is None or targets.crossing({}, metrics, task.lower_is_better) is None:
-        return
-    if options.target_metric is None:
-        name = loss_name(metrics)
-        option = Option("target_loss", options.target_loss)
-    else:
-        name = next(iter(metrics))
-        option = Option("target_metric", options.target_metric)
-    advice = "give a harder target"
-    if not is_lower_better(name, task.lower_is_better):
-        advice += f"; if lower is better, add lower_is_better=[{name!r}] to the task"
-    raise ConfigurationError(
-        "the untrained model already meets {}: its {} is {:.3g}\n  {}", option, name, metrics[name], advice
-    )
+def _longest_covered(lengths: Iterable[int]) -> int:
+    return max((steps for steps in lengths if steps <= MAX_PERIOD_COVERED_BY_DEFAULT), default=0)
 
 
 # --- arguments ---

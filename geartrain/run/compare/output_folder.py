@@ -180,7 +180,7 @@ def _can_resume(grid: Grid) -> bool:
 
 
 def _worker_counts(setups: Mapping[str, RunSetup]) -> set[int]:
-    return {setup.workers for setup in setups.values()}
+    return {setup.workers for setup in setups.values() if not setup.is_single} or {1}
 
 
 def comparable_values(setup: RunSetup) -> dict[str, Any]:
@@ -244,7 +244,8 @@ def _setup_differences(saved: Mapping[str, RunSetup], current: Mapping[str, RunS
     else:
         # Every run must be able to continue from the checkpoints of the largest earlier one.
         largest = max(_worker_counts(saved))
-        before = [_without_workers(setup, largest) for setup in saved.values() if setup.workers == largest]
+        continued = [setup for setup in saved.values() if setup.workers == largest or setup.is_single]
+        before = [_without_workers(setup, largest) for setup in continued]
         after = [_without_workers(setup, largest) for setup in current.values()]
 
     values_before = dict(before)

@@ -205,7 +205,7 @@ def _title(grid: Grid) -> str:
     if len({setup.workers for setup in setups}) == 1:
         title += f", {setups[0].workers} worker(s)"
     limit = "at most " if grid.options.has_target else ""
-    return f"{title}: {limit}{grid.options.steps} steps of {_describe_batch(grid)}"
+    return f"{title}: {limit}{grid.options.steps} step(s) of {_describe_batch(grid)}"
 
 
 def _describe_batch(grid: Grid) -> str:

@@ -79,6 +79,10 @@ class DiLoCo(ModelAveraging):
     def requirements(self) -> Requirements:
         return Requirements(attachable=True, whole_model=self.inner_optimizer == "muon")
 
+    @property
+    def profiling_steps(self) -> int:
+        return self.warmup
+
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         if self.inner_optimizer == "muon":
             raise StrategyError(

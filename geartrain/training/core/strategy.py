@@ -314,7 +314,7 @@ class Strategy(ABC):
     def profiling_steps(self) -> int:
         """The number of initial steps in which the strategy takes measurements or has not reached steady state.
 
-        These steps are not representative, so timing-only runs exclude them from averages. Without an analytical
+        These steps are not representative, so predicted and compared step times exclude them. Without an analytical
         model, the default is the first cycle of a periodic strategy, in which staggered transfers are still starting.
         """
         if self.has_analytical_model or self.steps_per_period == 1:

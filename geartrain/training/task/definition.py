@@ -10,7 +10,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
@@ -128,11 +128,13 @@ class Task(CloudpickleMixin):
             "eval_loss",
             "loss",
             "mae",
+            "mape",
             "mse",
             "nll",
             "perplexity",
             "ppl",
             "rmse",
+            "smape",
             "val_loss",
             "wer",
         }
@@ -391,6 +393,19 @@ BatchMetrics = Mapping[str, Sequence[float]]
 def evaluates_by_batches(task: Task) -> bool:
     """Return whether `task.evaluate` is the average over batches of `eval_data`, which ranks can divide among them."""
     return type(task).evaluate is Task.evaluate and task._parts.eval_data is not None
+
+
+def num_eval_samples(task: Task) -> int | None:
+    """Return the size of `eval_data`, or None if there is none or it is a stream."""
+    source = task._parts.eval_data
+    return None if source is None else source.size
+
+
+def with_eval_batch_size(task: Task, batch_size: int) -> Task:
+    """Return a copy of `task` with another `eval_batch_size`."""
+    task = copy.copy(task)
+    object.__setattr__(task, "_parts", replace(task._parts, eval_batch_size=batch_size))  # a subclass may be frozen
+    return task
 
 
 def sample_eval_batches(task: Task, num_samples: int, batch_size: int) -> list[Batch]:

@@ -72,11 +72,11 @@ def with_loss(task: Task, model: nn.Module, metrics: dict[str, float]) -> dict[s
     return metrics | average_batch_metrics(losses)
 
 
-def batch_dependence(task: Task, model: nn.Module) -> dict[str, bool]:
+def batch_dependence(task: Task, model: nn.Module) -> dict[str, bool | None]:
     """Return for each metric whether it changes with the batch size, as RMSE and F1 do. The main one comes first.
 
-    A few held-out samples are evaluated together and in parts. Only True is certain: a metric may be random, or zero
-    for this model. The result is empty unless evaluation averages over several batches.
+    A few held-out samples are evaluated together and in parts. None means that they cannot tell, because the metric is
+    random, or is zero or NaN for this model. The result is empty unless evaluation averages over several batches.
     """
     if not evaluates_by_batches(task):
         return {}
@@ -100,10 +100,12 @@ def batch_dependence(task: Task, model: nn.Module) -> dict[str, bool]:
     tolerance = _TOLERANCE
     if task.autocast is not None or parameter.dtype in (torch.float16, torch.bfloat16):
         tolerance = _LOW_PRECISION_TOLERANCE
-    dependence = {}
+    dependence: dict[str, bool | None] = {}
     for name, value in together.items():
-        is_repeatable = value == repeated.get(name)
-        dependence[name] = is_repeatable and not math.isclose(value, in_parts.get(name, math.nan), rel_tol=tolerance)
+        if value == 0 or value != repeated.get(name):
+            dependence[name] = None
+        else:
+            dependence[name] = not math.isclose(value, in_parts.get(name, math.nan), rel_tol=tolerance)
     return dependence
 
 

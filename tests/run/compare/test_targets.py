@@ -13,6 +13,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.common.metric_names import TRAINING_SET_LOSS
 from geartrain.report.loader import read_runs
 from geartrain.report.verdict import rank_runs
+from geartrain.run.compare import targets
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests.conformance.cases import SPECIALIZED_TASKS
 
@@ -193,7 +194,10 @@ def squared_error(model, batch):
         (lambda model, batch: squared_error(model, batch).sqrt(), NUM_HELD_OUT, 0),
     ],
 )
-def test_verdict_says_if_the_target_depends_on_the_evaluation_batches(metric, eval_batch_size, num_warnings, tmp_path):
+def test_verdict_says_if_the_target_depends_on_the_evaluation_batches(
+    metric, eval_batch_size, num_warnings, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(targets, "MAX_TENSOR_BYTES", 4096)  # too little for one batch of all the data
     task = make_task(metrics=lambda model, batch: {"error": metric(model, batch)}, eval_batch_size=eval_batch_size)
     comparison = compare("ddp", task, steps=2, target_metric=0.01, out=tmp_path)
     assert len(comparison.verdicts[0].warnings) == num_warnings
@@ -206,3 +210,44 @@ def test_time_to_target_with_changing_workers_makes_no_winner(workers, outcome, 
     compare(["ddp", "parameter_server"], steps=4, **options)
     (verdict,) = compare(["ddp", "parameter_server"], steps=40, workers=workers, resume=True, **options).verdicts
     assert (verdict.scope.basis, verdict.outcome) == ("time to target", outcome)
+
+
+def build_model_that_ignores_class_0():
+    model = build_model()
+    model[-1].bias.data[0] = -1
+    return model
+
+
+def f1_of_class_0(model, batch):
+    predicted = model(batch[0]).argmax(1) == 0
+    actual = batch[1] == 0
+    return 2 * (predicted & actual).sum() / (predicted.sum() + actual.sum()).clamp(min=1)
+
+
+@pytest.mark.parametrize(
+    ("name", "metric", "target"),
+    [("rmse", lambda model, batch: squared_error(model, batch).sqrt(), 0.01), ("f1", f1_of_class_0, 1.0)],
+)
+def test_target_metric_is_that_of_all_the_data(name, metric, target, tmp_path):
+    task = make_task(
+        lr=0.5, model=build_model_that_ignores_class_0, metrics=lambda model, batch: {name: metric(model, batch)}
+    )
+    (result,) = compare("ddp", task, steps=6, target_metric=target, keep_models=True, out=tmp_path).results
+    expected = metric(load_model(result), (INPUTS[:NUM_HELD_OUT], LABELS[:NUM_HELD_OUT])).item()
+    assert result.metric == pytest.approx(expected) and expected > 0
+    assert result.warnings == ()
+
+
+def test_single_trains_the_same_batch_on_one_worker_and_resumes(tmp_path):
+    options = {"cluster": "ethernet-10m", "checkpoint_every": 2, "out": tmp_path}
+    comparison = compare("single,ddp", workers=[2, 3], batch=None, steps=2, **options)
+    assert [(run.workers, run.batch) for run in comparison.results] == [(2, 64), (1, 96), (3, 96)]
+    assert comparison.verdicts[0].winner == "single"
+    resumed = compare("single,ddp", workers=4, batch=96, steps=4, resume=True, **options)
+    assert [(run.workers, run.steps, run.resumed_from) for run in resumed.results] == [(1, 4, 2), (4, 4, 2)]
+
+
+@pytest.mark.parametrize("name", ["local_sgd", "diloco", "daso"])
+def test_step_time_leaves_out_a_synchronous_start(name):
+    plain, warmed_up = compare([f"{name}:period=2", f"{name}:period=2,warmup=4"], steps=9).results
+    assert warmed_up.bytes_sent == pytest.approx(plain.bytes_sent, rel=0.01)

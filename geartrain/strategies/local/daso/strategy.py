@@ -112,6 +112,10 @@ class DASO(Strategy):
         """The intervals between model averages at the start of training, before they adapt to the loss."""
         return LossAdaptiveSyncSchedule(self.period, self.delay, self.local_skip)
 
+    @property
+    def profiling_steps(self) -> int:
+        return self.warmup
+
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.strategies.local.daso.hooks import DASOHooks
         from geartrain.training.strategy_api import NoOpHooks

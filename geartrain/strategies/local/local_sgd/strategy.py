@@ -64,6 +64,10 @@ class LocalSGD(ModelAveraging):
     warmup: int = 0
     weights: Literal["samples", "equal"] = "samples"
 
+    @property
+    def profiling_steps(self) -> int:
+        return self.warmup
+
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.strategies.local.local_sgd.hooks import LocalSGDHooks
         from geartrain.training.strategy_api import NoOpHooks
