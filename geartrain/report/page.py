@@ -33,7 +33,6 @@ from geartrain.report.fault_timeline import fault_figure
 from geartrain.report.learning_curves import learning_curve_figures
 from geartrain.report.loader import REPORT_FILE, read_runs
 from geartrain.report.number_format import format_workers
-from geartrain.report.prediction_error import compare_paired_runs
 from geartrain.report.ranking import ranking_figure
 from geartrain.report.rendering import render_template
 from geartrain.report.run_figures import (
@@ -43,6 +42,7 @@ from geartrain.report.run_figures import (
     staleness_figure,
     timeline_figure,
 )
+from geartrain.report.run_pairs import pair_runs
 from geartrain.report.run_result import RunResult
 from geartrain.report.runs_table import build_runs_table, in_verdict_order
 from geartrain.report.timeline import max_intervals_per_timeline
@@ -151,7 +151,7 @@ def report_html(runs: Sequence[RunResult], damage: Sequence[str] = ()) -> str:
             ]
         )
 
-    checks = compare_paired_runs(runs)
+    pairs = pair_runs(runs)
     on_disk = [run for run in in_verdict_order(runs, verdicts) if run.out]
     versions = _common_library_versions(on_disk)
     max_intervals = max_intervals_per_timeline(len(runs))
@@ -165,7 +165,7 @@ def report_html(runs: Sequence[RunResult], damage: Sequence[str] = ()) -> str:
         trainings=[run for run in runs if not run.in_comparison],
         runs_table=build_runs_table(runs, verdicts),
         comparisons=comparisons,
-        accuracy=accuracy_view(checks) if checks else None,
+        accuracy=accuracy_view(pairs) if pairs else None,
         runs=[_run_details(run, max_intervals, include_versions=versions is None) for run in on_disk],
         versions=versions,
     )

@@ -13,9 +13,6 @@ from geartrain.report.timeline import RunTimeline, TimelineRow, build_timeline
 PREDICTING_ENGINE = "simulated"
 """The engine whose runs count as predictions. Runs of all other engines count as measurements."""
 
-STEP_TIME_LABEL = "step time"
-STEP_PHASE_LABELS = (STEP_TIME_LABEL, "compute", "exposed communication", "wait")
-
 
 @dataclass(frozen=True)
 class RunPair:
@@ -26,16 +23,20 @@ class RunPair:
 
     @property
     def name(self) -> str:
-        """A label with the strategy, cluster, worker count and task."""
+        """A label with the strategy, cluster, worker count, task and measuring engine."""
         run = self.measured
-        subject = f", {run.task}" if run.task else ""
-        return f"{run.label}, {run.cluster}, {format_workers(run.workers)}{subject}"
+        parts = [run.label, run.cluster, format_workers(run.workers), run.task, run.engine]
+        return ", ".join(part for part in parts if part)
 
+    def times(self, phase: str = "step_time") -> tuple[float, float]:
+        """Return the predicted and the measured seconds of `phase`, which names an attribute of `RunResult`."""
+        return getattr(self.predicted, phase), getattr(self.measured, phase)
 
-def phase_times(run: RunResult) -> dict[str, float]:
-    """Return the seconds of the whole step and of its compute, communication and wait parts."""
-    times = (run.step_time or 0.0, run.compute, run.exposed_communication, run.wait)
-    return dict(zip(STEP_PHASE_LABELS, times, strict=True))
+    def error(self, phase: str = "step_time") -> float:
+        """Return the signed prediction error of `phase`, as a fraction of the measured step time."""
+        predicted, measured = self.times(phase)
+        _, step_time = self.times()
+        return (predicted - measured) / step_time
 
 
 def pair_runs(runs: Sequence[RunResult]) -> list[RunPair]:

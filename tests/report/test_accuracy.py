@@ -5,7 +5,6 @@ import pytest
 from geartrain.report.accuracy import MAX_PAIRED_TIMELINES, accuracy_view
 from geartrain.report.loader import read_runs
 from geartrain.report.page import report_html
-from geartrain.report.prediction_error import compare_paired_runs
 from geartrain.report.run_pairs import pair_runs, paired_timeline
 from tests.report.html_helpers import ParsedHtml
 from tests.report.run_folders import make_record, write_run
@@ -82,6 +81,6 @@ def test_missing_trace_gives_a_placeholder(tmp_path):
 def test_timelines_are_limited_to_the_largest_errors(tmp_path):
     for index in range(MAX_PAIRED_TIMELINES + 2):
         write_pair(tmp_path, strategy=f"s{index:02}", scale=1.0 + index / 100)
-    view = accuracy_view(compare_paired_runs(read_runs([tmp_path])))
+    view = accuracy_view(pair_runs(read_runs([tmp_path])))
     assert (len(view.timelines), view.num_omitted) == (MAX_PAIRED_TIMELINES, 2)
     assert view.timelines[0][0].startswith("s13") and view.timelines[-1][0].startswith("s02")
