@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import typer
 from typer.core import TyperGroup
@@ -156,11 +156,6 @@ def _cli_parameter_name(command: Any, name: str) -> str:
     """Return a parameter's flag, or its upper-case name if it is positional."""
     param = next(parameter for parameter in command.params if parameter.name == name)
     return str(param.opts[0] if param.param_type_name == "option" else name.upper())
-
-
-def exit_with_error(error: BaseException) -> NoReturn:
-    """Print the error and exit. Bugs in geartrain are re-raised with their traceback."""
-    sys.exit(report_error(error))
 
 
 def report_error(error: BaseException) -> int:

@@ -57,9 +57,6 @@ MaxRestartsFlag = Annotated[
         help="Restart all processes up to N times when one fails; training resumes from its last checkpoint.",
     ),
 ]
-ScriptPathArgument = Annotated[
-    str, typer.Argument(metavar="SCRIPT", help="A Python file written for torchrun.", show_default=False)
-]
 ModuleFlag = Annotated[
     bool, typer.Option("-m", "--module", help="SCRIPT is the name of a module, as after python -m.", show_default=False)
 ]

@@ -61,7 +61,7 @@ def _run_command(args: list[str]) -> None:
 
     import_with_gc_paused("geartrain.cli.app")
     from geartrain.cli.app import app
-    from geartrain.cli.errors import exit_with_error
+    from geartrain.cli.errors import report_error
     from geartrain.cli.output import print_notes
     from geartrain.common.options import options_as_flags
     from geartrain.common.usercode.trust_policy import trust_command_line_scripts
@@ -74,4 +74,4 @@ def _run_command(args: list[str]) -> None:
             flush_stdout()
     except Exception as error:
         with options_as_flags():
-            exit_with_error(error)
+            sys.exit(report_error(error))

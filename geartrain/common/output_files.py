@@ -372,11 +372,6 @@ def _read_lock_owner(holder_file: Path) -> str:
 
 def set_default_permissions(path: Path) -> None:
     """Give a file that was created as a private temporary file the permissions of an ordinary new file."""
-    path.chmod(0o666 & ~_umask())
-
-
-def _umask() -> int:
-    """Return the process umask, needed to give temporary files normal permissions."""
-    mask = os.umask(0)
-    os.umask(mask)
-    return mask
+    umask = os.umask(0)  # it can only be read by setting it
+    os.umask(umask)
+    path.chmod(0o666 & ~umask)

@@ -266,16 +266,6 @@ def parse_size(text: str) -> int:
     return int(BYTE_SIZE.parse(text))
 
 
-def parse_flops(text: str) -> float:
-    """Parse a compute throughput into FLOP per second: `parse_flops("312 TFLOP/s") == 3.12e14`."""
-    return FLOP_RATE.parse(text)
-
-
-def parse_flop(text: str) -> float:
-    """Parse a count of floating-point operations: `parse_flop("6 GFLOP") == 6e9`."""
-    return FLOP_COUNT.parse(text)
-
-
 def format_bandwidth(value: float, unit: Literal["bit", "B"] = "bit") -> str:
     """Format bytes per second in bits (for links) or bytes (for memory), e.g. 3.125e9 as "25 Gbit/s"."""
     return BANDWIDTH.format(value, tuple(f"{prefix}{unit}/s" for prefix in ("", "k", "M", "G", "T")))

@@ -13,7 +13,7 @@ from geartrain.report.charts import ChartAxis, LineSeries, line_chart
 from geartrain.report.comparison_figures import LineStyles
 from geartrain.report.learning_curves import axis_title
 from geartrain.report.run_result import RunResult
-from geartrain.report.trials import SeedStatistics, Trial
+from geartrain.report.trials import Trial
 from geartrain.report.verdict import Verdict
 from geartrain.report.views import FigureView
 
@@ -84,7 +84,7 @@ def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> al
         for trial in point.verdict.trials:
             trials_by_line.setdefault((trial.strategy, trial.workers), []).append((point.bandwidth, trial))
         if point.verdict.winner is not None:
-            time = _time_to_target(point.verdict.ranking[0])
+            time = point.verdict.ranking[0].statistics("time_to_target")
             if time is not None:
                 winners.append((point.bandwidth, time.mean))
 
@@ -101,17 +101,13 @@ def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> al
     return line_chart(series, x, y, winners=winners, winner_changes=winner_changes(sweep))
 
 
-def _time_to_target(trial: Trial) -> SeedStatistics | None:
-    return trial.statistics("time_to_target")
-
-
 def _line_segments(trials: Sequence[tuple[float, Trial]], styles: LineStyles) -> Iterator[LineSeries]:
     """Yield a strategy's line in pieces, since it must not pass through a bandwidth at which it misses the target."""
-    for _, stretch in groupby(trials, key=lambda item: _time_to_target(item[1]) is None):
+    for _, stretch in groupby(trials, key=lambda item: item[1].statistics("time_to_target") is None):
         points = []
         band = []
         for bandwidth, trial in stretch:
-            time = _time_to_target(trial)
+            time = trial.statistics("time_to_target")
             if time is None:
                 continue
             points.append((bandwidth, time.mean))

@@ -25,8 +25,6 @@ from geartrain.report.run_result import RunResult, RunSetup
 from geartrain.report.schemas import ArgumentsSchema, Count, NonNegative, StepSchema, TraceSchema
 
 RESULTS_FILE = "compare.json"
-
-
 REPORT_FILE = "report.html"
 GRID_FILE = "grid.json"
 BASELINES_FILE = "baselines.json"

@@ -50,6 +50,11 @@ def format_mean_and_std(mean: float, std: float | None, format_value: Callable[[
     return f"{scaled_mean:.{decimals}f} +/- {scaled_std:.{decimals}f}{space}{unit}"
 
 
+def format_throughput(value: float) -> str:
+    """Format samples or tokens per second, such as "12,345" or "1.23"."""
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
 def format_workers(count: int) -> str:
     """Format a worker count, such as "1 worker" or "4 workers"."""
     return "1 worker" if count == 1 else f"{count} workers"
@@ -72,4 +77,6 @@ def format_duration(seconds: float) -> str:
 def format_dollars(value: float) -> str:
     """Format an estimated cost with two digits, such as "$17,000" or "$4.20"."""
     rounded = round_to_digits(value, 2)
-    return f"${rounded:,.0f}" if rounded >= 10 else f"${rounded:.2f}" if rounded >= 0.01 else "<$0.01"
+    if rounded < 0.01:
+        return "<$0.01"
+    return f"${rounded:,.0f}" if rounded >= 10 else f"${rounded:.2f}"

@@ -81,26 +81,21 @@ class BarProgress:
         self._progress.update(self._task, total=total + count)
 
 
-class LineProgress:
+class LineProgress(CallbackProgress):
     """Prints one line for each finished run."""
 
     def __init__(self, total: int, console: Console) -> None:
-        self._total = total
-        self._done = 0
+        super().__init__(total, self._print)
         self._console = console
 
     def start(self, what: str) -> None:
         return
 
-    def done(self, what: str) -> None:
-        self._done += 1
-        if what:
-            count = f"{self._done}/{self._total}" if self._total else f"{self._done}."
-            line = wrap_text(escape_control_characters(what), f"{count} ")
+    def _print(self, update: ProgressUpdate) -> None:
+        if update.text:
+            count = f"{update.done}/{update.total}" if update.total else f"{update.done}."
+            line = wrap_text(escape_control_characters(update.text), f"{count} ")
             self._console.print(line, style="dim", markup=False, soft_wrap=True)
-
-    def extend(self, count: int) -> None:
-        self._total += count
 
 
 def progress_bar(console: Console) -> RichProgress:
@@ -118,24 +113,16 @@ def progress_bar(console: Console) -> RichProgress:
 
 
 @contextmanager
-def console_progress(total: int, console: Console) -> Iterator[ProgressReporter]:
-    """Yield a reporter for `total` runs (0 if unknown): a progress bar on a terminal, otherwise plain lines."""
-    if not console.is_terminal:
-        yield LineProgress(total, console)
-        return
-    with progress_bar(console) as progress:
-        yield BarProgress(progress, progress.add_task("", total=total or None))
-
-
-@contextmanager
 def make_progress(option: ProgressOption, total: int) -> Iterator[ProgressReporter]:
-    """Yield the progress reporter that a `progress` argument selects; see `ProgressOption`."""
+    """Yield the progress reporter that a `progress` argument selects, for `total` items (0 if unknown)."""
     if callable(option):
         yield CallbackProgress(total, option)
         return
     console = Console(stderr=True, highlight=False, emoji=False)
-    if option or (option is None and console.is_terminal):
-        with console_progress(total, console) as progress:
-            yield progress
+    if console.is_terminal and (option or option is None):
+        with progress_bar(console) as bar:
+            yield BarProgress(bar, bar.add_task("", total=total or None))
+    elif option:
+        yield LineProgress(total, console)
     else:
         yield NullProgress()

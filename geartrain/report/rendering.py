@@ -36,18 +36,15 @@ def render_template(name: str, /, **context: object) -> str:
 
 def render_svg(chart: alt.LayerChart | alt.VConcatChart) -> str:
     """Render a chart as a standalone SVG document. Raises `FigureError` if that fails."""
-    svg: str = call_renderer("vegalite_to_svg", _specification(chart), allowed_base_urls=[])
+    # Schema validation takes longer than rendering, so it is left to the tests.
+    specification = _replace_invalid_xml_chars(chart.to_dict(validate=False))
+    svg: str = call_renderer("vegalite_to_svg", specification, allowed_base_urls=[])
     return svg
 
 
 def warn_about_missing_figure(error: FigureError) -> None:
     """Tell the user that an output lacks a figure. Python shows a repeated warning only once."""
     warnings.warn(f"{error}\n  all other results are saved", stacklevel=1)
-
-
-def _specification(chart: alt.LayerChart | alt.VConcatChart) -> Any:
-    # Schema validation takes longer than rendering, so it is left to the tests.
-    return _replace_invalid_xml_chars(chart.to_dict(validate=False))
 
 
 @cache

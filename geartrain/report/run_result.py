@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol, Self
 
@@ -45,15 +44,6 @@ def _null_to_nan(value: object) -> object:
 
 Metric = Annotated[float, BeforeValidator(_null_to_nan)]
 """A loss or an evaluation metric. JSON has no NaN, so files hold null instead."""
-
-
-@dataclass(frozen=True, slots=True)
-class LossPoint:
-    """The loss of the global batch at one training step. See `RunResult.loss_times` for `time`."""
-
-    step: int
-    time: float
-    loss: float
 
 
 class ModelSource(Protocol):
@@ -364,15 +354,6 @@ class RunResult(RunSetup):
     def last_strategy_metrics(self) -> dict[str, float]:
         """The last value of each metric that the strategy logs."""
         return {name: values[max(values)] for name, values in self.strategy_metrics.items() if values}
-
-    @property
-    def loss_curve(self) -> list[LossPoint]:
-        """The loss at each step whose time is known."""
-        points = []
-        for step, time in self.loss_times.items():
-            if step in self.losses:
-                points.append(LossPoint(step, time, self.losses[step]))
-        return points
 
     @property
     def has_phases(self) -> bool:

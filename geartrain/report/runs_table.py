@@ -10,6 +10,7 @@ from geartrain.common.units import format_memory, format_size
 from geartrain.perf.trace.table_format import format_table_time
 from geartrain.report.charts import BEST_RUN_LABEL_PREFIX
 from geartrain.report.glossary import COLUMN_DEFINITIONS
+from geartrain.report.number_format import format_throughput
 from geartrain.report.run_result import RunResult, main_metric_name
 from geartrain.report.trials import format_time_to_target
 from geartrain.report.verdict import Verdict
@@ -31,7 +32,7 @@ _COMPRESSION_COLUMNS: tuple[_Column, ...] = (
     ("residual memory", lambda run: _format_optional(run.residual_memory, format_memory)),
 )
 _DETAIL_TABLE_COLUMNS: tuple[_Column, ...] = (
-    ("samples per\u00a0s", lambda run: _format_optional(run.throughput, _format_throughput)),
+    ("samples per\u00a0s", lambda run: _format_optional(run.throughput, format_throughput)),
     ("messages", lambda run: f"{run.messages:.4g}" if run.has_phases else None),
     ("analytical model", lambda run: _format_optional(run.analytical_step_time, format_table_time)),
     ("difference", lambda run: _format_optional(run.analytical_model_error, "{:+z.1%}".format)),
@@ -145,7 +146,3 @@ def _format_optional(value: float | None, formatter: Callable[[float], str]) -> 
 
 def _format_step_phase_time(seconds: float, run: RunResult) -> str | None:
     return format_table_time(seconds) if run.has_phases else None
-
-
-def _format_throughput(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

@@ -10,12 +10,11 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
-from geartrain.common.output_files import make_folder, output_folder, remove_outputs, write_files_atomically
+from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
 from geartrain.common.storage import parse_location, reject_url
 from geartrain.common.written_files import written_files
 from geartrain.report.loader import read_runs, read_step_records
@@ -24,6 +23,14 @@ from geartrain.report.run_result import RunResult
 from geartrain.report.tracker_writers import TRACKER_WRITERS, Point, TrackedRun, import_library
 
 Row = dict[str, Any]
+
+_DESTINATIONS = {
+    "csv": "FOLDER",
+    "mlflow": "EXPERIMENT",
+    "parquet": "FOLDER",
+    "tensorboard": "FOLDER",
+    "wandb": "PROJECT",
+}
 
 
 @dataclass(frozen=True)
@@ -64,10 +71,10 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
         TaskError: If a folder has no run, or a damaged one.
     """
     kind, _, target = to.partition(":")
-    if kind not in TRACKERS:
-        raise UnknownNameError("tracker", kind, TRACKERS)
+    if kind not in _DESTINATIONS:
+        raise UnknownNameError("tracker", kind, _DESTINATIONS)
     if not target:
-        raise ConfigurationError(f"say where to: {kind}:{_DESTINATION_PLACEHOLDERS[kind]}")
+        raise ConfigurationError(f"say where to: {kind}:{_DESTINATIONS[kind]}")
     paths = [folders] if isinstance(folders, str | Path) else folders
     damage: list[str] = []
     loaded = read_runs([parse_location(path) for path in paths], damage.append)
@@ -76,19 +83,19 @@ def export(folders: str | Path | Sequence[str | Path], to: str, *, overwrite: bo
     saved = {run.out: run for run in loaded if run.out is not None}
     if not saved:
         raise ConfigurationError("none of these runs has left files that could be sent")
-    runs = [_to_exported_run(run, name) for run, name in zip(saved.values(), _unique_run_names(saved), strict=True)]
-    if overwrite and _DESTINATION_PLACEHOLDERS[kind] != "FOLDER":
-        raise ConfigurationError(f"an export to {kind} always adds new runs, and cannot overwrite earlier ones")
-    if _DESTINATION_PLACEHOLDERS[kind] == "FOLDER":
+    runs = []
+    for run, name in zip(saved.values(), _unique_run_names(saved), strict=True):
+        runs.append(ExportedRun(name, run_config(run), run_summary(run), _step_rows(run)))
+    if _DESTINATIONS[kind] == "FOLDER":
         reject_url(target)
+    elif overwrite:
+        raise ConfigurationError(f"an export to {kind} always adds new runs, and cannot overwrite earlier ones")
     if kind == "tensorboard":
         _replace_tensorboard_events(runs, Path(target), overwrite)
-    elif _DESTINATION_PLACEHOLDERS[kind] == "FOLDER":
-        tables = [f"{name}.{kind}" for name in _run_and_step_tables([])]
-        with output_folder(Path(target), tables, overwrite=overwrite):
-            TRACKERS[kind](runs, target)
+    elif kind in TRACKER_WRITERS:
+        _export_to_tracker(kind, runs, target)
     else:
-        TRACKERS[kind](runs, target)
+        _export_tables(kind, runs, Path(target), overwrite)
     return [run.name for run in runs]
 
 
@@ -97,7 +104,7 @@ def _replace_tensorboard_events(runs: Sequence[ExportedRun], folder: Path, overw
     existing = _event_files(runs, folder)
     earlier = [name for name in existing if written_files(folder, name)]
     with output_folder(folder, earlier, overwrite=overwrite):
-        TRACKERS["tensorboard"](runs, str(folder))
+        _export_to_tracker("tensorboard", runs, str(folder))
         remove_outputs(folder, earlier)
 
 
@@ -116,10 +123,6 @@ def _unique_run_names(folders: Iterable[Path]) -> list[str]:
     while len({path[-depth:] for path in paths}) < len(set(paths)):
         depth += 1
     return ["/".join(path[-depth:]) for path in paths]
-
-
-def _to_exported_run(run: RunResult, run_name: str) -> ExportedRun:
-    return ExportedRun(run_name, run_config(run), run_summary(run), _step_rows(run))
 
 
 def run_config(run: RunResult) -> Row:
@@ -191,47 +194,24 @@ def _export_to_tracker(kind: str, runs: Sequence[ExportedRun], target: str) -> N
         writer.close(run.results)
 
 
-def _export_csv(runs: Sequence[ExportedRun], target: str) -> None:
-    make_folder(Path(target))
-    write_files_atomically(
-        {Path(target, f"{name}.csv"): as_csv(rows) for name, rows in _run_and_step_tables(runs).items()}
-    )
+def _export_tables(kind: str, runs: Sequence[ExportedRun], folder: Path, overwrite: bool) -> None:
+    """Write a table with one row per run, and one with one row per step."""
+    run_rows = []
+    step_rows = []
+    for run in runs:
+        run_rows.append({"run": run.name, **run.config, **run.results})
+        step_rows += [{"run": run.name, **row} for row in run.steps]
+    tables = {f"runs.{kind}": run_rows, f"steps.{kind}": step_rows}
+    encode: Callable[[Sequence[Row]], bytes] = as_csv if kind == "csv" else _as_parquet
+    with output_folder(folder, tables, overwrite=overwrite):
+        write_files_atomically({folder / name: encode(rows) for name, rows in tables.items()})
 
 
-def _export_parquet(runs: Sequence[ExportedRun], target: str) -> None:
+def _as_parquet(rows: Sequence[Row]) -> bytes:
     arrow = import_library("pyarrow", "pyarrow")
     parquet = import_library("pyarrow.parquet", "pyarrow")
-    make_folder(Path(target))
-    contents = {}
-    for name, rows in _run_and_step_tables(runs).items():
-        columns = dict.fromkeys(key for row in rows for key in row)
-        table = arrow.table({column: [row.get(column) for row in rows] for column in columns})
-        buffer = arrow.BufferOutputStream()
-        parquet.write_table(table, buffer)
-        contents[Path(target, f"{name}.parquet")] = buffer.getvalue().to_pybytes()
-    write_files_atomically(contents)
-
-
-def _run_and_step_tables(runs: Sequence[ExportedRun]) -> dict[str, list[Row]]:
-    """Return a "runs" table with one row per run and a "steps" table with one row per step."""
-    return {
-        "runs": [{"run": run.name, **run.config, **run.results} for run in runs],
-        "steps": [{"run": run.name, **row} for run in runs for row in run.steps],
-    }
-
-
-TRACKERS: Mapping[str, Callable[[Sequence[ExportedRun], str], None]] = {
-    "csv": _export_csv,
-    "mlflow": partial(_export_to_tracker, "mlflow"),
-    "parquet": _export_parquet,
-    "tensorboard": partial(_export_to_tracker, "tensorboard"),
-    "wandb": partial(_export_to_tracker, "wandb"),
-}
-
-_DESTINATION_PLACEHOLDERS = {
-    "csv": "FOLDER",
-    "mlflow": "EXPERIMENT",
-    "parquet": "FOLDER",
-    "tensorboard": "FOLDER",
-    "wandb": "PROJECT",
-}
+    columns = dict.fromkeys(key for row in rows for key in row)
+    table = arrow.table({column: [row.get(column) for row in rows] for column in columns})
+    buffer = arrow.BufferOutputStream()
+    parquet.write_table(table, buffer)
+    return bytes(buffer.getvalue().to_pybytes())

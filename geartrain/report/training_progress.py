@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import Progress
 
 from geartrain.common.terminal_text import wrap_text
-from geartrain.report.number_format import format_metric, format_metrics
+from geartrain.report.number_format import format_metric, format_metrics, format_throughput
 from geartrain.report.progress import progress_bar
 from geartrain.training.callbacks import Callback, StepMetrics
 
@@ -57,9 +57,9 @@ class TrainingProgress(Callback):
         if metrics.loss is not None:
             parts.append(f"loss {format_metric(metrics.loss)}")
         if metrics.tokens_per_second is not None:
-            parts.append(f"{_format_rate(metrics.tokens_per_second)} tokens/s")
+            parts.append(f"{format_throughput(metrics.tokens_per_second)} tokens/s")
         elif metrics.samples_per_second is not None:
-            parts.append(f"{_format_rate(metrics.samples_per_second)} samples/s")
+            parts.append(f"{format_throughput(metrics.samples_per_second)} samples/s")
         if self._bar is not None:
             self._bar.update(self._row, description=self._prefix + "  ".join(parts))
         if metrics.mfu is not None:
@@ -73,10 +73,6 @@ class TrainingProgress(Callback):
             with suppress(OSError, SystemExit):  # a closed stderr must not fail the run; rich exits on a broken pipe
                 self._console.print(line, markup=False, soft_wrap=True)
             self._next_line_time = time.monotonic() + _LINE_INTERVAL_SECONDS
-
-
-def _format_rate(rate: float) -> str:
-    return f"{rate:,.0f}" if rate >= 100 else f"{rate:.3g}"
 
 
 @contextmanager

@@ -57,7 +57,7 @@ def test_missing_values_load_as_none(tmp_path):
     (tmp_path / "run.json").write_text(json.dumps({"strategy": "x", "step_time": None}))
     (tmp_path / "trace.json.gz").write_bytes(b"no gzip")
     run = read_run(tmp_path)
-    assert (run.strategy, run.step_time, run.throughput, run.analytical_model_error, run.loss_curve) == (
+    assert (run.strategy, run.step_time, run.throughput, run.analytical_model_error, list(run.losses)) == (
         "x",
         None,
         None,

@@ -4,7 +4,7 @@ import math
 
 from geartrain.perf.trace.rank_log import StepLogEntry
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
-from geartrain.report.run_result import LossPoint, RunResult
+from geartrain.report.run_result import RunResult
 from geartrain.run.measurements import with_measurements
 from tests.perf.trace.logs import rank, record, straggler_run
 from tests.report.run_folders import make_record
@@ -21,7 +21,8 @@ def test_loss_is_weighted_by_samples_and_time_starts_at_the_first_step():
         StepLogEntry(1, 8.0, 9.0, {"loss": math.nan, "samples": 1}),
     ]
     logs[1].steps.append(StepLogEntry(0, 5.5, 8.0, {"loss": 4.0, "samples": 2}))
-    assert measure(record(*logs)).loss_curve == [LossPoint(1, 3.0, 3.0)]
+    result = measure(record(*logs))
+    assert (result.losses, result.loss_times) == ({1: 3.0}, {1: 3.0})
 
 
 def test_losses_ignore_servers():

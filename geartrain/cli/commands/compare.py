@@ -9,6 +9,7 @@ import typer
 
 from geartrain.cli.flags import (
     BatchSplitFlag,
+    ComputeModelFlag,
     DetailsFlag,
     DeviceFlag,
     JsonFlag,
@@ -111,15 +112,7 @@ def compare(
             "clusters differ only in that.",
         ),
     ] = None,
-    compute: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MODEL",
-            help='How compute time is estimated: fitted, roofline, measured, "constant:10 us" per op, table:FILE, '
-            "profile:FILE. "
-            "(default: measured for a task on cluster local, fitted otherwise)",
-        ),
-    ] = None,
+    compute: ComputeModelFlag = None,
     batch_split: BatchSplitFlag = None,
     out: Annotated[
         Path | None,

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection, wait
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -155,7 +155,7 @@ class _PoolWorker:
 
 def _worker_main(grid: Grid, cores: int, connection: Connection) -> None:
     """Execute the jobs whose indices arrive on `connection`, until None arrives."""
-    signal.signal(signal.SIGTERM, _raise_keyboard_interrupt)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # raises KeyboardInterrupt
     _reset_after_fork()
     if isinstance(grid.engines, SimulatedEngineFactory):
         grid.engines.cores = cores
@@ -176,7 +176,3 @@ def _reset_after_fork() -> None:
     for name, fd in (("stdout", 1), ("stderr", 2)):  # a thread may have been writing, and so locked the old ones
         if getattr(sys, name) is not None:
             setattr(sys, name, os.fdopen(fd, "w", errors="backslashreplace", closefd=False))
-
-
-def _raise_keyboard_interrupt(signum: int, frame: Any) -> NoReturn:
-    raise KeyboardInterrupt

@@ -16,7 +16,7 @@ from geartrain.run.compare.grid import Grid
 from geartrain.training.early_stopping import FIRST_EVAL_INTERVAL
 
 LEGEND = (
-    "Times: the slowest worker of each step, averaged over all steps but the first. Comm.: communication that compute "
+    "Times: the mean step of the slowest worker, after the warm-up. Comm.: communication that compute "
     "does not hide. Sent: mean payload per worker and step. Efficiency: compute time of the whole batch on one worker "
     "/ (workers x step time). Predicted: step time by the analytical model."
 )

@@ -67,7 +67,7 @@ def test_predict_simulate_and_compare_share_their_default_costs(strategy, batch)
 def test_learning_curve_excludes_gathering_weights_for_evaluation():
     question = {"task": "digits", "cluster": "ethernet-1g", "strategies": "fsdp", "workers": 2, "steps": 4}
     (plain,), (evaluated,) = gt.compare(**question).results, gt.compare(**question, evaluate_every=1).results
-    assert evaluated.loss_curve[-1].time == pytest.approx(plain.loss_curve[-1].time, rel=1e-3)
+    assert evaluated.loss_times[evaluated.steps] == pytest.approx(plain.loss_times[plain.steps], rel=1e-3)
 
 
 @pytest.fixture(scope="module")
