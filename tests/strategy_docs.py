@@ -10,7 +10,7 @@ import re
 import textwrap
 from collections.abc import Mapping
 
-from geartrain.cli.show_strategy import describe_strategy
+from geartrain.cli.strategy_description import describe_strategy
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS
 from geartrain.training.core.strategy_options import option_types

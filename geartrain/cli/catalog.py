@@ -55,7 +55,7 @@ def _saved_catalog() -> Catalog:
 
 def find_strategy_description(text: str) -> dict[str, Any]:
     """Return the description of `name` or `name:key=value,...`. Options may change it, so they need the class."""
-    from geartrain.cli.show_strategy import describe_strategy
+    from geartrain.cli.strategy_description import describe_strategy
     from geartrain.strategies import parse
 
     catalog = load_catalog()
@@ -67,7 +67,7 @@ def find_strategy_description(text: str) -> dict[str, Any]:
 
 def describe_registered() -> Catalog:
     """Describe all registered strategies and tasks from their classes. This imports PyTorch."""
-    from geartrain.cli.show_strategy import describe_strategy
+    from geartrain.cli.strategy_description import describe_strategy
     from geartrain.models.tasks.registry import TASKS
     from geartrain.strategies.registry import STRATEGY_ALIASES, STRATEGY_REGISTRY
     from geartrain.training.core.strategy import EFFECT_DESCRIPTIONS

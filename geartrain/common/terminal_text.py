@@ -75,7 +75,10 @@ def wrap_command(command: str) -> str:
     room = TERMINAL_WIDTH - len(indent) - len("   \\")
     arguments: list[str] = []
     for argument in _SHELL_ARGUMENT.findall(command):
-        arguments += argument.split(" ", 1) if len(argument) > room and re.match(r"-[\w-]+ ", argument) else [argument]
+        if len(argument) > room and re.match(r"-[\w-]+ ", argument):  # a flag and its value need a line each
+            arguments += argument.split(" ", 1)
+        else:
+            arguments.append(argument)
     lines = [line.rstrip() for line in _pack_into_lines((f"{argument} " for argument in arguments), room + 1)]
     # Outside single quotes, a word continues on the next line if that line is not indented.
     lines = [
@@ -92,9 +95,12 @@ def wrap_table_cell(text: str, width: int) -> list[str]:
             lines.append(line)
             continue
         room = width - 1  # continuation lines are indented
-        words = re.split(r"(?<=[,:+])(?=\S)|(?= )", line)
-        pieces = [piece for word in words for piece in (re.split("(?<=[=_/])", word) if len(word) > room else [word])]
-        first, *others = _pack_into_lines((p[i : i + room] for p in pieces for i in range(0, len(p), room)), room)
+        pieces = []
+        for word in re.split(r"(?<=[,:+])(?=\S)|(?= )", line):
+            parts = re.split("(?<=[=_/])", word) if len(word) > room else [word]
+            for part in parts:
+                pieces += [part[start : start + room] for start in range(0, len(part), room)]
+        first, *others = _pack_into_lines(pieces, room)
         lines += [first, *(" " + other.lstrip() for other in others)]
     return lines
 

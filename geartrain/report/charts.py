@@ -232,16 +232,16 @@ def line_chart(
     styles = {line.name: line.color for line in series}
     dashes = {line.dash_legend_label or line.name: line.dash for line in series}
     has_variants = any(line.dash_legend_label for line in series)
-    # A legend symbol can show either the marker or the dash pattern.
-    dashed_legend = not has_variants and len(set(dashes.values())) > 1
     stroke_legend = {"symbolType": "stroke", "symbolSize": 600, "symbolStrokeWidth": 2}
     dash = _categorical_encoding("variant" if has_variants else "name", dashes, _DASH_PATTERNS)
-    dash["legend"] = stroke_legend | _TOP_LEGEND if has_variants else stroke_legend if dashed_legend else None
-    shape = (
-        _unscaled_encoding("shape", "nominal")
-        if dashed_legend
-        else _categorical_encoding("name", styles, _MARKER_SHAPES)
-    )
+    shape = _categorical_encoding("name", styles, _MARKER_SHAPES)
+    if has_variants:
+        dash["legend"] = stroke_legend | _TOP_LEGEND
+    elif len(set(dashes.values())) > 1:  # a legend symbol can show either the marker or the dash pattern
+        dash["legend"] = stroke_legend
+        shape = _unscaled_encoding("shape", "nominal")
+    else:
+        dash["legend"] = None
     shared = {
         "x": _axis_encoding("x", x, [row["x"] for row in points]),
         "y": _axis_encoding("y", y, heights),

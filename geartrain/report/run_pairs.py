@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from geartrain.report.loader import JsonObject, read_trace
 from geartrain.report.number_format import format_workers
 from geartrain.report.run_result import RunResult
-from geartrain.report.timeline import RunTimeline, TimelineRow, build_timeline
+from geartrain.report.timeline import MAX_TIMELINE_STEPS, RunTimeline, TimelineRow, build_timeline
 
 PREDICTING_ENGINE = "simulated"
 """The engine whose runs count as predictions. Runs of all other engines count as measurements."""
@@ -68,7 +68,7 @@ def paired_timeline(pair: RunPair, max_intervals: int) -> RunTimeline | None:
     """Return a timeline of the same steps in a simulated and a measured run, or None if either has no trace."""
     runs = (pair.predicted, pair.measured)
     traces = [read_trace(run) for run in runs]
-    timelines = _build_timelines(runs, traces, max_intervals // 2, None)
+    timelines = _build_timelines(runs, traces, max_intervals // 2, MAX_TIMELINE_STEPS)
     if timelines and len({timeline.steps for timeline in timelines}) > 1:
         # Fewer steps fit for the run with more intervals.
         timelines = _build_timelines(runs, traces, max_intervals // 2, min(timeline.steps for timeline in timelines))
@@ -84,7 +84,7 @@ def paired_timeline(pair: RunPair, max_intervals: int) -> RunTimeline | None:
 
 
 def _build_timelines(
-    runs: Sequence[RunResult], traces: Sequence[JsonObject | None], max_intervals: int, max_steps: int | None
+    runs: Sequence[RunResult], traces: Sequence[JsonObject | None], max_intervals: int, max_steps: int
 ) -> list[RunTimeline]:
     """Return a timeline for each run, or an empty list if any trace is missing or empty."""
     timelines = []

@@ -67,9 +67,8 @@ class TimelineRow:
 
     def intervals_of_kind(self, kind: str) -> list[TimelineInterval]:
         """Return the mutable list that holds this rank's timeline intervals of `kind`, such as "compute"."""
-        return {"in_flight": self.in_flight, "background": self.background, "step": self.steps, "span": self.steps}.get(
-            kind, self.main
-        )
+        bands = {"in_flight": self.in_flight, "background": self.background, "step": self.steps, "span": self.steps}
+        return bands.get(kind, self.main)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +121,7 @@ def rank_names(ranks: Sequence[JsonObject]) -> dict[int, str]:
 
 
 def build_timeline(
-    trace: JsonObject, ranks: Sequence[JsonObject], max_intervals: int, max_steps: int | None = None
+    trace: JsonObject, ranks: Sequence[JsonObject], max_intervals: int, max_steps: int = MAX_TIMELINE_STEPS
 ) -> RunTimeline | None:
     """Return a timeline of the first steps that communicate after the warm-up step, or None if the trace is empty.
 
@@ -130,18 +129,15 @@ def build_timeline(
         trace: The trace in Chrome trace format.
         ranks: The per-rank totals from run.json.
         max_intervals: The window is shortened until it has at most this many intervals.
-        max_steps: Maximum number of steps. Default: `MAX_TIMELINE_STEPS`.
+        max_steps: Maximum number of steps.
     """
     selected = select_ranks_to_display(ranks)
     wanted = set(selected) if ranks else None
     events = [event for event in _parse_events(trace) if wanted is None or event.pid in wanted]
     if not any(event.kind not in ("step", "span") for event in events):
         return None
-    begin, end, steps, description = _select_time_window(
-        events, max_intervals, MAX_TIMELINE_STEPS if max_steps is None else max_steps, _busy_step(trace)
-    )
+    begin, end, steps, description = _select_time_window(events, max_intervals, max_steps, _busy_step(trace))
     names = rank_names(ranks)
-    no_background = all(event.kind != "background" for event in events)
     order = selected if ranks else sorted({event.pid for event in events})
     show_background = len(order) <= _MAX_RANKS_TO_SHOW_BACKGROUND_TASKS
     rows = {pid: TimelineRow(names.get(pid, f"rank {pid}")) for pid in order}
@@ -151,10 +147,10 @@ def build_timeline(
         if first < last and (event.kind != "background" or show_background):
             interval = TimelineInterval(first - begin, last - first, event.kind, _format_tooltip(event))
             rows[event.pid].intervals_of_kind(event.kind).append(interval)
-    note = _describe_ranks(len(ranks), len(order)) + (
-        "" if show_background or no_background else ", without background tasks"
-    )
-    return RunTimeline(begin, end - begin, list(rows.values()), description + note, steps)
+    description += _describe_ranks(len(ranks), len(order))
+    if not show_background and any(event.kind == "background" for event in events):
+        description += ", without background tasks"
+    return RunTimeline(begin, end - begin, list(rows.values()), description, steps)
 
 
 def max_intervals_per_timeline(num_timelines: int) -> int:
@@ -205,20 +201,23 @@ def _parse_events(trace: JsonObject) -> Iterator[_ChromeTraceEvent]:
             continue
         thread = threads.get((event["pid"], event["tid"]), "")
         begin = round(event["ts"] * 1000)
-        kind = _INTERVAL_KIND_BY_TRACE_THREAD.get(thread) or ("in_flight" if thread.startswith("communication") else "")
         name = str(event.get("name", ""))
-        kind = kind or (
-            "background"
-            if thread.startswith(("background task ", "faults"))
-            else "step"
-            if _STEP_NAME_PATTERN.fullmatch(name)
-            else "span"
-        )
+        kind = _interval_kind(thread, name)
         if kind == "background":
             name = f"{thread}: {name}"
         yield _ChromeTraceEvent(
             event["pid"], begin, begin + round(event["dur"] * 1000), kind, name, event.get("args") or {}
         )
+
+
+def _interval_kind(thread: str, name: str) -> str:
+    if thread in _INTERVAL_KIND_BY_TRACE_THREAD:
+        return _INTERVAL_KIND_BY_TRACE_THREAD[thread]
+    if thread.startswith("communication"):
+        return "in_flight"
+    if thread.startswith(("background task ", "faults")):
+        return "background"
+    return "step" if _STEP_NAME_PATTERN.fullmatch(name) else "span"
 
 
 def _busy_step(trace: JsonObject) -> int | None:
@@ -279,5 +278,6 @@ def _format_tooltip(event: _ChromeTraceEvent) -> str:
     size = event.args.get("size")
     if isinstance(size, int | float) and size > 0:
         tooltip += f"\ntensor of {format_size(size)}"
-    peers = event.args.get("with") or f"{event.args.get('ranks', '?')} ranks"
-    return f"{tooltip}\nbetween ranks {peers}" if event.args.get("with") else f"{tooltip}\nbetween {peers}"
+    if event.args.get("with"):
+        return f"{tooltip}\nbetween ranks {event.args['with']}"
+    return f"{tooltip}\nbetween {event.args.get('ranks', '?')} ranks"

@@ -7,7 +7,7 @@ import pytest
 from geartrain.calibration.benchmark_runners import EngineBenchmarkRunner
 from geartrain.calibration.budget import VIRTUAL_CLOCK_BUDGET
 from geartrain.calibration.measurement import measure_cluster
-from geartrain.cli.show_cluster import iter_hardware_constants
+from geartrain.cli.cluster_description import iter_hardware_constants
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import (
     Cluster,

@@ -7,7 +7,7 @@ from dataclasses import fields
 import pytest
 
 from geartrain.cli.main import main
-from geartrain.cli.show_strategy import REQUIREMENT_DESCRIPTIONS, describe_strategy
+from geartrain.cli.strategy_description import REQUIREMENT_DESCRIPTIONS, describe_strategy
 from geartrain.common.errors import UnknownNameError, closest_name
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.training.core.strategy import Requirements

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import geartrain as gt
-from geartrain.cli.show_strategy import describe_strategy
+from geartrain.cli.strategy_description import describe_strategy
 from geartrain.common.errors import StrategyError
 from geartrain.strategies import STRATEGY_REGISTRY, options, parse
 from geartrain.training.core.strategy_options import OptionGroup

@@ -53,11 +53,11 @@ def list_builtins(
         print_builtin_list(kind, as_json, details)
     elif kind == "strategies":
         from geartrain.cli.catalog import find_strategy_description
-        from geartrain.cli.show_strategy import show_strategy
+        from geartrain.cli.strategy_description import show_strategy
 
         show_strategy(find_strategy_description(name), as_json, details)
     elif kind == "clusters":
-        from geartrain.cli.show_cluster import show_cluster
+        from geartrain.cli.cluster_description import show_cluster
 
         show_cluster(name, as_json, details)
     else:

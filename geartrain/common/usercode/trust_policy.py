@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
@@ -65,9 +66,7 @@ def check_download_trusted(description: str) -> None:
 @contextmanager
 def trust_command_line_scripts(args: Sequence[str], notify: Callable[[str], None]) -> Iterator[None]:
     """Allow only the Python files named in the command-line `args` to run inside this block."""
-    with _use_trust_policy(
-        replace(_active_trust_policy, allowed_files=frozenset(_python_files_in_args(args)), notify=notify)
-    ):
+    with _change_trust_policy(allowed_files=frozenset(_python_files_in_args(args)), notify=notify):
         yield
 
 
@@ -77,26 +76,22 @@ def treat_code_as_untrusted() -> Iterator[None]:
 
     Use it where the file paths come from saved data rather than from the user.
     """
-    with _use_trust_policy(
-        replace(
-            _active_trust_policy, allowed_files=_active_trust_policy.allowed_files or frozenset(), reads_saved_data=True
-        )
-    ):
+    with _change_trust_policy(allowed_files=_active_trust_policy.allowed_files or frozenset(), reads_saved_data=True):
         yield
 
 
 @contextmanager
 def allow_code_from_data_files(enabled: bool = True) -> Iterator[None]:
     """If `enabled`, allow running Python code referenced by configuration or result files inside this block."""
-    with _use_trust_policy(replace(_active_trust_policy, trust_all=_active_trust_policy.trust_all or enabled)):
+    with _change_trust_policy(trust_all=_active_trust_policy.trust_all or enabled):
         yield
 
 
 @contextmanager
-def _use_trust_policy(policy: _TrustPolicy) -> Iterator[None]:
+def _change_trust_policy(**changes: Any) -> Iterator[None]:
     global _active_trust_policy
     previous = _active_trust_policy
-    _active_trust_policy = policy
+    _active_trust_policy = replace(previous, **changes)
     try:
         yield
     finally:

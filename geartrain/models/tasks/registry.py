@@ -73,14 +73,11 @@ def get_task(name: str) -> Task:
         UnknownNameError: If the name is unknown.
         TaskError: If the file or class cannot be used.
     """
-    if name in TASKS:
-        factory: Callable[..., Task] = TASKS[name]  # registered classes supply their own parts
-        return factory()
-    if name in preset_metadata():
-        return TimingOnlyTask(get_workload(name))
     task_name, _, options = name.partition(":")
     if task_name in TASKS:
         return TASKS[task_name](**_parse_task_options(task_name, options))
+    if name in preset_metadata():
+        return TimingOnlyTask(get_workload(name))
     path, separator, attribute = name.rpartition(":")
     if separator and path.endswith(".py"):
         return _load_user_task(Path(path), attribute)
@@ -102,11 +99,13 @@ def check_saved_task_is_trusted(name: str) -> None:
 
 def _parse_task_options(name: str, text: str) -> dict[str, Any]:
     """Parse the options of a registered task from `key=value,key=value`."""
+    if not text:
+        return {}
     task_class = TASKS[name]
     hints = get_type_hints(task_class)
-    option_types: dict[str, Any] = (
-        {field.name: hints[field.name] for field in fields(task_class)} if is_dataclass(task_class) else {}
-    )
+    option_types: dict[str, Any] = {}
+    if is_dataclass(task_class):
+        option_types = {field.name: hints[field.name] for field in fields(task_class)}
     values: dict[str, Any] = {}
     for key, value in parse_key_values(text, f"{name}:{text}", TaskError).items():
         if key not in option_types:

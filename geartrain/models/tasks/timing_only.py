@@ -85,9 +85,7 @@ class _SharedLayerCostCache:
         self._checked = False
 
     def check_parameter_order(self, model: nn.Module) -> None:
-        """Raise `TaskError` unless the stand-in `model` orders its parameters as the traced model does. Checked
-        once.
-        """
+        """Raise `TaskError` unless `model` orders its parameters as the traced model does. Checked once."""
         if self._checked:
             return
         for p, (name, _) in zip(self.workload.parameters, model.named_parameters(), strict=True):
@@ -99,9 +97,7 @@ class _SharedLayerCostCache:
         self._checked = True
 
     def layer_group_costs(self, samples: int) -> tuple[_LayerGroupCosts, ...]:
-        """Return the forward and backward operator costs of each group of consecutive layers at batch size
-        `samples`.
-        """
+        """Return the forward and backward operator costs of each layer group, at batch size `samples`."""
         if samples not in self._group_costs:
             workload = self.workload
             self._group_costs[samples] = tuple(
@@ -136,9 +132,8 @@ class _SharedLayerCostCache:
         if recording is None:
             scratch = TimingOnlyModel(self, recorded=False)
             inputs = torch.empty((samples, 1), device="meta")
-            recording = self._recordings[samples, states] = record_backward_costs(
-                scratch, states, lambda: scratch(inputs)
-            )
+            recording = record_backward_costs(scratch, states, lambda: scratch(inputs))
+            self._recordings[samples, states] = recording
         return recording
 
 
@@ -197,38 +192,38 @@ class TimingOnlyModel(nn.Module):
     modules are called before its cost is charged, so forward hooks fire in order.
 
     Args:
-        shape: State shared by all proxy models of the workload.
+        costs: State shared by all proxy models of the workload.
         recorded: Whether to replay a recording instead of running autograd layer by layer.
     """
 
-    def __init__(self, shape: _SharedLayerCostCache, recorded: bool) -> None:
+    def __init__(self, costs: _SharedLayerCostCache, recorded: bool) -> None:
         super().__init__()
-        self.shape = shape
+        self._costs = costs
         self._recorded = recorded
-        workload = shape.workload
+        workload = costs.workload
         self._proxy_parameters = list[nn.Parameter]()
         modules: dict[str, nn.Module] = {"": self}
         with without_dispatch_modes():  # allocations cost nothing, and intercepting them is slow
             for p in workload.parameters:
                 path, _, name = p.name.rpartition(".")
-                parameter = nn.Parameter(torch.empty(p.shape, dtype=shape.dtype, device="meta"))
+                parameter = nn.Parameter(torch.empty(p.shape, dtype=costs.dtype, device="meta"))
                 _get_or_create_module(modules, path).register_parameter(name, parameter)
                 self._proxy_parameters.append(parameter)
-        shape.check_parameter_order(self)
-        owners = (dict.fromkeys(name.rpartition(".")[0] for name in group.parameter_names) for group in shape.groups)
+        costs.check_parameter_order(self)
+        owners = (dict.fromkeys(name.rpartition(".")[0] for name in group.parameter_names) for group in costs.groups)
         self._group_modules = [[modules[path] for path in paths if path] for paths in owners]
         # Without an input that requires grad, a first group without parameters would have no backward.
-        self._start = torch.empty((), dtype=shape.dtype, device="meta", requires_grad=True)
+        self._start = torch.empty((), dtype=costs.dtype, device="meta", requires_grad=True)
 
     def forward(self, inputs: Tensor) -> Tensor:
         samples = len(inputs)
-        if self._recorded and all(_can_replay_recorded_backward(p, self.shape.dtype) for p in self._proxy_parameters):
+        if self._recorded and all(_can_replay_recorded_backward(p, self._costs.dtype) for p in self._proxy_parameters):
             self._simulate_forward_time(samples)
             replayed: Tensor = _ReplayBackwardFunction.apply(self, samples, self._start)  # type: ignore[no-untyped-call]
             return replayed
         signal = self._start
         parameters = dict(self.named_parameters())
-        rows = zip(self._group_modules, self.shape.groups, self.shape.layer_group_costs(samples), strict=True)
+        rows = zip(self._group_modules, self._costs.groups, self._costs.layer_group_costs(samples), strict=True)
         for modules, group, costs in rows:
             for module in modules:
                 module()
@@ -239,9 +234,9 @@ class TimingOnlyModel(nn.Module):
     def _simulate_forward_time(self, samples: int) -> None:
         """Add the forward pass's time to the simulated clock, in a single call if no module has forward hooks."""
         if not any(has_forward_hooks(module) for modules in self._group_modules for module in modules):
-            add_simulated_op_times(self.shape.forward_costs(samples))
+            add_simulated_op_times(self._costs.forward_costs(samples))
             return
-        for modules, costs in zip(self._group_modules, self.shape.forward_costs_by_group(samples), strict=True):
+        for modules, costs in zip(self._group_modules, self._costs.forward_costs_by_group(samples), strict=True):
             for module in modules:
                 module()
             add_simulated_op_times(costs)
@@ -250,7 +245,7 @@ class TimingOnlyModel(nn.Module):
         """Replay the recorded backward pass: advance the simulated clock, create gradients and call their hooks."""
         parameters = self._proxy_parameters
         states = tuple([(p.requires_grad, p.grad is not None) for p in parameters])
-        recording = self.shape.recorded_backward(samples, states)
+        recording = self._costs.recorded_backward(samples, states)
         for costs, position in recording.grad_events:
             if costs.items:
                 add_simulated_op_times(costs)
@@ -279,9 +274,7 @@ def _get_or_create_module(modules: dict[str, nn.Module], path: str) -> nn.Module
 
 
 def _can_replay_recorded_backward(parameter: nn.Parameter, dtype: torch.dtype) -> bool:
-    """Return whether a recorded backward pass is valid for a parameter: its dtype is unchanged and it has no tensor
-    hooks.
-    """
+    """Return whether the parameter still has the recorded dtype, and no tensor hooks."""
     return parameter.dtype == dtype and not has_backward_hooks(parameter)
 
 
@@ -300,7 +293,8 @@ class TimingOnlySGD(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Any = None) -> Any:
         loss = None if closure is None else closure()
-        numel = num_tensors = 0
+        numel = 0
+        num_tensors = 0
         for group in self.param_groups:
             for p in group["params"]:
                 if p.grad is None:
@@ -356,12 +350,12 @@ class TimingOnlyTask(Task):
     def __init__(self, workload: Workload, *, recorded: bool = True) -> None:
         self.workload = workload
         self.recorded = recorded
-        self._shape = _SharedLayerCostCache(workload)
+        self._costs = _SharedLayerCostCache(workload)
         self.name = workload.name
         self.source = workload.source
 
     def build_model(self, seed: int) -> TimingOnlyModel:
-        return TimingOnlyModel(self._shape, self.recorded)
+        return TimingOnlyModel(self._costs, self.recorded)
 
     def build_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
         return TimingOnlySGD(model.parameters(), self.workload)
