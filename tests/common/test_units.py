@@ -61,8 +61,8 @@ def test_parse_size_returns_integer_bytes(text, value):
 
 
 def test_parse_flops_and_flop():
-    assert units.parse_flops("312 TFLOP/s") == 312e12
-    assert units.parse_flop("6 GFLOP") == 6e9
+    assert units.FLOP_RATE.parse("312 TFLOP/s") == 312e12
+    assert units.FLOP_COUNT.parse("6 GFLOP") == 6e9
 
 
 @pytest.mark.parametrize("bare", [25, 25.0, "25", " 25 ", "1e9"])
@@ -84,8 +84,8 @@ def test_number_without_unit_raises(bare):
         (units.parse_time, "50 Ms", "'ms' (0.001 s)"),
         (units.parse_time, "50 sec", "'s' (1 s)"),
         (units.parse_size, "80 gib", "'GiB' (1.07374e+09 B)"),
-        (units.parse_flops, "312 TFLOPS", "'TFLOP/s' (1e+12 FLOP/s)"),
-        (units.parse_flop, "6 Gflop", "'GFLOP'"),
+        (units.FLOP_RATE.parse, "312 TFLOPS", "'TFLOP/s' (1e+12 FLOP/s)"),
+        (units.FLOP_COUNT.parse, "6 Gflop", "'GFLOP'"),
     ],
 )
 def test_unknown_unit_suggests_closest(parse, text, nearest):
