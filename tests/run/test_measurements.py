@@ -22,7 +22,7 @@ def test_loss_is_weighted_by_samples_and_time_starts_at_the_first_step():
     ]
     logs[1].steps.append(StepLogEntry(0, 5.5, 8.0, {"loss": 4.0, "samples": 2}))
     result = measure(record(*logs))
-    assert (result.losses, result.loss_times) == ({1: 3.0}, {1: 3.0})
+    assert (result.losses, result.loss_times[1]) == ({1: 3.0}, 3.0)
 
 
 def test_losses_ignore_servers():

@@ -54,7 +54,8 @@ def _resumed_options(grid: Grid, job: Job) -> RunOptions:
         return options
     assert grid.options.out is not None
     other_runs = []
-    for workers in grid.earlier_workers:
+    # The first of equally recent checkpoints is taken, and the global batch that continues is that of the most workers.
+    for workers in sorted(grid.earlier_workers, reverse=True):
         other_runs.append(grid.options.out / folder_name(job.setup.model_copy(update={"workers": workers})))
     return with_resume_point(options, other_runs)
 

@@ -126,6 +126,7 @@ def test_run_shorter_than_its_period_is_not_ranked():
 def test_time_to_target_decides_among_strategies_that_change_learning(lossy, exact, expected):
     def reach(trainer, workers, run):
         reach_target(run, (lossy if trainer.strategy.effect == "lossy" else exact)[trainer.seed])
+        run.logs[0].steps[0].values["loss"] += trainer.seed  # seeds that train alike would count as one
 
     strategies = (FakeLossyStrategy(), FakeTimedStrategy(time=2.0))
     comparison = run_grid(grid(engine=FakeEngine(reach), strategies=strategies, seeds=(0, 1)), RecordingProgress())
