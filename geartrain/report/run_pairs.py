@@ -8,13 +8,10 @@ from dataclasses import dataclass, replace
 from geartrain.report.loader import JsonObject, read_trace
 from geartrain.report.number_format import format_workers
 from geartrain.report.run_result import RunResult
-from geartrain.report.timeline import RunTimeline, TimelineRow, build_timeline
+from geartrain.report.timeline import MAX_TIMELINE_STEPS, RunTimeline, TimelineRow, build_timeline
 
 PREDICTING_ENGINE = "simulated"
 """The engine whose runs count as predictions. Runs of all other engines count as measurements."""
-
-STEP_TIME_LABEL = "step time"
-STEP_PHASE_LABELS = (STEP_TIME_LABEL, "compute", "exposed communication", "wait")
 
 
 @dataclass(frozen=True)
@@ -26,16 +23,20 @@ class RunPair:
 
     @property
     def name(self) -> str:
-        """A label with the strategy, cluster, worker count and task."""
+        """A label with the strategy, cluster, worker count, task and measuring engine."""
         run = self.measured
-        subject = f", {run.task}" if run.task else ""
-        return f"{run.label}, {run.cluster}, {format_workers(run.workers)}{subject}"
+        parts = [run.label, run.cluster, format_workers(run.workers), run.task, run.engine]
+        return ", ".join(part for part in parts if part)
 
+    def times(self, phase: str = "step_time") -> tuple[float, float]:
+        """Return the predicted and the measured seconds of `phase`, which names an attribute of `RunResult`."""
+        return getattr(self.predicted, phase), getattr(self.measured, phase)
 
-def phase_times(run: RunResult) -> dict[str, float]:
-    """Return the seconds of the whole step and of its compute, communication and wait parts."""
-    times = (run.step_time or 0.0, run.compute, run.exposed_communication, run.wait)
-    return dict(zip(STEP_PHASE_LABELS, times, strict=True))
+    def error(self, phase: str = "step_time") -> float:
+        """Return the signed prediction error of `phase`, as a fraction of the measured step time."""
+        predicted, measured = self.times(phase)
+        _, step_time = self.times()
+        return (predicted - measured) / step_time
 
 
 def pair_runs(runs: Sequence[RunResult]) -> list[RunPair]:
@@ -67,7 +68,7 @@ def paired_timeline(pair: RunPair, max_intervals: int) -> RunTimeline | None:
     """Return a timeline of the same steps in a simulated and a measured run, or None if either has no trace."""
     runs = (pair.predicted, pair.measured)
     traces = [read_trace(run) for run in runs]
-    timelines = _build_timelines(runs, traces, max_intervals // 2, None)
+    timelines = _build_timelines(runs, traces, max_intervals // 2, MAX_TIMELINE_STEPS)
     if timelines and len({timeline.steps for timeline in timelines}) > 1:
         # Fewer steps fit for the run with more intervals.
         timelines = _build_timelines(runs, traces, max_intervals // 2, min(timeline.steps for timeline in timelines))
@@ -83,7 +84,7 @@ def paired_timeline(pair: RunPair, max_intervals: int) -> RunTimeline | None:
 
 
 def _build_timelines(
-    runs: Sequence[RunResult], traces: Sequence[JsonObject | None], max_intervals: int, max_steps: int | None
+    runs: Sequence[RunResult], traces: Sequence[JsonObject | None], max_intervals: int, max_steps: int
 ) -> list[RunTimeline]:
     """Return a timeline for each run, or an empty list if any trace is missing or empty."""
     timelines = []

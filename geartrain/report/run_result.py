@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Protocol, Self
 
@@ -45,15 +44,6 @@ def _null_to_nan(value: object) -> object:
 
 Metric = Annotated[float, BeforeValidator(_null_to_nan)]
 """A loss or an evaluation metric. JSON has no NaN, so files hold null instead."""
-
-
-@dataclass(frozen=True, slots=True)
-class LossPoint:
-    """The loss of the global batch at one training step. See `RunResult.loss_times` for `time`."""
-
-    step: int
-    time: float
-    loss: float
 
 
 class ModelSource(Protocol):
@@ -118,6 +108,11 @@ class RunSetup(BaseModel):
         return self.target_loss is not None or self.target_metric is not None
 
     @property
+    def is_single(self) -> bool:
+        """Whether the strategy is `single`, which has one worker and is compared with any number of them."""
+        return self.strategy.partition(":")[0] == "single"
+
+    @property
     def label(self) -> str:
         """The strategy, followed by the learning-rate scale and the seed if they vary."""
         return self.strategy + self._variation()
@@ -154,11 +149,9 @@ class RunResult(RunSetup):
         resumed_from: The step of the checkpoint that the run resumed from, or None.
         lost_workers: Why each worker was lost that training continued without, by rank.
         participants: Who took part in which steps, if hosts could leave and join the run.
-        notes: Warnings, e.g. about a damaged checkpoint that was skipped.
-        warnings: The notes that qualify "Trained": the model may differ from that of a plain, uninterrupted loop for
-            a reason in the task, this could not be checked, or steps learned nothing.
-        strategy_warnings: What the strategy does differently on this task than a reader would expect.
-        target_warnings: Why the value that was compared with a target may not be that of all the held-out data.
+        notes: All remarks on the run, e.g. about a damaged checkpoint that was skipped.
+        warnings: The notes that qualify the first line of `train` or the verdict of `compare`. For example, the model
+            may differ from that of a plain loop, steps learned nothing, or a target was judged inexactly.
         losses: Training loss of the global batch, by step.
         loss_times: When the last worker finished each step, in seconds since the first step began. Pauses for
             evaluation and checkpoints do not count.
@@ -214,8 +207,6 @@ class RunResult(RunSetup):
     participants: list[ParticipantSchema] = Field(default_factory=list)
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
-    strategy_warnings: tuple[str, ...] = ()
-    target_warnings: tuple[str, ...] = ()
 
     metrics: dict[str, Metric] = Field(default_factory=dict)
     best_step: Count | None = None
@@ -365,22 +356,15 @@ class RunResult(RunSetup):
         return {name: values[max(values)] for name, values in self.strategy_metrics.items() if values}
 
     @property
-    def loss_curve(self) -> list[LossPoint]:
-        """The loss at each step whose time is known."""
-        points = []
-        for step, time in self.loss_times.items():
-            if step in self.losses:
-                points.append(LossPoint(step, time, self.losses[step]))
-        return points
-
-    @property
     def has_phases(self) -> bool:
         """Whether the step time is split into compute, exposed communication and wait. `train_many` does not."""
         return self.step_time is not None and bool(self.ranks or self.compute)
 
     @property
     def covers_period(self) -> bool:
-        """Whether the timed steps include a whole period, and so all communication, of the strategy."""
+        """Whether a whole period, and so all communication, of the strategy was timed after its warm-up."""
+        if 0 < self.steps <= self.warmup_steps:  # the warm-up was timed, for lack of other steps
+            return False
         return self.timed_steps >= self.steps_per_period
 
     @property

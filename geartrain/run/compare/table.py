@@ -16,7 +16,7 @@ from geartrain.run.compare.grid import Grid
 from geartrain.training.early_stopping import FIRST_EVAL_INTERVAL
 
 LEGEND = (
-    "Times: the slowest worker of each step, averaged over all steps but the first. Comm.: communication that compute "
+    "Times: the mean step of the slowest worker, after the warm-up. Comm.: communication that compute "
     "does not hide. Sent: mean payload per worker and step. Efficiency: compute time of the whole batch on one worker "
     "/ (workers x step time). Predicted: step time by the analytical model."
 )
@@ -205,7 +205,7 @@ def _title(grid: Grid) -> str:
     if len({setup.workers for setup in setups}) == 1:
         title += f", {setups[0].workers} worker(s)"
     limit = "at most " if grid.options.has_target else ""
-    return f"{title}: {limit}{grid.options.steps} steps of {_describe_batch(grid)}"
+    return f"{title}: {limit}{grid.options.steps} step(s) of {_describe_batch(grid)}"
 
 
 def _describe_batch(grid: Grid) -> str:
