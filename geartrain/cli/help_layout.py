@@ -30,7 +30,7 @@ COMMAND_GROUPS = {
         "calibrate": "Measure your network and devices, and write a cluster file.",
     },
     "See what is built in": {
-        "list": "List strategies, tasks, workloads or clusters, or describe one.",
+        "list": "List or describe strategies, tasks, workloads, clusters or GPUs.",
     },
 }
 

@@ -29,13 +29,18 @@ def strategy_rows() -> list[TableRow]:
 
 
 def cluster_rows() -> list[TableRow]:
-    """Return one row per cluster preset, followed by one per device preset."""
-    from geartrain.perf.cluster import list_devices, list_presets
+    """Return one row per cluster preset."""
+    from geartrain.perf.cluster import list_presets
 
-    return [
-        *(_make_table_row(preset.name, preset.summary, preset.source) for preset in list_presets()),
-        *(_make_table_row(device.name, f"device: {device.summary}", device.source) for device in list_devices()),
-    ]
+    return [_make_table_row(*preset) for preset in list_presets()]
+
+
+def gpu_rows() -> list[TableRow]:
+    """Return one row per device preset, from the least memory to the most."""
+    from geartrain.perf.cluster import list_devices, load_device
+
+    devices = sorted(list_devices(), key=lambda device: load_device(device.name).memory)
+    return [_make_table_row(*device) for device in devices]
 
 
 def task_rows() -> list[TableRow]:
@@ -80,13 +85,14 @@ def _format_preset_options(options: Mapping[str, Any]) -> str:
 ROW_BUILDERS_BY_KIND: Mapping[str, Callable[[], list[TableRow]]] = {
     "strategies": strategy_rows,
     "clusters": cluster_rows,
+    "gpus": gpu_rows,
     "tasks": task_rows,
     "workloads": workload_rows,
 }
 
 
 def print_builtin_list(kind: str, as_json: bool, details: bool) -> None:
-    """Print the list of strategies, clusters, tasks or workloads."""
+    """Print the list of strategies, clusters, GPUs, tasks or workloads."""
     rows = ROW_BUILDERS_BY_KIND[kind]()
     if as_json:
         print_json(rows)
@@ -95,7 +101,7 @@ def print_builtin_list(kind: str, as_json: bool, details: bool) -> None:
     for heading, members in _group_rows_by_heading(kind, rows).items():
         print_text(heading, "bold")
         for row in members:
-            summary = row["summary"].removeprefix("device: ")
+            summary = row["summary"]
             text = f"{summary}\nsource: {row['source']}" if details else summary.partition("; options: ")[0]
             print_text(format_two_column_entry(f"  {row['name']}", text, width + 2))
         print_text("")
@@ -105,7 +111,7 @@ def print_builtin_list(kind: str, as_json: bool, details: bool) -> None:
     if kind == "strategies" and details:
         fault_tolerant = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
         print_text(f"If a worker fails, these continue with the others: {fault_tolerant}.")
-    if kind in ("strategies", "clusters"):
+    if kind in ("strategies", "clusters", "gpus"):
         print_text(f"`geartrain list {kind} NAME` describes one of them.", "dim")
     elif not details:
         print_text("--details adds sources" + (" and options." if kind == "workloads" else "."), "dim")
@@ -126,18 +132,14 @@ def print_builtin_entry(kind: str, name: str, as_json: bool, details: bool) -> N
 
 
 def _group_rows_by_heading(kind: str, rows: Sequence[TableRow]) -> dict[str, Sequence[TableRow]]:
-    """Group the rows of the strategy, cluster, task or workload listing under their section headings."""
+    """Group the rows of a listing under their section headings."""
     if kind == "strategies":
         return {
             f"{effect}: {meaning}": [row for row in rows if row["effect"] == effect]
             for effect, meaning in load_catalog()["effects"].items()
         }
-    devices = [row for row in rows if row["summary"].startswith("device: ")]
-    others = [row for row in rows if row not in devices]
-    groups: dict[str, Sequence[TableRow]] = {f"{len(others)} {kind}, for --{kind.removesuffix('s')}:": others}
-    if devices:
-        groups[f"{len(devices)} devices, for --gpu and cluster files:"] = devices
-    return groups
+    noun = "GPUs" if kind == "gpus" else kind
+    return {f"{len(rows)} {noun}, for --{kind.removesuffix('s')}:": rows}
 
 
 def _make_table_row(name: str, summary: str, source: str) -> TableRow:

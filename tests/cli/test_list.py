@@ -73,8 +73,14 @@ def test_strategy_list_shows_lost_worker_behavior(capsys):
     assert (rows["adpsgd"], rows["ddp"]) == ("survives", "restarts from checkpoint")
 
 
-def test_cluster_list_includes_devices(capsys):
-    devices = unwrapped(run_cli(capsys, "list", "clusters")[1]).partition("devices, for --gpu")[2]
+def test_a_size_in_place_of_a_gpu_is_answered_with_the_cards_of_that_size(capsys):
+    code, _, error = run_cli(capsys, "list", "gpus", "24GB")
+    assert code and "rtx-4090" in error and "a10g" in error and "rtx-5090" not in error
+
+
+def test_gpus_are_listed_by_memory(capsys):
+    devices = unwrapped(run_cli(capsys, "list", "gpus")[1])
+    assert devices.index(" t4 ") < devices.index(" rtx-4090 ") < devices.index(" b300 ")
     assert " t4 15 GiB at 320 GB/s, fp32 8.1 TFLOP/s, fp16 65 TFLOP/s, 70 W" in devices
 
 
@@ -83,7 +89,7 @@ def test_a_device_shows_its_constants_and_how_a_cluster_file_names_it(capsys):
     assert lines[0] == 't4  a device; a cluster file names it: device = "t4"'
     assert lines[1].startswith("source: NVIDIA T4 data sheet")
     assert ["memory_bandwidth", "320", "GB/s"] in [line.split() for line in lines]
-    shown = json.loads(run_cli(capsys, "list", "clusters", "t4", "--json")[1])
+    shown = json.loads(run_cli(capsys, "list", "gpus", "T4", "--json")[1])
     assert {"key": "memory_bandwidth", "value": "320 GB/s", "origin": None} in shown["constants"]
 
 

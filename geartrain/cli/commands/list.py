@@ -20,7 +20,7 @@ HELP_EPILOG = (
     "geartrain list clusters ethernet-10g"
 )
 
-_KINDS = ("strategies", "tasks", "workloads", "clusters")
+_KINDS = ("strategies", "tasks", "workloads", "clusters", "gpus")
 
 
 def list_builtins(
@@ -29,7 +29,7 @@ def list_builtins(
         typer.Argument(
             metavar="KIND",
             help="strategies: ways to distribute training; tasks: models with data, to train; workloads: models "
-            "without data, to estimate time and memory; clusters: networks and GPUs.",
+            "without data, to estimate time and memory; clusters: servers and networks; gpus: their memory and speed.",
             show_default=False,
         ),
     ],
@@ -44,7 +44,7 @@ def list_builtins(
     details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the built-in strategies, tasks, workloads or clusters, or describe one of them."""
+    """List the built-in strategies, tasks, workloads, clusters or GPUs, or describe one of them."""
     if kind not in _KINDS:
         raise UnknownNameError("kind", kind, _KINDS)
     if name is None:
@@ -60,6 +60,11 @@ def list_builtins(
         from geartrain.cli.show_cluster import show_cluster
 
         show_cluster(name, as_json, details)
+    elif kind == "gpus":
+        from geartrain.cli.show_cluster import show_cluster
+        from geartrain.perf.cluster import resolve_gpu_name
+
+        show_cluster(resolve_gpu_name(name), as_json, details)
     else:
         from geartrain.cli.listings import print_builtin_entry
 

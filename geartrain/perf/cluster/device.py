@@ -13,6 +13,7 @@ from pydantic import (
 
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.common.input_files import read_text
+from geartrain.common.units import format_memory
 from geartrain.perf.cluster.fields import (
     DataType,
     DurationSeconds,
@@ -111,16 +112,31 @@ def _load_device_preset(preset: str) -> Device:
 
 
 def resolve_gpu_name(name: str) -> str:
-    """Return the device preset for a GPU's common or driver-reported name. Raises `UnknownNameError` if there is none.
+    """Return the device preset for a GPU's common or driver-reported name.
+
+    Raises:
+        ClusterError: If `name` is a size such as "24gb". The message lists the GPUs of about that size.
+        UnknownNameError: For any other name without a preset.
 
     Example:
         >>> resolve_gpu_name("H100"), resolve_gpu_name("NVIDIA GeForce RTX 4090")
         ('h100-sxm5', 'rtx-4090')
     """
     preset = find_device_preset(name)
-    if preset is None:
+    if preset is not None:
+        return preset
+    size = re.fullmatch(r"(\d{1,4}) ?(g|gb|gib)", name.lower())
+    if size is None:
         raise UnknownNameError("device", name, preset_files("devices"))
-    return preset
+    raise ClusterError(f"{name!r} is a size, not a GPU; name one of these\n  {_describe_gpus_near(int(size[1]) << 30)}")
+
+
+def _describe_gpus_near(nbytes: int) -> str:
+    """List the GPUs whose memory is nearest to `nbytes`. Cards that are sold as one size differ by up to 7 %."""
+    sizes = {preset: _load_device_preset(preset).memory for preset in sorted(preset_files("devices"))}
+    nearest = min(sizes.values(), key=lambda size: abs(size - nbytes))
+    similar = [preset for preset, size in sizes.items() if abs(size - nearest) <= 0.1 * nearest]
+    return ", ".join(f"{preset} ({format_memory(sizes[preset])})" for preset in similar)
 
 
 def is_same_device_model(first: str, second: str) -> bool:
