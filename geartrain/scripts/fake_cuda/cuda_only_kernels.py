@@ -189,3 +189,14 @@ def ctc_loss(
     lengths = input_lengths.tolist(), target_lengths.tolist()
     loss: Tensor = torch.ops.aten.ctc_loss.IntList(log_probs, targets, *lengths, blank, reduction, zero_infinity)
     return loss
+
+
+def with_ctc_workspace(kernel: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Wrap `_ctc_loss_backward`, which on a GPU fills a second table as large as that of the forward pass."""
+
+    def backward(*args: Any) -> Tensor:
+        log_alpha = args[6]
+        _log_beta = torch.empty_like(log_alpha)  # alive until the kernel returns
+        return kernel(*args)
+
+    return backward

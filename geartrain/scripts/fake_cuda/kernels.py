@@ -142,6 +142,8 @@ class FakeCudaKernels:
                     kernel = self._lazy_kernel(op_name)
                     if op_name == "_embedding_bag_backward":
                         kernel = with_sparse_gradient(kernel)
+                    elif op_name == "_ctc_loss_backward":
+                        kernel = cuda_only_kernels.with_ctc_workspace(kernel)
                     for key in _DISPATCH_KEYS:
                         aten.impl(op_name, key, kernel, False)
         for key in _DISPATCH_KEYS:
