@@ -159,6 +159,14 @@ class LoaderCoverage:
 
 
 @dataclass(frozen=True)
+class RankDifference:
+    """A sign that other ranks need more memory: any of them, or only the last. `reason` is a clause."""
+
+    reason: str
+    only_last: bool = False
+
+
+@dataclass(frozen=True)
 class ScriptCoverage:
     """The parts of a script that a rank's memory was measured in.
 
@@ -172,13 +180,14 @@ class ScriptCoverage:
             would add: 0 if it did not rise, and None if their number is unknown.
         saved: Whether the script saved tensors.
         caught_errors: The number of out-of-memory errors that the script caught.
-        largest_batch_steps: The step from which on a loader's largest batch ran out of turn, and its own step.
+        largest_batch_steps: The step from which on a loader's largest batch ran out of turn, and its own step if known.
         jumped_after_step: The step after which iterations were left out for the first time.
         skipped_steps: The number of steps that were left out to reach the end of an epoch, or of the training.
         assignments: The values given to loop counters, such as "step = 500", each after its time in allocations.
         ended_after_jump: Whether the script reached its end after a jump.
         last_growing_step: If memory grows, the step by which the training loop ends or its buffers are full.
         unfinished_stages: The source line of a loop over stages of training, if not all of them ran.
+        rank_difference: Why this rank may not stand for the others.
         stopped_by: What prevented a look further ahead, as a clause.
         is_final: False if the rank was still looking ahead when the run ended.
     """
@@ -191,13 +200,14 @@ class ScriptCoverage:
     evaluation_rise: int | None = 0
     saved: bool = False
     caught_errors: int = 0
-    largest_batch_steps: tuple[int, int] | None = None
+    largest_batch_steps: tuple[int, int | None] | None = None
     jumped_after_step: int | None = None
     skipped_steps: int = 0
     assignments: tuple[tuple[int, str], ...] = ()
     ended_after_jump: bool = False
     last_growing_step: int | None = None
     unfinished_stages: str = ""
+    rank_difference: RankDifference | None = None
     stopped_by: str = ""
     is_final: bool = True
 
@@ -228,6 +238,7 @@ class PeakGpuMemory:
         limit: Capacity of the GPU, or the part of it that the script allows itself.
         device: The GPU.
         traces: The fullest steps of each kind, starting with that of the peak.
+        by_device: The peak of the tensors on each GPU that the rank has used. `kinds` counts all of them together.
     """
 
     kinds: Mapping[str, int]
@@ -239,6 +250,7 @@ class PeakGpuMemory:
     model: ModelLayout = field(compare=False)
     kept: KeptMemory = field(compare=False)
     coverage: ScriptCoverage = field(compare=False)
+    by_device: tuple[int, ...] = field(compare=False)
 
 
 def short_source_line(file: str, line: int) -> str:

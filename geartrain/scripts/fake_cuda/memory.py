@@ -92,6 +92,11 @@ class FakeCudaMemory:
         """The part of a GPU that `set_per_process_memory_fraction` leaves this process."""
         return min((stats.fraction for stats in self._devices.values()), default=1.0)
 
+    @property
+    def peak_by_device(self) -> tuple[int, ...]:
+        """The most bytes that this process has ever held on each GPU that it has used."""
+        return tuple(stats.lifetime_peak for stats in self._devices.values() if stats.lifetime_peak)
+
     def on_alloc(self, tensor: Tensor) -> None:
         """Record the storage of a CUDA tensor, if it is new or was resized."""
         if graph_state.replaying:
@@ -184,6 +189,7 @@ class _DeviceMemoryStats:
         self._local_rank = local_rank
         self.current = self.peak = self.reserved = self.reserved_peak = self.allocated = self.freed = 0
         self.count = self.count_peak = self.allocations = self.frees = 0
+        self.lifetime_peak = 0  # the script can reset `peak`
         self.fraction = 1.0  # of the device's capacity that this process may use
 
     @property
@@ -198,6 +204,7 @@ class _DeviceMemoryStats:
         self.allocations += 1
         self.count += 1
         self.peak = max(self.peak, self.current)
+        self.lifetime_peak = max(self.lifetime_peak, self.current)
         self.count_peak = max(self.count_peak, self.count)
         self.reserved = max(self.reserved, self.current)
         self.reserved_peak = max(self.reserved_peak, self.reserved)

@@ -46,6 +46,7 @@ from geartrain.perf.trace.script_memory import (
     ScriptCoverage,
     short_source_line,
 )
+from geartrain.scripts.fake_cuda.memory import FakeCudaMemory
 from geartrain.scripts.memory.model_calls import ModelCalls
 from geartrain.scripts.memory.scaling import FIXED, ScalingInference, SizeScaling, scaling_of
 from geartrain.scripts.memory.timeline import Lifetime, Timeline, recorded_lifetimes
@@ -54,7 +55,7 @@ _MAX_TRACE_ALLOCATIONS = 250_000
 _NUM_LISTED_ALLOCATIONS = 5
 _MIN_EVALUATION_RISE = 1 << 20
 _INPUT_VARIATION = 1.1
-"""Model inputs count as varying if the largest has this many times the elements of the smallest."""
+"""Inputs of only two sizes count as varying if the larger has this many times the elements of the smaller."""
 
 
 class _KeptTrace(NamedTuple):
@@ -257,8 +258,10 @@ class GpuMemoryProfile:
     @property
     def inputs_vary(self) -> bool:
         """Whether the size of the model's input has changed from step to step."""
-        sizes = self._largest_input_by_step.values()
-        return bool(sizes) and max(sizes) > _INPUT_VARIATION * min(sizes)
+        sizes = set(self._largest_input_by_step.values())
+        if len(sizes) == 2:
+            return max(sizes) > _INPUT_VARIATION * min(sizes)
+        return len(sizes) > 2
 
     @property
     def largest_input_after_first_step(self) -> int:
@@ -391,13 +394,8 @@ class GpuMemoryProfile:
         """Whether the tensors of a complete step have been too large for the GPU."""
         return any(total_bytes(kept.kinds) > self.device.memory for kept in self._kept_traces.values())
 
-    def peak_memory(self, coverage: ScriptCoverage, allowed_fraction: float) -> PeakGpuMemory:
-        """Return the peak so far, with the overheads that `predict` adds to it.
-
-        Args:
-            coverage: The parts of the script that have run.
-            allowed_fraction: The part of the GPU to which the script has limited PyTorch's allocator.
-        """
+    def peak_memory(self, coverage: ScriptCoverage, allocator: FakeCudaMemory) -> PeakGpuMemory:
+        """Return the peak so far, with the overheads that `predict` adds to it."""
         self._end_trace()
         kept = sorted(self._kept_traces.values(), key=lambda item: (-total_bytes(item.kinds), -item.trace.step))
         kinds = kept[0].kinds
@@ -413,12 +411,13 @@ class GpuMemoryProfile:
             kinds=kinds,
             overhead=overhead,
             cached=allocator_cache_bytes(self._category_peaks, kinds) if overhead else 0,
-            limit=min(self.device.memory, round(allowed_fraction * self.device.memory) + outside_allocator),
+            limit=min(self.device.memory, round(allocator.allowed_fraction * self.device.memory) + outside_allocator),
             device=self.device,
             traces=tuple(item.trace for item in kept),
             model=model,
             kept=KeptMemory(tuple(self.kept_bytes), tuple(self._kept_other_bytes), self._kept_line),
             coverage=coverage,
+            by_device=allocator.peak_by_device,
         )
 
 

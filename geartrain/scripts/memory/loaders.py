@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import os
 import threading
 import time
 import weakref
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
-from torch import Tensor
 
 from geartrain.common.torch_compat.dataloader_hooks import observe_loader_epochs, wrap_loader_next
-from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.perf.trace.script_memory import LoaderCoverage
+from geartrain.scripts.memory.batches import BatchSize, BatchSource, copy_batch, measure_batch
 from geartrain.scripts.memory.model_calls import ModelCalls, tensors_in
 
 _SCAN_SECONDS = 10.0
@@ -30,26 +27,12 @@ _UNIFORM_SCAN_SECONDS = 1.0
 _WALL_SECONDS_PER_CPU_SECOND = 4  # the time of a loader's workers shows only on the wall clock
 _MAX_ENDLESS_UNIFORM_BATCHES = 100
 _MAX_BUFFERED_ELEMENTS = 1 << 26
-_MAX_NESTING = 6
-_SAMPLER_RANK_ATTRIBUTES = (("rank", "num_replicas"), ("process_index", "num_processes"))
-
-
-class _BatchSize(NamedTuple):
-    elements: int
-    longest_dim: int
-    on_gpu: bool
 
 
 class _Batch(NamedTuple):
     position: int
-    size: _BatchSize
+    size: BatchSize
     data: Any
-
-
-class _Source(NamedTuple):
-    batch_sampler: Any
-    dataset: Any
-    collate: Callable[[list[Any]], Any]
 
 
 @dataclass(eq=False)
@@ -59,9 +42,9 @@ class _Loader:
     Attributes:
         total: Its length, if it has one.
         seen: The batches of its longest pass, as far as they are covered.
-        largest, longest: The batches with most elements, and with the longest dimension. The last batch of an epoch
-            may have few samples, but one that makes a full batch of the next epoch larger than all others.
-        covered_elements, covered_dim: The same two sizes, of the batches that ran after the first step.
+        first_change: The position of the first batch whose size differs from `first_size`.
+        largest: The largest batch by each of `BatchSize.measures`.
+        covered: The largest measures of the batches that ran after the first step.
         other_ranks_unseen: Whether the time ran out before the batches of ranks without a process were read.
         queue: The batches that were read ahead.
         ends_early: Whether the current pass ends once the queue is empty.
@@ -71,11 +54,10 @@ class _Loader:
     batch_size: int | None
     seen: int = 0
     position: int = 0
-    sizes: set[int] = field(default_factory=set)
-    largest: _Batch | None = None
-    longest: _Batch | None = None
-    covered_elements: int = 0
-    covered_dim: int = 0
+    first_size: BatchSize | None = None
+    first_change: int | None = None
+    largest: dict[str, _Batch] = field(default_factory=dict)
+    covered: Counter[str] = field(default_factory=Counter)
     last_step: int = -1
     batches_in_last_step: int = 0
     iterator: Callable[[], Iterator[Any] | None] = lambda: None
@@ -86,6 +68,34 @@ class _Loader:
     @property
     def is_finished(self) -> bool:
         return self.iterator() is None or (self.position == self.total and not self.queue)
+
+    @property
+    def shapes_vary(self) -> bool:
+        return self.first_change is not None
+
+    def note_size(self, position: int, size: BatchSize) -> None:
+        if self.first_size is None:
+            self.first_size = size
+        elif self.first_change is None and size != self.first_size:
+            self.first_change = position
+
+    def exceeded_measures(self, size: BatchSize) -> list[str]:
+        """Return the measures by which `size` is larger than all batches so far."""
+        names = []
+        for name, value in size.measures.items():
+            if name not in self.largest or value > self.largest[name].size.measures[name]:
+                names.append(name)
+        return names
+
+    def uncovered_batches(self) -> list[_Batch]:
+        """Return the batches that have to run so that each measure has been at its largest."""
+        batches = []
+        covered = self.covered.copy()
+        for name, batch in self.largest.items():
+            if batch.size.measures[name] > covered[name]:
+                batches.append(batch)
+                covered |= batch.size.measures
+        return batches
 
 
 class BatchScanner:
@@ -98,6 +108,7 @@ class BatchScanner:
     Attributes:
         on_epoch_end: Called when a loader has no more batches.
         remaining_batches: The number left in the loader that was read last, or None if that is unknown.
+        has_unknown_split: Whether batches vary, and no sampler tells which ones the ranks without a process get.
     """
 
     def __init__(
@@ -109,9 +120,10 @@ class BatchScanner:
         self._absent_ranks = absent_ranks
         self.on_epoch_end: Callable[[], None] = lambda: None
         self.remaining_batches: int | None = None
+        self.has_unknown_split = False
         self._by_loader: weakref.WeakKeyDictionary[Any, _Loader] = weakref.WeakKeyDictionary()
         self._by_iterator: weakref.WeakKeyDictionary[Any, _Loader] = weakref.WeakKeyDictionary()
-        self._sources: weakref.WeakKeyDictionary[Any, _Source] = weakref.WeakKeyDictionary()
+        self._sources: weakref.WeakKeyDictionary[Any, BatchSource] = weakref.WeakKeyDictionary()
         self._read_since_last_pass: list[_Loader] = []
         self._last_read: _Loader | None = None
         self._training: list[_Loader] = []
@@ -150,9 +162,7 @@ class BatchScanner:
     def coverage(self) -> tuple[LoaderCoverage, ...]:
         """Return what has been seen of each loader of training."""
         return tuple(
-            LoaderCoverage(
-                loader.seen, loader.total, len(loader.sizes) > 1, loader.other_ranks_unseen, loader.batch_size
-            )
+            LoaderCoverage(loader.seen, loader.total, loader.shapes_vary, loader.other_ranks_unseen, loader.batch_size)
             for loader in self._training
         )
 
@@ -165,7 +175,8 @@ class BatchScanner:
             items: What the training loop iterates over. Without a loader, it may be a list of batches.
 
         Returns:
-            The number of steps that those batches fill, and the step in which the largest would have come.
+            The number of steps that those batches fill, and the step in which the largest would have come. That is
+            None if several batches are largest, each by another measure.
         """
         self._is_reading_ahead = True
         if not self._training and isinstance(items, list) and len(items) > self._steps.completed_steps:
@@ -174,20 +185,22 @@ class BatchScanner:
         due_step = None
         for loader in self._training:
             iterator = loader.iterator()
-            if iterator is None or loader.largest is None or loader.largest.size.on_gpu:
+            if iterator is None or loader.first_size is None or loader.first_size.on_gpu:
                 continue
             self._scan(loader, iterator)
-            if self._absent_ranks and loader.ends_early and len(loader.sizes) > 1:
+            if not loader.ends_early:
+                self._sample_unread(loader, self._sources[iterator])
+            elif self._absent_ranks and loader.shapes_vary:
                 self._scan_other_ranks(loader, self._sources[iterator])
             per_step = max(1, loader.batches_in_last_step)
-            larger = _uncovered_batches(loader)
+            larger = loader.uncovered_batches()
             for batch in reversed(larger):
                 loader.queue.extendleft([batch.data] * per_step)
             if larger:
                 num_steps = max(num_steps, len(larger))
                 due_step = -(-larger[0].position // per_step)
             self._scanned[loader] = loader.position
-        return num_steps, due_step
+        return num_steps, due_step if num_steps == 1 else None
 
     def on_largest_batches_run(self) -> None:
         """Count the batches that were read ahead as covered."""
@@ -225,7 +238,7 @@ class BatchScanner:
         loader.ends_early = False
         loader.iterator = weakref.ref(iterator)
         # Not the loader itself, which may own its iterator.
-        self._sources[iterator] = _Source(data_loader.batch_sampler, data_loader.dataset, data_loader.collate_fn)
+        self._sources[iterator] = BatchSource(data_loader.batch_sampler, data_loader.dataset, data_loader.collate_fn)
         self._by_iterator[iterator] = loader
 
     def _next_batch(self, iterator: Any, load: Callable[[], Any]) -> Any:
@@ -258,15 +271,14 @@ class BatchScanner:
 
     def _take_batch(self, loader: _Loader, load: Callable[[], Any]) -> Any:
         if loader.queue:
-            return _copy(loader.queue.popleft())  # a batch may be queued twice, and the script may change it
+            return copy_batch(loader.queue.popleft())  # a batch may be queued twice, and the script may change it
         if loader.ends_early:
             raise StopIteration
         batch = self._load(loader, load)
         if loader not in self._scanned:
             loader.seen = max(loader.seen, loader.position)
         if self._steps.completed_steps:
-            loader.covered_elements = max(loader.covered_elements, batch.size.elements)
-            loader.covered_dim = max(loader.covered_dim, batch.size.longest_dim)
+            loader.covered |= batch.size.measures
         return batch.data
 
     def _load(self, loader: _Loader, load: Callable[[], Any]) -> _Batch:
@@ -282,15 +294,11 @@ class BatchScanner:
         return self._note_batch(loader, loader.position, data)
 
     def _note_batch(self, loader: _Loader, position: int, data: Any) -> _Batch:
-        batch = _Batch(position, _measure(data), data)
-        if len(loader.sizes) < 2:
-            loader.sizes.add(batch.size.elements)
-        is_largest = loader.largest is None or batch.size.elements > loader.largest.size.elements
-        is_longest = loader.longest is None or batch.size.longest_dim > loader.longest.size.longest_dim
-        if self._keeps_batches and (is_largest or is_longest):
-            kept = batch._replace(data=None if batch.size.on_gpu else _copy(data))
-            loader.largest = kept if is_largest else loader.largest
-            loader.longest = kept if is_longest else loader.longest
+        batch = _Batch(position, measure_batch(data), data)
+        loader.note_size(position, batch.size)
+        if self._keeps_batches and (exceeded := loader.exceeded_measures(batch.size)):
+            kept = batch._replace(data=None if batch.size.on_gpu else copy_batch(data))
+            loader.largest.update(dict.fromkeys(exceeded, kept))
         return batch
 
     def _read_ahead_in_list(self, items: list[Any]) -> tuple[int, int | None]:
@@ -299,15 +307,17 @@ class BatchScanner:
         if not tensors or any(tensor.requires_grad for tensor in tensors):  # such as optimizers or parameters
             return 0, None
         deadline = time.thread_time() + _SCAN_SECONDS
+        loader = _Loader(len(items), batch_size=None, seen=self._steps.completed_steps)
         sizes = []
-        for item in items:
-            sizes.append(_measure(item).elements)
+        for position, item in enumerate(items, start=1):
+            size = measure_batch(item)
+            loader.note_size(position, size)
+            sizes.append(size.elements)
             if time.thread_time() > deadline:
                 break
-        loader = _Loader(len(items), batch_size=None, seen=self._steps.completed_steps, sizes=set(sizes))
         self._training.append(loader)
         self._scanned[loader] = len(sizes)
-        if len(loader.sizes) == 1:
+        if not loader.shapes_vary:
             return 0, None
         index = sizes.index(max(sizes))
         original = list(items)
@@ -323,7 +333,7 @@ class BatchScanner:
         """Swap the largest batch with the first, so that an evaluation that keeps its outputs gets the same data."""
         self._scan(loader, iterator)
         loader.seen = max(loader.seen, loader.position)
-        largest = loader.largest
+        largest = loader.largest.get("elements")
         if largest is not None and not largest.size.on_gpu and largest.position <= len(loader.queue):
             loader.queue[largest.position - 1] = loader.queue[0]
             loader.queue[0] = largest.data
@@ -345,11 +355,11 @@ class BatchScanner:
                 loader.queue.append(batch.data)
                 return
             if buffered <= _MAX_BUFFERED_ELEMENTS or not loader.queue:
-                loader.queue.append(_copy(batch.data))  # a worker's batch holds a file descriptor
+                loader.queue.append(copy_batch(batch.data))  # a worker's batch holds a file descriptor
             else:
                 loader.queue.append(loader.queue[-1])
 
-            is_uniform = len(loader.sizes) < 2
+            is_uniform = not loader.shapes_vary
             wall_seconds = os.times().elapsed - wall_start
             seconds = max(time.thread_time() - cpu_start, wall_seconds / _WALL_SECONDS_PER_CPU_SECOND)
             if seconds > _SCAN_SECONDS:
@@ -361,43 +371,28 @@ class BatchScanner:
             if is_uniform and loader.total is None and loader.position >= _MAX_ENDLESS_UNIFORM_BATCHES:
                 return
 
-    def _scan_other_ranks(self, loader: _Loader, source: _Source) -> None:
+    def _sample_unread(self, loader: _Loader, source: BatchSource) -> None:
+        """Look for larger batches in the part of the epoch that there was no time to read."""
+        if loader.total is None:
+            return
+        with contextlib.suppress(Exception):  # a dataset may work only in the loader's workers
+            for position, data in source.spread_over_epoch(loader.total, time.thread_time() + _SCAN_SECONDS):
+                size = measure_batch(data)
+                if not size.on_gpu and loader.exceeded_measures(size):  # a short last batch is no sign of larger ones
+                    self._note_batch(loader, position, data)
+
+    def _scan_other_ranks(self, loader: _Loader, source: BatchSource) -> None:
         """Look for larger batches in the other ranks' parts of the dataset, until the time is up."""
+        batches = source.of_other_ranks()
+        if batches is None:
+            self.has_unknown_split |= loader.first_change != loader.total  # the last batch is usually short
+            return
         deadline = time.thread_time() + _SCAN_SECONDS
-        for position, data in _batches_of_other_ranks(source):
+        for position, data in batches:
             self._note_batch(loader, position, data)
             if time.thread_time() > deadline:
                 loader.other_ranks_unseen = True
                 return
-
-
-def _batches_of_other_ranks(source: _Source) -> Iterator[tuple[int, Any]]:
-    """Yield each batch with its position, if a sampler of PyTorch or Accelerate splits the dataset by rank."""
-    for sampler in (source.batch_sampler, getattr(source.batch_sampler, "sampler", None)):
-        for rank_name, count_name in _SAMPLER_RANK_ATTRIBUTES:
-            if not (hasattr(sampler, rank_name) and hasattr(sampler, count_name)):
-                continue
-            own_rank = getattr(sampler, rank_name)
-            try:
-                for rank in sorted(set(range(getattr(sampler, count_name))) - {own_rank}):
-                    setattr(sampler, rank_name, rank)
-                    for position, indices in enumerate(source.batch_sampler, start=1):
-                        yield position, source.collate([source.dataset[index] for index in indices])
-            finally:
-                setattr(sampler, rank_name, own_rank)
-            return
-
-
-def _uncovered_batches(loader: _Loader) -> list[_Batch]:
-    batches = []
-    largest = loader.largest
-    longest = loader.longest
-    assert largest is not None and longest is not None
-    if largest.size.elements > loader.covered_elements:
-        batches.append(largest)
-    if longest.size.longest_dim > max(loader.covered_dim, largest.size.longest_dim):
-        batches.append(longest)
-    return batches
 
 
 def _length(data_loader: Any) -> int | None:
@@ -405,40 +400,3 @@ def _length(data_loader: Any) -> int | None:
         return len(data_loader)
     except (TypeError, NotImplementedError, ValueError):
         return None
-
-
-def _copy(batch: Any) -> Any:
-    with compute_accounting.uncharged(), contextlib.suppress(Exception):  # any object may be part of a batch
-        return batch if _measure(batch).on_gpu else copy.deepcopy(batch)
-    return batch
-
-
-def _measure(value: Any, depth: int = 0) -> _BatchSize:
-    """Return the size of a batch. Text counts too, since a script may tokenize it after loading."""
-    if isinstance(value, Tensor):
-        longest_dim = 0 if value.is_nested else max(value.shape[1:], default=0)
-        return _BatchSize(value.numel(), longest_dim, value.is_cuda)
-    if isinstance(value, np.ndarray):
-        return _BatchSize(value.size, max(value.shape[1:], default=0), False)
-    if isinstance(value, str):
-        return _BatchSize(len(value), len(value), False)
-    if isinstance(value, Mapping):
-        children = list(value.values())
-    elif isinstance(value, list | tuple):
-        children = list(value)
-    else:
-        children = list(getattr(value, "__dict__", {}).values())
-    if any(isinstance(child, Tensor) and child.dim() > 1 for child in children):
-        children = [child for child in children if not _is_text(child)]
-    sizes = [_measure(child, depth + 1) for child in children if depth < _MAX_NESTING]
-    return _BatchSize(
-        sum(size.elements for size in sizes) or 1,
-        max((size.longest_dim for size in sizes), default=0),
-        any(size.on_gpu for size in sizes),
-    )
-
-
-def _is_text(value: Any) -> bool:
-    """Return whether `value` is a string or a list of them. Beside tensors, they are names that no model sees."""
-    first = value[0] if isinstance(value, list | tuple) and value else value
-    return isinstance(first, str)

@@ -37,6 +37,7 @@ from geartrain.scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.scripts.memory.loaders import BatchScanner
 from geartrain.scripts.memory.loops import LoopSkipper, innermost_items
 from geartrain.scripts.memory.progress import OuterLoop, step_that_fills_buffers
+from geartrain.scripts.memory.rank_differences import find_rank_difference
 from geartrain.scripts.memory.side_effects import SideEffectGuard
 from geartrain.scripts.memory.verdict import growth_per_step, num_rises
 
@@ -143,7 +144,9 @@ class Lookahead:
         self._timed_steps = self._steps.completed_steps
         self._timed_operators = self._host.gpu_ops
         self._largest_timed_input = self._profile.largest_input_after_first_step
-        self._expects_evaluation = self._uses_trainer or _user_code_mentions_evaluation()
+        source = _running_source()
+        # Whether it is worth waiting for an evaluation or a save. A wrong "no" only narrows the verdict.
+        self._expects_evaluation = self._uses_trainer or bool(_EVALUATION_OR_SAVE.search(source))
         # The results of the timed steps have been sent, so a script that never comes back loses nothing else.
         timeout = _TIMEOUT_PER_TIMED_SECOND * (os.times().elapsed - self._created_at)
         signal.signal(signal.SIGALRM, lambda *_: os._exit(0))
@@ -151,7 +154,11 @@ class Lookahead:
         self._guard.install()
         self._steps_for_largest_batches, due_step = self._loaders.read_ahead(innermost_items())
         if due_step is not None:
-            self._coverage = replace(self._coverage, largest_batch_steps=(self._timed_steps + 1, max(2, due_step)))
+            due_step = max(2, due_step)  # it runs with the optimizer's state
+        if self._steps_for_largest_batches:
+            self._coverage = replace(self._coverage, largest_batch_steps=(self._timed_steps + 1, due_step))
+        difference = find_rank_difference(source, self._steps.optimizers, self._loaders.has_unknown_split)
+        self._coverage = replace(self._coverage, rank_difference=difference)
         self.on_step_end()
 
     def on_step_end(self) -> None:
@@ -341,8 +348,7 @@ class Lookahead:
         module.DefaultFlowCallback.on_step_end = jump_to_end
 
 
-def _user_code_mentions_evaluation() -> bool:
-    """Return whether it is worth waiting for an evaluation or a save. A wrong "no" only narrows the verdict."""
+def _running_source() -> str:
+    """Return the text of the user's files that are on the stack."""
     filenames = {frame.f_code.co_filename for frame in user_frames(sys._getframe())}
-    sources = ("".join(linecache.getlines(filename)) for filename in filenames)
-    return any(_EVALUATION_OR_SAVE.search(source) for source in sources)
+    return "".join(line for filename in filenames for line in linecache.getlines(filename))

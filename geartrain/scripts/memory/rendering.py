@@ -54,7 +54,7 @@ def memory_paragraphs(memory: MemoryVerdict, advice: MemoryAdvice, details: bool
         text += f" About {format_memory(memory.reserved)} is reserved."
     yield Paragraph(text, label="Memory")
 
-    needs_advice = memory.verdict in ("does not fit", "tight")
+    needs_advice = memory.verdict in ("does not fit", "tight") or memory.required > memory.limit
     if needs_advice or details:
         for line in memory.lines if details else memory.lines[:_NUM_LISTED_LINES]:
             if line.nbytes >= _MIN_LISTED_FRACTION * memory.total:
@@ -78,6 +78,8 @@ def memory_paragraphs(memory: MemoryVerdict, advice: MemoryAdvice, details: bool
 def _peak_place(memory: MemoryVerdict) -> str:
     if memory.iteration is not None:
         return f"the {'evaluation' if memory.in_evaluation else 'step'} at {memory.iteration}"
+    if memory.step is None and memory.at_largest_batch:
+        return "the step with the largest batch"
     if memory.step is None:
         return "the evaluation" if memory.in_evaluation else "a later part of the script"
     if memory.at_largest_batch:

@@ -17,6 +17,7 @@ from geartrain.perf.trace.script_memory import (
     LoaderCoverage,
     MemoryTrace,
     PeakGpuMemory,
+    RankDifference,
     short_source_line,
 )
 from geartrain.scripts.memory.timeline import Timeline, recorded_lifetimes
@@ -97,7 +98,7 @@ class MemoryVerdict:
         reserved: Comparable to `torch.cuda.max_memory_reserved()`.
         limit: The capacity of the GPU.
         step: The step of the peak, counted from 1. For a peak in an evaluation, the step before it. None if
-            iterations before the peak were left out.
+            iterations before the peak were left out, or if several batches were brought forward.
         iteration: The last of `scope.iterations` before the peak, if any.
         at_largest_batch: Whether the peak comes with the largest batch of a data loader, which was brought forward.
         in_evaluation: Whether the peak is in an evaluation.
@@ -145,7 +146,7 @@ def judge_memory(record: RunRecord) -> MemoryVerdict | None:
     growths = [growth for memory in ranks if (growth := _growth(memory, peaks[memory.rank]))]
 
     verdict: Outcome = "fits"
-    if any(required[rank] > item.limit and not _may_adapt(item) for rank, item in peaks.items()) or growths:
+    if any(required[rank] > item.limit and not _excuse(item) for rank, item in peaks.items()) or growths:
         verdict = "does not fit"
     elif scope.doubts:
         verdict = "not checked"
@@ -157,8 +158,11 @@ def judge_memory(record: RunRecord) -> MemoryVerdict | None:
     moved = peak.coverage.largest_batch_steps
     last_step_in_turn = peak.coverage.jumped_after_step or peak.coverage.steps
     at_largest_batch = moved is not None and not in_evaluation and moved[0] <= step <= last_step_in_turn
+    known_step: int | None = step
     if moved is not None and at_largest_batch:
-        step = moved[1]
+        known_step = moved[1]
+    if peak.traces[0].step >= (peak.coverage.jumped_after_step or math.inf):
+        known_step = None
     return MemoryVerdict(
         verdict=verdict,
         scope=scope,
@@ -169,7 +173,7 @@ def judge_memory(record: RunRecord) -> MemoryVerdict | None:
         limit=peak.limit,
         kinds=fullest.kinds,
         overhead=fullest.overhead,
-        step=None if peak.traces[0].step >= (peak.coverage.jumped_after_step or math.inf) else step,
+        step=known_step,
         iteration=iterations[-1] if iterations else None,
         at_largest_batch=at_largest_batch,
         in_evaluation=in_evaluation or bool(peak.coverage.evaluation_rise),
@@ -267,13 +271,28 @@ def _growth(memory: RankMemory, peak: PeakGpuMemory) -> MemoryGrowth | None:
     return MemoryGrowth(memory.rank, rate, last_step, peak.kept.line)
 
 
-def _may_adapt(peak: PeakGpuMemory) -> bool:
-    """Return whether a script that recovers from out-of-memory errors would get another, due to CUDA's overhead.
-
-    The simulated GPU raises that error only when the tensors alone are too large.
-    """
+def _excuse(peak: PeakGpuMemory) -> str:
+    """Return why a rank that needs more than its GPU has may run all the same, as a clause, or ""."""
     memory = rank_memory(0, peak)
-    return peak.coverage.caught_errors > 0 and memory.total + _projected_bytes(peak) <= peak.limit < memory.required
+    if memory.required <= peak.limit:
+        return ""
+    room = peak.limit - _projected_bytes(peak)
+    # The simulated GPU raises that error only when the tensors alone are too large.
+    if peak.coverage.caught_errors and memory.total <= room:
+        return "the script catches out-of-memory errors, and may adapt"
+    if len(peak.by_device) > 1:
+        fullest = max(peak.by_device) + total_bytes(peak.overhead)
+        if fullest <= room:
+            return f"one rank spreads that over {len(peak.by_device)} GPUs, with up to {format_memory(fullest)} on each"
+    return ""
+
+
+def unchecked_rank_difference(record: RunRecord) -> RankDifference | None:
+    """Return why other ranks may need more memory, if one rank has stood for all."""
+    if len(record.equivalent_ranks) != 1 or record.world_size == 1 or not record.gpu_memory:
+        return None
+    (peak,) = record.gpu_memory.values()
+    return peak.coverage.rank_difference
 
 
 def _scope(record: RunRecord) -> MemoryScope:
@@ -282,11 +301,13 @@ def _scope(record: RunRecord) -> MemoryScope:
     doubts = []
     limits = []
     for peak in record.gpu_memory.values():
-        if _may_adapt(peak):
-            doubts.append("the script catches out-of-memory errors, and may adapt")
+        if excuse := _excuse(peak):
+            doubts.append(excuse)
         if peak.coverage in final:
             doubts += _doubts(peak)
             limits += _limits(peak)
+    if difference := unchecked_rank_difference(record):
+        doubts.append(difference.reason)
     if len(final) < len(coverages):
         limits.append("some ranks were measured only in the timed steps")
     for use in record.placeholder_uses:

@@ -268,7 +268,7 @@ def _report_memory(client: SchedulerClient, is_final: bool) -> None:
     memory = None
     if gpu is not None and lookahead is not None and gpu.report.gpu_used:
         coverage = replace(lookahead.coverage(), caught_errors=gpu.report.memory.num_errors, is_final=is_final)
-        memory = gpu.memory_profile.peak_memory(coverage, gpu.report.memory.allowed_fraction)
+        memory = gpu.memory_profile.peak_memory(coverage, gpu.report.memory)
     client.send("report_gpu_memory", memory, list(placeholder_uses))
 
 

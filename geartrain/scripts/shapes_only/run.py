@@ -12,6 +12,7 @@ from geartrain.common.options import Option
 from geartrain.engines.simulated.host_gpus import write_output
 from geartrain.engines.simulated.state import SimulationState, format_ranks
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.scripts.memory.verdict import judge_memory, unchecked_rank_difference
 from geartrain.scripts.shapes_only.collectives import (
     ENDLESS_SLEEP,
     EquivalentRanksGroupState,
@@ -51,35 +52,52 @@ def run_shapes_only(
     is_first_guess = True
     max_memory_errors = None
     memory_error: RunError | None = None
+    record: RunRecord | None = None
     while True:
         simulation.running_ranks = sorted(symmetry.classes)
         simulation.make_group_state = partial(EquivalentRanksGroupState, symmetry)
         try:
-            return replace(run(simulation, max_memory_errors), equivalent_ranks=symmetry.classes)
+            record = replace(run(simulation, max_memory_errors), equivalent_ranks=symmetry.classes)
+            _require_differing_ranks(record, symmetry)
+            return record
         except MissingRankProcessError as request:
             symmetry = request.symmetry
-            simulation = make_simulation()
-            write_output("stderr", f"{request}: starting again with {format_ranks(list(symmetry.classes))}.\n")
+            notice = f"{request}: starting again with {format_ranks(list(symmetry.classes))}"
         except RunError as error:
             if simulation.caught_memory_errors is not None and memory_error is None:
                 memory_error = error
                 max_memory_errors = simulation.caught_memory_errors
-                simulation = make_simulation()
-                write_output("stderr", "The GPU is out of memory: starting again without its limit.\n")
-                continue
-            refined = _with_awaited_ranks(symmetry, error, is_first_guess)
-            if refined is None and memory_error is not None:  # a real GPU would not have come this far
+                notice = "The GPU is out of memory: starting again without its limit"
+            elif refined := _with_awaited_ranks(symmetry, error, is_first_guess):
+                is_first_guess = False
+                symmetry = refined
+                running = format_ranks(list(symmetry.classes))
+                notice = f"The script may depend on a rank that did not run: starting again with {running}"
+            elif memory_error is not None:  # a real GPU would not have come this far
                 raise memory_error from None
-            if refined is None:
+            elif record is not None:  # it may refuse to run twice; the verdict on the first run names the doubt
+                write_output("stderr", f"That failed, so the first run counts: {error}\n")
+                return record
+            else:
                 error.args = (f"{error.args[0]}\n{_format_limitations_note(symmetry)}", *error.args[1:])
                 raise
-            is_first_guess = False
-            symmetry = refined
-            simulation = make_simulation()
-            running = format_ranks(list(symmetry.classes))
-            write_output(
-                "stderr", f"The script may depend on a rank that did not run: starting again with {running}.\n"
-            )
+        write_output("stderr", f"{notice}.\n")
+        simulation = make_simulation()
+
+
+def _require_differing_ranks(record: RunRecord, symmetry: RankSymmetry) -> None:
+    """Raise `MissingRankProcessError` if the rank that ran fits, and others that may need more can run too."""
+    difference = unchecked_rank_difference(record)
+    if difference is None:
+        return
+    memory = judge_memory(record)
+    if memory is None or memory.verdict == "does not fit":
+        return
+    reason = difference.reason.capitalize()
+    if difference.only_last:
+        raise MissingRankProcessError(reason, symmetry.with_running_rank(symmetry.world_size - 1))
+    if symmetry.world_size <= _MAX_RESTARTED_RANKS:
+        raise MissingRankProcessError(reason, replace(symmetry, required_ranks=frozenset(range(symmetry.world_size))))
 
 
 def _with_awaited_ranks(symmetry: RankSymmetry, error: RunError, is_first_guess: bool) -> RankSymmetry | None:

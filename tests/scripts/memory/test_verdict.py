@@ -10,8 +10,9 @@ from torch.cuda import _memory_viz
 
 import geartrain as gt
 from geartrain.cli.script_output import run_and_print
-from geartrain.scripts.memory import lookahead
+from geartrain.scripts.memory import loaders, lookahead
 from geartrain.scripts.memory.verdict import growth_per_step
+from geartrain.scripts.shapes_only import run as shapes_only_run
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(300)]
 GIB = 2**30
@@ -372,3 +373,78 @@ with torch.no_grad(): model(tokens(50 * 1024).repeat(2, 1).cuda())
 def test_the_line_of_a_progress_bar_ends_before_the_verdict(simulate, capfd):
     simulate("while True: print('.', end=''); train(tokens(8))")
     assert capfd.readouterr().out.endswith(".\n")
+
+
+def test_each_field_of_a_batch_runs_at_its_largest(simulate):
+    body = """pairs = [(8, 8)] * 5 + [(100 * 1024, 8), (8, 8), (8, 90 * 1024)]
+for source, target in torch.utils.data.DataLoader([list(map(tokens, pair)) for pair in pairs], None): train(target)
+"""
+    memory = simulate(body).memory
+    assert memory.fits is False and memory.at_largest_batch
+
+
+@pytest.mark.parametrize(("late_length", "fits"), [(45 * 1024, False), (8, True)])
+def test_the_unread_part_of_an_epoch_is_sampled(simulate, monkeypatch, late_length, fits):
+    monkeypatch.setattr(loaders.BatchScanner, "_scan", lambda *_: None)  # as if the time were up
+    body = f"""lengths = [8] * 700 + [{late_length}] * 100 + [8] * 201
+for batch in torch.utils.data.DataLoader(lengths, 2, collate_fn=lambda rows: tokens(sum(rows))): train(batch)
+"""
+    assert simulate(body).memory.fits is fits
+
+
+def test_inputs_that_vary_a_little_are_not_said_to_fit(simulate):
+    assert simulate("for count in range(100, 999): train(tokens(count))", steps=3).memory.fits is None
+
+
+RANK_SETUP = f"""import os, torch
+rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+torch.cuda.set_device(rank)
+torch.distributed.init_process_group("nccl")
+{SETUP}"""
+UNEQUAL_RANKS = {
+    "data": "for batch in loader([8, 9, 10, 11, 90 * 1024 if rank == 1 else 12]): train(batch)",
+    "branch": "for _ in range(4): train(tokens(8))\nif rank == world_size - 1: model.eval()(tokens(90 * 1024).cuda())",
+    "optimizer": """from torch.distributed.optim import ZeroRedundancyOptimizer
+frozen = torch.empty(2**32 + 1, device="cuda")
+weight = torch.empty(2**32, device="cuda", requires_grad=True)
+optimizer = ZeroRedundancyOptimizer([frozen, weight, *model.parameters()], torch.optim.AdamW)
+while True:
+    weight.sum().backward()
+    optimizer.step()
+""",
+}
+
+
+@pytest.mark.parametrize(
+    ("cause", "rank", "running"),
+    [
+        ("branch", 2, 2),
+        pytest.param("data", 1, 3, marks=pytest.mark.slow),
+        pytest.param("optimizer", 1, 3, marks=pytest.mark.slow),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:`torch.jit:DeprecationWarning")  # from importing that optimizer
+def test_ranks_that_may_need_more_get_a_process(simulate, cause, rank, running):
+    memory = simulate(UNEQUAL_RANKS[cause], setup=RANK_SETUP, workers=3).memory
+    assert (memory.fits, memory.rank, memory.scope.running_ranks) == (False, rank, running)
+
+
+@pytest.mark.parametrize("body", [UNEQUAL_RANKS["data"], "while True: train(tokens(8).to('cuda:0'))"])
+def test_unequal_ranks_that_are_too_many_to_run_cast_doubt(simulate, monkeypatch, body):
+    monkeypatch.setattr(shapes_only_run, "_MAX_RESTARTED_RANKS", 2)
+    assert simulate(body, setup=RANK_SETUP, workers=3).memory.fits is None
+
+
+def test_the_sum_over_two_gpus_of_a_rank_is_not_said_to_be_too_much(simulate):
+    body = "teacher = torch.empty(15 * 2**30, device='cuda:1')\nwhile True: train(tokens(60 * 1024))"
+    memory = simulate(body).memory
+    assert memory.fits is None and memory.total == pytest.approx(120 * GIB, rel=0.01)
+
+
+def test_ctc_loss_is_not_computed_and_takes_two_tables(simulate):
+    body = """while True:
+    log_probs = model[0](tokens(2**18).cuda()).transpose(0, 1)
+    torch.nn.functional.ctc_loss(log_probs, tokens(2**14).cuda() + 1, [2**18], [2**14]).backward()
+    optimizer.step()
+"""
+    assert simulate(body).memory.total == pytest.approx(2 * 32 * GIB, rel=0.01)
