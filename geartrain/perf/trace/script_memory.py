@@ -125,13 +125,11 @@ class ModelLayout:
         parameter_bytes: The size of all parameters.
         num_classes: The size of the last dimension of the logits, or 0 if no softmax loss was computed.
         is_sharded: Whether parameters or optimizer state are already split among ranks.
-        recomputes: Whether backward already runs modules again.
     """
 
     parameter_bytes: int = 0
     num_classes: int = 0
     is_sharded: bool = False
-    recomputes: bool = False
 
 
 @dataclass(frozen=True)

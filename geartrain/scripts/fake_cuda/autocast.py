@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.scripts.fake_cuda.backend import BACKEND_NAME, kernel_registrar, torch_c
 from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
 
@@ -166,7 +167,7 @@ class FakeCudaAutocast:
         if name in LOWER_PRECISION_OPS:
             target_dtype = torch.get_autocast_dtype("cuda")
         elif name in PROMOTE_OPS:
-            types = [item.dtype for item in _flatten((*args, *kwargs.values())) if _is_autocast_eligible(item)]
+            types = [item.dtype for item in tensors_in((args, kwargs)) if _is_autocast_eligible(item)]
             target_dtype = max((torch.get_autocast_dtype("cuda"), *types), key=lambda dtype: _DTYPE_ORDER.get(dtype, 2))
         else:
             target_dtype = torch.float32
@@ -176,12 +177,8 @@ class FakeCudaAutocast:
 
     def cast(self, value: Any, target_dtype: torch.dtype) -> Any:
         """Cast every autocast-eligible tensor in `value` to `target_dtype`."""
-        if isinstance(value, Tensor):
-            return (
-                self._cast_tensor(value, target_dtype)
-                if _is_autocast_eligible(value) and value.dtype != target_dtype
-                else value
-            )
+        if _is_autocast_eligible(value) and value.dtype != target_dtype:
+            return self._cast_tensor(value, target_dtype)
         if isinstance(value, list | tuple):
             return [self.cast(item, target_dtype) for item in value]
         return value
@@ -214,14 +211,6 @@ def _call_with_fp32_output(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any
     elif args[dtype_index] is None:
         args = (*args[:dtype_index], torch.float32, *args[dtype_index + 1 :])
     return op(*args, **kwargs)
-
-
-def _flatten(values: Iterable[Any]) -> Iterable[Any]:
-    for value in values:
-        if isinstance(value, list | tuple):
-            yield from _flatten(value)
-        else:
-            yield value
 
 
 def _is_autocast_eligible(value: Any) -> bool:

@@ -23,10 +23,7 @@ from geartrain.scripts.cuda_streams import GpuTimeline
 from geartrain.scripts.fake_cuda import events
 from geartrain.scripts.fake_cuda.backend import torch_c
 from geartrain.scripts.fake_cuda.gpu_spec import FakeGpuSpec
-from geartrain.scripts.fake_cuda.graphs.capture import (
-    check_not_capturing,
-    graph_state,
-)
+from geartrain.scripts.fake_cuda.graphs.capture import check_not_capturing, graph_state
 from geartrain.scripts.fake_cuda.memory import FakeCudaMemory
 
 CUDA_VERSION = "12.6"
@@ -129,7 +126,7 @@ class FakeCudaDriver:
 
     def _device_properties(self, index: int) -> Any:
         devices = self.devices
-        (major, minor) = self.devices.capability
+        major, minor = devices.capability
         return SimpleNamespace(
             name=devices.name,
             gcnArchName=devices.name,

@@ -10,10 +10,7 @@ import torch
 from geartrain.common.errors import ScriptError
 from geartrain.scripts.cuda_streams import GpuTimeline
 from geartrain.scripts.fake_cuda import unsupported
-from geartrain.scripts.fake_cuda.graphs.capture import (
-    capturable,
-    check_not_capturing,
-)
+from geartrain.scripts.fake_cuda.graphs.capture import capturable, check_not_capturing
 
 CUDA_DEVICE_TYPE = 1  # PyTorch's number for CUDA
 
@@ -54,8 +51,7 @@ class Stream(torch.Stream):
         else:
             index = torch.cuda.current_device() if device is None else torch.cuda._utils._get_device_index(device, True)
             stream_id = next(_stream_ids)
-        stream = super().__new__(cls, stream_id=stream_id, device_index=index, device_type=CUDA_DEVICE_TYPE)
-        return stream
+        return super().__new__(cls, stream_id=stream_id, device_index=index, device_type=CUDA_DEVICE_TYPE)
 
     def __init__(self, device: Any = None, priority: int = 0, **kwargs: Any) -> None:
         if priority < 0:

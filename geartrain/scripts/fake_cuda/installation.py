@@ -7,6 +7,7 @@ reports that GPUs exist. The second enables CUDA tensors when PyTorch first init
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
@@ -46,26 +47,21 @@ from geartrain.scripts.fake_cuda.sparse import SparseKernels
 _cpu_view_fns: list[Callable[[Tensor], Tensor]] = []
 
 
+@dataclass(frozen=True)
 class FakeCudaReport:
     """Handle to the installed fake GPUs. As a string, it is the notice that says which GPU was simulated."""
 
-    def __init__(self, driver: FakeCudaDriver, memory: FakeCudaMemory, kernel_wrappers: KernelWrappers) -> None:
-        self._driver = driver
-        self.memory = memory
-        self.kernel_wrappers = kernel_wrappers
+    driver: FakeCudaDriver
+    memory: FakeCudaMemory
+    kernel_wrappers: KernelWrappers
 
     @property
     def gpu_used(self) -> bool:
         """Whether the script has used a GPU."""
-        return self._driver.used
-
-    @property
-    def driver(self) -> FakeCudaDriver:
-        """The driver that manages the rank's fake GPUs."""
-        return self._driver
+        return self.driver.used
 
     def __str__(self) -> str:
-        name = self._driver.devices.name
+        name = self.driver.devices.name
         if name == "cpu":
             name = f"a core of it (a cluster with GPUs gives their times: {Option('cluster', 'dgx-a100')})"
         return f"Simulated GPU: computing on the CPU, with the timing of {name} and the rules of CUDA and NCCL."

@@ -20,9 +20,7 @@ from geartrain.scripts.fake_cuda import attention, cuda_only_kernels, device_che
 from geartrain.scripts.fake_cuda.argument_checks import with_cuda_checks
 from geartrain.scripts.fake_cuda.backend import kernel_registrar, torch_c
 from geartrain.scripts.fake_cuda.device_override import DeviceRelabeler
-from geartrain.scripts.fake_cuda.graphs.capture import (
-    capturable_kernel,
-)
+from geartrain.scripts.fake_cuda.graphs.capture import capturable_kernel
 from geartrain.scripts.fake_cuda.memory import FakeCudaMemory
 from geartrain.scripts.fake_cuda.operator_dtypes import with_cuda_dtypes
 from geartrain.scripts.fake_cuda.sparse import DENSE_TO_SPARSE_OPS, with_sparse_gradient
@@ -78,11 +76,11 @@ class FakeCudaKernels:
         extra_kernels: Mapping[str, KernelFn],
         memory: FakeCudaMemory,
         current_device: Callable[[], int],
-        on_op: OpCallback | None = None,
-        wrap_random: Callable[[KernelFn, KernelFn], KernelFn] = lambda kernel, output_device: kernel,
-        wrappers: KernelWrappers | None = None,
+        on_op: OpCallback | None,
+        wrap_random: Callable[[KernelFn, KernelFn], KernelFn],
+        wrappers: KernelWrappers,
     ) -> None:
-        self._wrappers = wrappers or KernelWrappers()
+        self._wrappers = wrappers
         self._relabeler = relabeler
         self._extra_kernels = extra_kernels
         self._on_alloc = memory.on_alloc
@@ -257,12 +255,8 @@ class FakeCudaKernels:
                 if kwargs.get("device") == _META:  # as in `zeros_like(x, device="meta")`, which takes no GPU memory
                     return call(*cpu_args, **kwargs)
                 index = output_device(args, kwargs)
-                return _relabel_unless_cpu(
-                    to_device,
-                    call(*cpu_args, **{name: to_cpu_arg(arg) for name, arg in kwargs.items()}),
-                    index,
-                    returns_view,
-                )
+                result = call(*cpu_args, **{name: to_cpu_arg(arg) for name, arg in kwargs.items()})
+                return to_device(result, index, returns_view) if index >= 0 else result
             return to_device(call(*cpu_args), index if index >= 0 else output_device(args, kwargs), returns_view)
 
         return run
@@ -348,11 +342,11 @@ class FakeCudaKernels:
 
     def _to_cpu_out(self, value: Any) -> Any:
         """Return a CPU alias of an `out` argument that the kernel may resize."""
-        if isinstance(value, Tensor):
-            return (
-                _aten_alias(self._relabeler.cpu_view(value)) if _device_index(value) >= 0 else value
-            )  # the detached view itself cannot be resized
-        return [self._to_cpu_out(arg) for arg in value]
+        if not isinstance(value, Tensor):
+            return [self._to_cpu_out(arg) for arg in value]
+        if _device_index(value) < 0:
+            return value
+        return _aten_alias(self._relabeler.cpu_view(value))  # the detached view itself cannot be resized
 
     def _propagate_resize(self, target: Any, cpu_view: Any) -> None:
         """Resize a fake CUDA `out` tensor if the kernel resized its CPU alias."""
@@ -378,10 +372,6 @@ def _python_cuda_kernel(op: Any) -> KernelFn | None:
     ):
         return None
     return partial(op.redispatch, torch_c.DispatchKeySet(torch_c.DispatchKey.CUDA))
-
-
-def _relabel_unless_cpu(to_device: KernelFn, result: Any, index: int, returns_view: bool) -> Any:
-    return to_device(result, index, returns_view) if index >= 0 else result
 
 
 def _qualified_op_name(schema: Any) -> str:

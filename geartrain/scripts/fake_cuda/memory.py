@@ -18,9 +18,7 @@ from torch import Tensor
 
 from geartrain.scripts.fake_cuda.backend import torch_c
 from geartrain.scripts.fake_cuda.gpu_spec import FakeGpuSpec, allocate_gpu_memory_counters
-from geartrain.scripts.fake_cuda.graphs.capture import (
-    graph_state,
-)
+from geartrain.scripts.fake_cuda.graphs.capture import graph_state
 
 _ALLOCATION_GRANULARITY_BYTES = 512
 _storage_of = torch_c.TensorBase.untyped_storage
@@ -217,7 +215,9 @@ class _DeviceMemoryStats:
         self.count -= 1
 
     def reset_peak(self) -> None:
-        self.peak, self.count_peak, self.reserved_peak = self.current, self.count, self.reserved
+        self.peak = self.current
+        self.count_peak = self.count
+        self.reserved_peak = self.reserved
 
     def reset_accumulated(self) -> None:
         self.allocated = self.freed = self.allocations = self.frees = 0

@@ -5,7 +5,7 @@ PyTorch still has them. These changes are not attributes:
 
 * `backend` registers the PrivateUse1 device, writes a CUDA device guard into libc10's registry, and replaces one
   virtual method of its own guard.
-* `kernels`, `sparse`, `autocast`, `pinned` and `patches` register dispatcher kernels.
+* `kernels`, `sparse`, `autocast`, `pinned_memory` and `patches` register dispatcher kernels.
 * `device_override` overwrites the device of tensors and generators in memory.
 * `patches` extends TorchScript's table of builtins.
 * `driver` hides the host's GPUs, and `import_hooks` and `fallbacks` add finders to `sys.meta_path`.

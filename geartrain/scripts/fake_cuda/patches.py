@@ -32,10 +32,10 @@ def reject_multi_gpu_data_parallel() -> None:
     def gather(tensors: list[torch.Tensor], dim: int, destination: int) -> torch.Tensor:
         return torch.cat([tensor.cpu() if destination < 0 else tensor.cuda(destination) for tensor in tensors], dim)
 
-    core._broadcast_coalesced = raise_unsupported
     core._scatter = scatter
     core._gather = gather
-    core._broadcast = core._broadcast_out = core._scatter_out = core._gather_out = raise_unsupported
+    for name in ("_broadcast", "_broadcast_coalesced", "_broadcast_out", "_scatter_out", "_gather_out"):
+        setattr(core, name, raise_unsupported)
 
 
 def reject_strided_nested_ops() -> None:

@@ -122,7 +122,9 @@ def _wrap_factory_to_pin(factory: Callable[..., Tensor]) -> Callable[..., Tensor
     def wrapper(*args: Any, **kwargs: Any) -> Tensor:
         if factory.__name__ == "tensor":
             add_current_gpu_index(kwargs)
-        return _mark_pinned(factory(*args, **kwargs)) if kwargs.pop("pin_memory", False) else factory(*args, **kwargs)
+        pins = kwargs.pop("pin_memory", False)
+        tensor = factory(*args, **kwargs)
+        return _mark_pinned(tensor) if pins else tensor
 
     return wrapper
 

@@ -15,7 +15,7 @@ from geartrain.perf.cluster.parsing import preset_files
 from geartrain.perf.memory import gpu_memory_overhead, total_bytes
 from geartrain.perf.rank_memory import RankMemory
 from geartrain.perf.trace.rank_log import RunRecord
-from geartrain.perf.trace.script_memory import InputShape, MemoryTrace, PeakGpuMemory
+from geartrain.perf.trace.script_memory import InputShape, MemoryTrace, ModelLayout, PeakGpuMemory
 from geartrain.scripts.memory import what_if
 from geartrain.scripts.memory.timeline import Lifetime, Timeline, recorded_lifetimes
 from geartrain.scripts.memory.verdict import MemoryVerdict, rank_memory
@@ -28,7 +28,7 @@ _MAX_SHARD_FACTOR = 64
 _USUAL_NUM_SHARDS = 8
 
 _Dimension = Literal["batch", "sequence"]
-_Change = Callable[[Sequence[Lifetime], PeakGpuMemory], list[Lifetime]]
+_Change = Callable[[Sequence[Lifetime], ModelLayout], list[Lifetime]]
 FixKind = Literal["activation_checkpointing", "chunked_loss", "sharding", "combined"]
 
 
@@ -206,7 +206,7 @@ class _RankTraces:
             if communicators and self.peak.model.is_sharded and not trace.step and has_later_step:
                 continue
             for change in changes:
-                lifetimes = change(lifetimes, self.peak)
+                lifetimes = change(lifetimes, self.peak.model)
             peaks.append(Timeline(lifetimes).peak().kinds)
         return _memory_with(self.peak, max(peaks, key=total_bytes), communicators)
 
@@ -234,18 +234,10 @@ def _size_limit(ranks: Sequence[_RankTraces], dim: _Dimension) -> SizeLimit | No
     )
 
 
-def _checkpoint(lifetimes: Sequence[Lifetime], peak: PeakGpuMemory) -> list[Lifetime]:
-    return what_if.with_activation_checkpointing(lifetimes)
-
-
-def _chunk_loss(lifetimes: Sequence[Lifetime], peak: PeakGpuMemory) -> list[Lifetime]:
-    return what_if.with_chunked_loss(lifetimes, peak.model)
-
-
-def _shard(world_size: int, num_shards: int, lifetimes: Sequence[Lifetime], peak: PeakGpuMemory) -> list[Lifetime]:
-    if peak.model.is_sharded:
+def _shard(world_size: int, num_shards: int, lifetimes: Sequence[Lifetime], model: ModelLayout) -> list[Lifetime]:
+    if model.is_sharded:
         return what_if.with_more_shards(lifetimes, num_shards // world_size)
-    return what_if.with_sharding(lifetimes, peak.model, num_shards)
+    return what_if.with_sharding(lifetimes, model, num_shards)
 
 
 def _estimate(ranks: Sequence[_RankTraces], kind: FixKind, changes: Sequence[_Change], shards: bool) -> MemoryFix:
@@ -261,13 +253,14 @@ def _fixes(ranks: Sequence[_RankTraces], world_size: int) -> tuple[MemoryFix, ..
 
     block_names = Counter(block.name for lifetimes in all_lifetimes for block in what_if.trained_blocks(lifetimes))
     if block_names:
-        fix = _estimate(ranks, "activation_checkpointing", [_checkpoint], shards=False)
-        candidates.append((replace(fix, block=block_names.most_common(1)[0][0]), _checkpoint))
+        fix = _estimate(ranks, "activation_checkpointing", [what_if.with_activation_checkpointing], shards=False)
+        block, _ = block_names.most_common(1)[0]
+        candidates.append((replace(fix, block=block), what_if.with_activation_checkpointing))
 
     logits_line = _logits_line(ranks)
     if logits_line is not None:
-        fix = _estimate(ranks, "chunked_loss", [_chunk_loss], shards=False)
-        candidates.append((replace(fix, count=what_if.LOSS_CHUNKS, line=logits_line), _chunk_loss))
+        fix = _estimate(ranks, "chunked_loss", [what_if.with_chunked_loss], shards=False)
+        candidates.append((replace(fix, count=what_if.LOSS_CHUNKS, line=logits_line), what_if.with_chunked_loss))
 
     candidates.append(_sharding_fix(ranks, world_size))
 

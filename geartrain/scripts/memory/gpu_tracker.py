@@ -202,7 +202,8 @@ class GpuMemoryProfile:
             counts[key] += 1
         filename, line, _ = innermost_model_location(sys._getframe(1))
         lines = [f"  requested at {short_source_line(filename, line)} in step {self._steps.completed_steps + 1}"]
-        lines += ["  largest allocations:"] if sizes else []
+        if sizes:
+            lines.append("  largest allocations:")
         for key, nbytes in sizes.most_common(_NUM_LISTED_ALLOCATIONS):
             tensors = "1 tensor" if counts[key] == 1 else f"{counts[key]} tensors"
             lines.append(f"  {format_memory(nbytes):>11}  {key[0]:<13}  {key[1]} ({tensors})")
@@ -232,7 +233,8 @@ class GpuMemoryProfile:
 
         step = self._steps.completed_steps
         if model_input.is_evaluation:
-            self._trace_kind = "evaluation" if step else self._trace_kind
+            if step:
+                self._trace_kind = "evaluation"
             self.evaluation_bytes.append(self._live_bytes)
             self._trace_accumulates |= self.evaluation_rise() > 0
         else:
@@ -311,16 +313,16 @@ class GpuMemoryProfile:
             self._is_sharded = True
 
     def _categorize_live_tensors(self) -> None:
+        if not self._live:
+            return
         for allocation in list(self._live.values()):
-            if (
-                allocation.category in ("activations", "temporaries")
-                and allocation.step < self._steps.completed_steps - 1
-            ):
+            has_outlived_step = allocation.step < self._steps.completed_steps - 1
+            if has_outlived_step and allocation.category in ("activations", "temporaries"):
                 allocation.category = "other"
         for optimizer in self._steps.optimizers:
             self._categorize_optimizer(optimizer)
         visited = set[nn.Module]()
-        for root in list(self._modules.values()) if self._live else ():
+        for root in list(self._modules.values()):
             for _, module in nn.Module.named_modules(root, visited):
                 self._set_category("parameters", vars(module).get("_parameters", {}).values())
                 self._set_category("buffers", vars(module).get("_buffers", {}).values())
@@ -337,8 +339,8 @@ class GpuMemoryProfile:
         self.kept_bytes.append(sum(allocation.nbytes for allocation in kept))
         sizes = Counter[tuple[str, int]]()
         for allocation in kept:
-            if allocation.step:
-                sizes[allocation.stack[0][:2]] += allocation.nbytes if allocation.category == "other" else 0
+            if allocation.step and allocation.category == "other":
+                sizes[allocation.stack[0][:2]] += allocation.nbytes
         self._kept_other_bytes.append(sizes.total())
         if sizes.total():
             self._kept_line = sizes.most_common(1)[0][0]
@@ -405,7 +407,6 @@ class GpuMemoryProfile:
             parameter_bytes=sum(self._parameter_bytes.values()),
             num_classes=self._scaling.num_classes,
             is_sharded=self._is_sharded,
-            recomputes=self.model_calls.recomputes,
         )
         return PeakGpuMemory(
             kinds=kinds,

@@ -41,7 +41,8 @@ def guard_host_memory(
             after_poll()
             # Another program may be the cause, in which case stopping would not help.
             if free < reserve and _resident_bytes(pids) > initially_free / 2:
-                left, total = (format_memory(nbytes) for nbytes in (free, initially_free))
+                left = format_memory(free)
+                total = format_memory(initially_free)
                 stop(RunError(f"this machine is running out of memory: {left} of {total} is left\n  change:  {advice}"))
                 return
 

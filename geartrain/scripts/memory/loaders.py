@@ -15,10 +15,11 @@ from typing import Any, NamedTuple
 import torch
 
 from geartrain.common.torch_compat.dataloader_hooks import observe_loader_epochs, wrap_loader_next
+from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.perf.trace.script_memory import LoaderCoverage
 from geartrain.scripts.memory.batches import BatchSize, BatchSource, copy_batch, measure_batch
-from geartrain.scripts.memory.model_calls import ModelCalls, tensors_in
+from geartrain.scripts.memory.model_calls import ModelCalls
 
 _SCAN_SECONDS = 10.0
 """CPU time for reading ahead in a loader whose batches differ."""

@@ -49,7 +49,7 @@ def find_counters(loop: LoopNode, variables: Mapping[str, Any]) -> list[LoopCoun
     """Return the counters of a running loop that have values worth running. `variables` are those that it sees."""
     counters = []
     for name, sequence in _counter_ranges(loop, variables).items():
-        is_used = any(_is_read_of(node, name) for statement in loop.body for node in ast.walk(statement))
+        is_used = any(_reads(statement, name) for statement in loop.body)
         try:
             current = _evaluate(ast.parse(name, mode="eval").body, variables)
         except _UnknownValueError:

@@ -19,6 +19,7 @@ from geartrain.common.torch_compat import in_backward
 from geartrain.common.torch_compat.autograd_dispatch import current_autograd_sequence_nr, next_autograd_sequence_nr
 from geartrain.common.torch_compat.introspection import has_plain_storage, in_fake_tensor_mode, unwrap_local_tensor
 from geartrain.common.usercode.stack_frames import innermost_model_location
+from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.perf.trace.script_memory import BlockPass, InputShape
 
@@ -49,14 +50,12 @@ class ModelCalls:
 
     Attributes:
         in_model: Whether a module is running.
-        recomputes: Whether a module has been called during backward.
         loader_batch_size: That of the data loader that was read last, which shows where an input has its batch.
     """
 
     def __init__(self, observer: ModelObserver, steps: TrainingStepTracker) -> None:
         self._observer = observer
         self._steps = steps
-        self.recomputes = False
         self.loader_batch_size: int | None = None
         self._thread_id = threading.get_ident()
         self.in_model = False
@@ -81,10 +80,7 @@ class ModelCalls:
                 self._confirm_layout(module, args)
             if self.in_model and (self._block is not None or id(module) not in self._block_bytes):
                 return call(module, *args, **kwargs)
-            if threading.get_ident() != self._thread_id or in_fake_tensor_mode():
-                return call(module, *args, **kwargs)
-            if in_backward():
-                self.recomputes = True
+            if threading.get_ident() != self._thread_id or in_fake_tensor_mode() or in_backward():
                 return call(module, *args, **kwargs)
             if self.in_model:
                 return self._call_block(call, module, args, kwargs)
@@ -198,17 +194,6 @@ class ModelCalls:
         if shape[0] != self.loader_batch_size and shape[1] == self.loader_batch_size:
             return shape[1], shape[0]
         return shape[0], shape[1]
-
-
-def tensors_in(value: Any) -> Iterator[Tensor]:
-    """Yield the tensors in nested lists, tuples and mappings."""
-    if isinstance(value, Tensor):
-        yield value
-    elif isinstance(value, Mapping):
-        yield from tensors_in(list(value.values()))
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from tensors_in(item)
 
 
 def _first_input(args: Any, kwargs: Mapping[str, Any]) -> Tensor | None:

@@ -7,9 +7,9 @@ import math
 from collections import deque
 
 from geartrain.common.torch_compat.autograd_dispatch import tensor_storages
+from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.scripts.memory.loop_counters import LoopProgress, find_progress
 from geartrain.scripts.memory.loops import running_loops, visible_variables
-from geartrain.scripts.memory.model_calls import tensors_in
 
 
 class OuterLoop:

@@ -93,8 +93,9 @@ def _covered(scope: MemoryScope) -> str:
     ranks = f"on {scope.running_ranks} of {scope.num_ranks:,} ranks " if scope.running_ranks < scope.num_ranks else ""
     if scope.whole_script:
         return f"{ranks}for the whole script"
-    parts = [f"{scope.steps} step{'' if scope.steps == 1 else 's'}"]
-    parts += [_describe_loader(loader) for loader in scope.loaders[:1]]
+    parts = ["1 step" if scope.steps == 1 else f"{scope.steps} steps"]
+    if scope.loaders:
+        parts.append(_describe_loader(scope.loaders[0]))
     if scope.evaluation != "none":
         parts.append("an evaluation" if scope.evaluation == "complete" else "the start of an evaluation")
     if scope.save:

@@ -47,7 +47,7 @@ def trained_blocks(lifetimes: Sequence[Lifetime]) -> list[BlockPass]:
     return sorted(trained, key=lambda block: block.begin)
 
 
-def with_activation_checkpointing(lifetimes: Sequence[Lifetime]) -> list[Lifetime]:
+def with_activation_checkpointing(lifetimes: Sequence[Lifetime], model: ModelLayout) -> list[Lifetime]:
     """Let each repeated block keep only its inputs, and compute the rest again at the start of its backward pass."""
     blocks = set(trained_blocks(lifetimes))
     passes = _backward_passes(lifetimes)

@@ -23,7 +23,8 @@ def strip_collective_data(call: CollectiveCall, group_rank: int) -> None:
             if any(map(storage.is_dataless, (*inputs, *outputs))):
                 for output in outputs if all(map(storage.is_large, outputs)) else item.outputs:
                     storage.write_placeholder(output)
-                item.inputs, item.outputs = _to_meta_tensors(item.inputs), _to_meta_tensors(item.outputs)
+                item.inputs = _to_meta_tensors(item.inputs)
+                item.outputs = _to_meta_tensors(item.outputs)
             elif any(map(storage.is_placeholder, inputs)) or (receives_only and storage.is_floating(outputs[0])):
                 for output in outputs:
                     storage.mark_placeholder(output)

@@ -81,9 +81,9 @@ class ShapesOnlyOperator:
         self._only_mutates = all(output.alias_info for output in schema.returns)
         self._is_factory = self._name.startswith("new_") or self._name.endswith("_like")
         self._is_elementwise = torch.Tag.pointwise in op.tags or self._name in _VALUE_PRESERVING_OPS
-        self._returns_number = torch.Tag.data_dependent_output in op.tags
+        returns_number = torch.Tag.data_dependent_output in op.tags
         self._has_dynamic_shape = torch.Tag.dynamic_output_shape in op.tags and op is not _CTC_LOSS
-        self._is_data_dependent = self._name != "index" and (self._returns_number or self._has_dynamic_shape)
+        self._is_data_dependent = self._name != "index" and (returns_number or self._has_dynamic_shape)
         self._is_custom = on_gpu and op.namespace not in _KNOWN_NAMESPACES and op.overloadpacket not in flop_registry
         self._is_random = torch.Tag.nondeterministic_seeded in op.tags
         # Weights enter through these operators, which are also the ones that take long.
@@ -190,8 +190,11 @@ class ShapesOnlyOperator:
             result = self._run_real_kernel(_map_tensors(_expand_placeholder_value, args), kwargs, placeholders)
         if self._has_dynamic_shape and isinstance(result, Tensor) and not result.numel():
             _record_empty_selection(args[-1] if self._name == "masked_select" else args[0])
-        record_placeholder_use("shape" if self._has_dynamic_shape else "branch" if type(result) is bool else "read")
-        return answer_condition(result) if type(result) is bool else result
+        if type(result) is bool:
+            record_placeholder_use("branch")
+            return answer_condition(result)
+        record_placeholder_use("shape" if self._has_dynamic_shape else "read")
+        return result
 
     def _run_inplace_op(self, args: _Arguments, kwargs: dict[str, Any], placeholders: Sequence[Tensor]) -> Any:
         if placeholders and self._name.startswith(("_assert", "_linalg_check")):
@@ -246,7 +249,9 @@ class ShapesOnlyOperator:
                     call.attach(output, position)
             if self._written_names:
                 self._mark_mutated_as_placeholders(self._bind_argument_names(args, kwargs))
-        for output in _collect_tensors([result]) if ranks_placeholders else ():
+        if not ranks_placeholders:
+            return result
+        for output in _collect_tensors([result]):
             if output.dtype is torch.int64 and not is_dataless(output):
                 fill_balanced_ranking_indices(self._name, self._bind_argument_names(args, kwargs), output)
         return result

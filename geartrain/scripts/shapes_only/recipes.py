@@ -63,14 +63,10 @@ class Recipe:
         work: The bytes of this and all earlier results.
     """
 
-    kernel: Callable[..., Any]
-    args: Sequence[Any]
-    kwargs: dict[str, Any]
-    rng_state: Tensor | None
+    call: RecordedCall
     output: _View | None
     position: int
     work: int
-    depth: int
     cached: Tensor | None = field(default=None, repr=False)
 
     def compute(self, done: dict[Recipe, Tensor]) -> Tensor:
@@ -84,12 +80,12 @@ class Recipe:
         return done[self]
 
     def _run(self, done: dict[Recipe, Tensor]) -> Tensor:
-        args = [_map(_View, lambda view: view.compute(done), arg) for arg in self.args]
-        kwargs = {name: _map(_View, lambda view: view.compute(done), arg) for name, arg in self.kwargs.items()}
+        args = [_map(_View, lambda view: view.compute(done), arg) for arg in self.call.args]
+        kwargs = {name: _map(_View, lambda view: view.compute(done), arg) for name, arg in self.call.kwargs.items()}
         if self.output is None:
-            args[0] = self.args[0].compute(done, writable=True)
-        with _generator_state(self.rng_state):
-            result = self.kernel(*args, **kwargs)
+            args[0] = self.call.args[0].compute(done, writable=True)
+        with _generator_state(self.call.rng_state):
+            result = self.call.kernel(*args, **kwargs)
         if self.output is None:
             return _bytes_of(args[0])
         tensor = result if isinstance(result, Tensor) else result[self.position]
@@ -115,9 +111,7 @@ class RecordedCall:
         work = self.work + storage.nbytes()
         if work <= MAX_BYTES:
             layout = None if in_place else _View.of(output, None)
-            storage.recipe = Recipe(
-                self.kernel, self.args, self.kwargs, self.rng_state, layout, position, work, self.depth
-            )
+            storage.recipe = Recipe(self, layout, position, work)
 
 
 def recipe_of(tensor: Tensor) -> Recipe | None:
@@ -170,7 +164,7 @@ def record_call(
     except OverflowError:
         return None
     recipes = {view.source for view in views if isinstance(view.source, Recipe)}
-    depth = 1 + max((recipe.depth for recipe in recipes), default=0)
+    depth = 1 + max((recipe.call.depth for recipe in recipes), default=0)
     if depth > _MAX_DEPTH:  # such as a running mean
         return None
     rng_state = None

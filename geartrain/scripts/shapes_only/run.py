@@ -13,11 +13,7 @@ from geartrain.engines.simulated.host_gpus import write_output
 from geartrain.engines.simulated.state import SimulationState, format_ranks
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.scripts.memory.verdict import judge_memory, unchecked_rank_difference
-from geartrain.scripts.shapes_only.collectives import (
-    ENDLESS_SLEEP,
-    EquivalentRanksGroupState,
-    MissingRankProcessError,
-)
+from geartrain.scripts.shapes_only.collectives import ENDLESS_SLEEP, EquivalentRanksGroupState, MissingRankProcessError
 from geartrain.scripts.shapes_only.rank_symmetry import RankSymmetry
 
 DEFAULT_STEPS = 3

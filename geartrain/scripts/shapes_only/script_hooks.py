@@ -79,10 +79,8 @@ def install_shapes_only_hooks(gpu_kernels: KernelWrappers | None, files: Placeho
         _clone_dataless_storage(self) if hasattr(self, "constant_fill_value") else clone(self)
     )
     untyped_storage.copy_ = _wrap_storage_copy(untyped_storage.copy_)
-    tensor.tolist, tensor.numpy = (
-        _wrap_to_record_placeholder_reads(tensor.tolist),
-        _wrap_to_record_placeholder_reads(tensor.numpy),
-    )
+    tensor.tolist = _wrap_to_record_placeholder_reads(tensor.tolist)
+    tensor.numpy = _wrap_to_record_placeholder_reads(tensor.numpy)
     install_checkpoint_hooks(files)
     patch_on_import({"torch.nn.attention.flex_attention": patch_create_block_mask})
     os.environ.setdefault("WANDB_MODE", "disabled")  # made-up losses do not belong in the user's project

@@ -14,10 +14,7 @@ import torch
 from torch import Tensor
 
 from geartrain.scripts.fake_cuda.backend import torch_c
-from geartrain.scripts.fake_cuda.fallbacks.flex_tracing import (
-    TracedScoreAndMaskMods,
-    trace_score_and_mask_mods,
-)
+from geartrain.scripts.fake_cuda.fallbacks.flex_tracing import TracedScoreAndMaskMods, trace_score_and_mask_mods
 from geartrain.scripts.fake_cuda.fallbacks.usage import report_fallback
 
 _MAX_SCORES_PER_CHUNK = 1 << 24  # bounds the host memory that a kernel needs

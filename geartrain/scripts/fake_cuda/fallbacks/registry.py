@@ -8,17 +8,11 @@ from functools import partial
 from geartrain.scripts.fake_cuda.driver import FakeCudaDriver
 from geartrain.scripts.fake_cuda.fallbacks.bitsandbytes import replace_native_library, replace_paged_memory
 from geartrain.scripts.fake_cuda.fallbacks.deepspeed_ops import patch_deepspeed_builder
-from geartrain.scripts.fake_cuda.fallbacks.flash_attn import (
-    replace_flash_implementations,
-    replace_hub_kernels,
-)
+from geartrain.scripts.fake_cuda.fallbacks.flash_attn import replace_flash_implementations, replace_hub_kernels
 from geartrain.scripts.fake_cuda.fallbacks.nvml import patch_nvml
 from geartrain.scripts.fake_cuda.fallbacks.stand_ins import StandInImporter
 from geartrain.scripts.fake_cuda.fallbacks.symmetric_memory import register_unfused_kernels
-from geartrain.scripts.fake_cuda.fallbacks.triton import (
-    hide_triton_from_transformers,
-    patch_triton,
-)
+from geartrain.scripts.fake_cuda.fallbacks.triton import hide_triton_from_transformers, patch_triton
 from geartrain.scripts.fake_cuda.fallbacks.unknown_kernels import patch_cpp_extension, patch_kernel_compiler
 from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
 

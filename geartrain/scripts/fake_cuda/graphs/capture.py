@@ -17,13 +17,13 @@ from torch import Tensor
 
 from geartrain.common.torch_compat import without_dispatch_modes
 from geartrain.perf.capture import compute_accounting
+from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.scripts.cuda_streams import GpuTimeline, StreamKey
 from geartrain.scripts.fake_cuda.device_override import DeviceRelabeler
 from geartrain.scripts.fake_cuda.graphs.tensor_refs import (
     GraphAllocation,
     GraphTensorRef,
     map_nested,
-    nested_tensors,
     storage_of,
     tensor_layout,
 )
@@ -233,23 +233,23 @@ class GraphRecording:
 
 
 def _outputs_excluding_inputs(result: Any, arguments: Any) -> list[Tensor]:
-    argument_ids = set(map(id, nested_tensors(arguments)))
-    return [tensor for tensor in nested_tensors(result) if id(tensor) not in argument_ids]
+    argument_ids = set(map(id, tensors_in(arguments)))
+    return [tensor for tensor in tensors_in(result) if id(tensor) not in argument_ids]
 
 
 def _mutated_tensors(op: Any, args: Any, kwargs: Any) -> list[Tensor]:
-    return nested_tensors([
-        args[position] if position < len(args) else kwargs.get(argument.name)
-        for position, argument in enumerate(op._schema.arguments)
+    mutated: list[Tensor] = []
+    for position, argument in enumerate(op._schema.arguments):
         # The schemas of batch norm do not declare that it updates the running statistics.
-        if (argument.alias_info and argument.alias_info.is_write) or argument.name.startswith("running_")
-    ])  # fmt: skip
+        if argument.is_write or argument.name.startswith("running_"):
+            mutated += tensors_in(args[position] if position < len(args) else kwargs.get(argument.name))
+    return mutated
 
 
 def _needs_host_sync(op: Any, args: Any, kwargs: Any) -> bool:
     name = op._schema.name
     if name == "aten::index":
-        return any(index.dtype is torch.bool for index in nested_tensors(args[1]))
+        return any(index.dtype is torch.bool for index in tensors_in(args[1]))
     if name == "aten::copy_":
         return args[0].get_device() < 0 and not any(args[2:])
     if name == "aten::_to_copy":

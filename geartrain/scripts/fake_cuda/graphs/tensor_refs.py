@@ -31,13 +31,6 @@ def map_nested(leaf_type: type, function: Callable[[Any], Any], value: Any) -> A
     return value
 
 
-def nested_tensors(value: Any) -> list[Tensor]:
-    """Return the tensors in nested lists, tuples and dicts, in order."""
-    tensors: list[Tensor] = []
-    map_nested(Tensor, tensors.append, value)
-    return tensors
-
-
 class GraphAllocation:
     """One allocation that a graph uses. `in_pool` says whether it was made during the capture."""
 
