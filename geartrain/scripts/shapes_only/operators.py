@@ -39,7 +39,7 @@ _LOSSES_REDUCED_IN_PLACE = ("mse_loss", "smooth_l1_loss")  # their scalar keeps 
 _KNOWN_NAMESPACES = ("aten", "fsdp", "geartrain")
 _MAX_HARMLESS_SELECTION = 256
 _MAX_CACHED_SIGNATURES = 4096
-_CTC_LOSS = torch.ops.aten._ctc_loss.default  # its lengths are lists, which give the shapes of its results
+_CTC_LOSS = "aten::_ctc_loss"  # its lengths are lists, which give the shapes of its results
 _META = torch.device("meta")
 _Arguments = tuple[Any, ...]
 
@@ -82,7 +82,7 @@ class ShapesOnlyOperator:
         self._is_factory = self._name.startswith("new_") or self._name.endswith("_like")
         self._is_elementwise = torch.Tag.pointwise in op.tags or self._name in _VALUE_PRESERVING_OPS
         returns_number = torch.Tag.data_dependent_output in op.tags
-        self._has_dynamic_shape = torch.Tag.dynamic_output_shape in op.tags and op is not _CTC_LOSS
+        self._has_dynamic_shape = torch.Tag.dynamic_output_shape in op.tags and op.name() != _CTC_LOSS
         self._is_data_dependent = self._name != "index" and (returns_number or self._has_dynamic_shape)
         self._is_custom = on_gpu and op.namespace not in _KNOWN_NAMESPACES and op.overloadpacket not in flop_registry
         self._is_random = torch.Tag.nondeterministic_seeded in op.tags
@@ -304,7 +304,7 @@ class ShapesOnlyOperator:
         """Run the meta kernel, correcting the cases in which it differs from the real one."""
         if self._name == "_grouped_mm":  # it accepts only bfloat16
             return self._op(args[0].bfloat16(), args[1].bfloat16(), *args[2:4]).to(args[0].dtype)
-        if self._op is _CTC_LOSS:
+        if self._op.name() == _CTC_LOSS:
             log_probs, _, _, target_lengths, *_ = args
             frames, batch, _ = log_probs.shape
             return log_probs.new_empty(batch), log_probs.new_empty(batch, frames, 2 * max(target_lengths) + 1)
