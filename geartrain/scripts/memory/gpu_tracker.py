@@ -46,6 +46,7 @@ from geartrain.perf.trace.script_memory import (
     ScriptCoverage,
     short_source_line,
 )
+from geartrain.scripts.fake_cuda.memory import FakeCudaMemory
 from geartrain.scripts.memory.model_calls import ModelCalls
 from geartrain.scripts.memory.scaling import FIXED, ScalingInference, SizeScaling, scaling_of
 from geartrain.scripts.memory.timeline import Lifetime, Timeline, recorded_lifetimes
@@ -54,7 +55,7 @@ _MAX_TRACE_ALLOCATIONS = 250_000
 _NUM_LISTED_ALLOCATIONS = 5
 _MIN_EVALUATION_RISE = 1 << 20
 _INPUT_VARIATION = 1.1
-"""Model inputs count as varying if the largest has this many times the elements of the smallest."""
+"""Inputs of only two sizes count as varying if the larger has this many times the elements of the smaller."""
 
 
 class _KeptTrace(NamedTuple):
@@ -201,7 +202,8 @@ class GpuMemoryProfile:
             counts[key] += 1
         filename, line, _ = innermost_model_location(sys._getframe(1))
         lines = [f"  requested at {short_source_line(filename, line)} in step {self._steps.completed_steps + 1}"]
-        lines += ["  largest allocations:"] if sizes else []
+        if sizes:
+            lines.append("  largest allocations:")
         for key, nbytes in sizes.most_common(_NUM_LISTED_ALLOCATIONS):
             tensors = "1 tensor" if counts[key] == 1 else f"{counts[key]} tensors"
             lines.append(f"  {format_memory(nbytes):>11}  {key[0]:<13}  {key[1]} ({tensors})")
@@ -231,7 +233,8 @@ class GpuMemoryProfile:
 
         step = self._steps.completed_steps
         if model_input.is_evaluation:
-            self._trace_kind = "evaluation" if step else self._trace_kind
+            if step:
+                self._trace_kind = "evaluation"
             self.evaluation_bytes.append(self._live_bytes)
             self._trace_accumulates |= self.evaluation_rise() > 0
         else:
@@ -257,8 +260,10 @@ class GpuMemoryProfile:
     @property
     def inputs_vary(self) -> bool:
         """Whether the size of the model's input has changed from step to step."""
-        sizes = self._largest_input_by_step.values()
-        return bool(sizes) and max(sizes) > _INPUT_VARIATION * min(sizes)
+        sizes = set(self._largest_input_by_step.values())
+        if len(sizes) == 2:
+            return max(sizes) > _INPUT_VARIATION * min(sizes)
+        return len(sizes) > 2
 
     @property
     def largest_input_after_first_step(self) -> int:
@@ -308,16 +313,16 @@ class GpuMemoryProfile:
             self._is_sharded = True
 
     def _categorize_live_tensors(self) -> None:
+        if not self._live:
+            return
         for allocation in list(self._live.values()):
-            if (
-                allocation.category in ("activations", "temporaries")
-                and allocation.step < self._steps.completed_steps - 1
-            ):
+            has_outlived_step = allocation.step < self._steps.completed_steps - 1
+            if has_outlived_step and allocation.category in ("activations", "temporaries"):
                 allocation.category = "other"
         for optimizer in self._steps.optimizers:
             self._categorize_optimizer(optimizer)
         visited = set[nn.Module]()
-        for root in list(self._modules.values()) if self._live else ():
+        for root in list(self._modules.values()):
             for _, module in nn.Module.named_modules(root, visited):
                 self._set_category("parameters", vars(module).get("_parameters", {}).values())
                 self._set_category("buffers", vars(module).get("_buffers", {}).values())
@@ -334,8 +339,8 @@ class GpuMemoryProfile:
         self.kept_bytes.append(sum(allocation.nbytes for allocation in kept))
         sizes = Counter[tuple[str, int]]()
         for allocation in kept:
-            if allocation.step:
-                sizes[allocation.stack[0][:2]] += allocation.nbytes if allocation.category == "other" else 0
+            if allocation.step and allocation.category == "other":
+                sizes[allocation.stack[0][:2]] += allocation.nbytes
         self._kept_other_bytes.append(sizes.total())
         if sizes.total():
             self._kept_line = sizes.most_common(1)[0][0]
@@ -391,13 +396,8 @@ class GpuMemoryProfile:
         """Whether the tensors of a complete step have been too large for the GPU."""
         return any(total_bytes(kept.kinds) > self.device.memory for kept in self._kept_traces.values())
 
-    def peak_memory(self, coverage: ScriptCoverage, allowed_fraction: float) -> PeakGpuMemory:
-        """Return the peak so far, with the overheads that `predict` adds to it.
-
-        Args:
-            coverage: The parts of the script that have run.
-            allowed_fraction: The part of the GPU to which the script has limited PyTorch's allocator.
-        """
+    def peak_memory(self, coverage: ScriptCoverage, allocator: FakeCudaMemory) -> PeakGpuMemory:
+        """Return the peak so far, with the overheads that `predict` adds to it."""
         self._end_trace()
         kept = sorted(self._kept_traces.values(), key=lambda item: (-total_bytes(item.kinds), -item.trace.step))
         kinds = kept[0].kinds
@@ -407,18 +407,18 @@ class GpuMemoryProfile:
             parameter_bytes=sum(self._parameter_bytes.values()),
             num_classes=self._scaling.num_classes,
             is_sharded=self._is_sharded,
-            recomputes=self.model_calls.recomputes,
         )
         return PeakGpuMemory(
             kinds=kinds,
             overhead=overhead,
             cached=allocator_cache_bytes(self._category_peaks, kinds) if overhead else 0,
-            limit=min(self.device.memory, round(allowed_fraction * self.device.memory) + outside_allocator),
+            limit=min(self.device.memory, round(allocator.allowed_fraction * self.device.memory) + outside_allocator),
             device=self.device,
             traces=tuple(item.trace for item in kept),
             model=model,
             kept=KeptMemory(tuple(self.kept_bytes), tuple(self._kept_other_bytes), self._kept_line),
             coverage=coverage,
+            by_device=allocator.peak_by_device,
         )
 
 

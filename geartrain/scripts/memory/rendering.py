@@ -54,7 +54,7 @@ def memory_paragraphs(memory: MemoryVerdict, advice: MemoryAdvice, details: bool
         text += f" About {format_memory(memory.reserved)} is reserved."
     yield Paragraph(text, label="Memory")
 
-    needs_advice = memory.verdict in ("does not fit", "tight")
+    needs_advice = memory.verdict in ("does not fit", "tight") or memory.required > memory.limit
     if needs_advice or details:
         for line in memory.lines if details else memory.lines[:_NUM_LISTED_LINES]:
             if line.nbytes >= _MIN_LISTED_FRACTION * memory.total:
@@ -78,6 +78,8 @@ def memory_paragraphs(memory: MemoryVerdict, advice: MemoryAdvice, details: bool
 def _peak_place(memory: MemoryVerdict) -> str:
     if memory.iteration is not None:
         return f"the {'evaluation' if memory.in_evaluation else 'step'} at {memory.iteration}"
+    if memory.step is None and memory.at_largest_batch:
+        return "the step with the largest batch"
     if memory.step is None:
         return "the evaluation" if memory.in_evaluation else "a later part of the script"
     if memory.at_largest_batch:
@@ -91,8 +93,9 @@ def _covered(scope: MemoryScope) -> str:
     ranks = f"on {scope.running_ranks} of {scope.num_ranks:,} ranks " if scope.running_ranks < scope.num_ranks else ""
     if scope.whole_script:
         return f"{ranks}for the whole script"
-    parts = [f"{scope.steps} step{'' if scope.steps == 1 else 's'}"]
-    parts += [_describe_loader(loader) for loader in scope.loaders[:1]]
+    parts = ["1 step" if scope.steps == 1 else f"{scope.steps} steps"]
+    if scope.loaders:
+        parts.append(_describe_loader(scope.loaders[0]))
     if scope.evaluation != "none":
         parts.append("an evaluation" if scope.evaluation == "complete" else "the start of an evaluation")
     if scope.save:

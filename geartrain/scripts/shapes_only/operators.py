@@ -39,6 +39,7 @@ _LOSSES_REDUCED_IN_PLACE = ("mse_loss", "smooth_l1_loss")  # their scalar keeps 
 _KNOWN_NAMESPACES = ("aten", "fsdp", "geartrain")
 _MAX_HARMLESS_SELECTION = 256
 _MAX_CACHED_SIGNATURES = 4096
+_CTC_LOSS = "aten::_ctc_loss"  # its lengths are lists, which give the shapes of its results
 _META = torch.device("meta")
 _Arguments = tuple[Any, ...]
 
@@ -80,9 +81,9 @@ class ShapesOnlyOperator:
         self._only_mutates = all(output.alias_info for output in schema.returns)
         self._is_factory = self._name.startswith("new_") or self._name.endswith("_like")
         self._is_elementwise = torch.Tag.pointwise in op.tags or self._name in _VALUE_PRESERVING_OPS
-        self._returns_number = torch.Tag.data_dependent_output in op.tags
-        self._has_dynamic_shape = torch.Tag.dynamic_output_shape in op.tags
-        self._is_data_dependent = self._name != "index" and (self._returns_number or self._has_dynamic_shape)
+        returns_number = torch.Tag.data_dependent_output in op.tags
+        self._has_dynamic_shape = torch.Tag.dynamic_output_shape in op.tags and op.name() != _CTC_LOSS
+        self._is_data_dependent = self._name != "index" and (returns_number or self._has_dynamic_shape)
         self._is_custom = on_gpu and op.namespace not in _KNOWN_NAMESPACES and op.overloadpacket not in flop_registry
         self._is_random = torch.Tag.nondeterministic_seeded in op.tags
         # Weights enter through these operators, which are also the ones that take long.
@@ -189,8 +190,11 @@ class ShapesOnlyOperator:
             result = self._run_real_kernel(_map_tensors(_expand_placeholder_value, args), kwargs, placeholders)
         if self._has_dynamic_shape and isinstance(result, Tensor) and not result.numel():
             _record_empty_selection(args[-1] if self._name == "masked_select" else args[0])
-        record_placeholder_use("shape" if self._has_dynamic_shape else "branch" if type(result) is bool else "read")
-        return answer_condition(result) if type(result) is bool else result
+        if type(result) is bool:
+            record_placeholder_use("branch")
+            return answer_condition(result)
+        record_placeholder_use("shape" if self._has_dynamic_shape else "read")
+        return result
 
     def _run_inplace_op(self, args: _Arguments, kwargs: dict[str, Any], placeholders: Sequence[Tensor]) -> Any:
         if placeholders and self._name.startswith(("_assert", "_linalg_check")):
@@ -245,7 +249,9 @@ class ShapesOnlyOperator:
                     call.attach(output, position)
             if self._written_names:
                 self._mark_mutated_as_placeholders(self._bind_argument_names(args, kwargs))
-        for output in _collect_tensors([result]) if ranks_placeholders else ():
+        if not ranks_placeholders:
+            return result
+        for output in _collect_tensors([result]):
             if output.dtype is torch.int64 and not is_dataless(output):
                 fill_balanced_ranking_indices(self._name, self._bind_argument_names(args, kwargs), output)
         return result
@@ -298,6 +304,12 @@ class ShapesOnlyOperator:
         """Run the meta kernel, correcting the cases in which it differs from the real one."""
         if self._name == "_grouped_mm":  # it accepts only bfloat16
             return self._op(args[0].bfloat16(), args[1].bfloat16(), *args[2:4]).to(args[0].dtype)
+        if self._op.name() == _CTC_LOSS:
+            log_probs, _, _, target_lengths, *_ = args
+            frames, batch, _ = log_probs.shape
+            return log_probs.new_empty(batch), log_probs.new_empty(batch, frames, 2 * max(target_lengths) + 1)
+        if self._name == "_ctc_loss_backward":
+            return args[1].new_empty(args[1].shape)
         try:
             result = self._op(*args, **kwargs)
         except NotImplementedError:  # our versions of CUDA-only kernels consist of operators that have one
