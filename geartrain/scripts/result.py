@@ -13,6 +13,7 @@ from geartrain.common.options import Option
 from geartrain.common.output_files import check_output_files, write_files_atomically
 from geartrain.common.resource_limits import check_can_start_ranks
 from geartrain.common.units import format_time
+from geartrain.perf.compute.models import collect_missing_dtypes
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import pretty_json, write_trace
 from geartrain.perf.trace.summary import summarise, summary_table
@@ -52,7 +53,9 @@ class ScriptRun(Result):
         from geartrain.scripts.diagnosis.analysis import diagnose_script_run  # imports PyTorch
 
         knows_memory = self.memory is not None and self.memory.verdict != "not checked"
-        return diagnose_script_run(self.record, self.time_breakdown, self.memory_advice.batch if knows_memory else None)
+        batch = self.memory_advice.batch if knows_memory else None
+        with collect_missing_dtypes():  # the ranks have already noted them
+            return diagnose_script_run(self.record, self.time_breakdown, batch)
 
     @property
     def step_time(self) -> float | None:

@@ -91,6 +91,28 @@ class HostActivityInterval(NamedTuple):
 
 
 @dataclass
+class PeriodicWork:
+    """What the `if` at `line` does once in `period` steps, and did in none of the timed ones.
+
+    Attributes:
+        seconds: The time that one run adds to its step, by category.
+        evaluates, trains: Whether it evaluates a model, and whether it runs backward.
+        is_complete: False if the script was stopped in the middle of it.
+    """
+
+    line: SourceLine
+    period: float
+    seconds: dict[TimeCategory, float] = field(default_factory=dict)
+    evaluates: bool = False
+    trains: bool = False
+    is_complete: bool = False
+
+    @property
+    def seconds_per_step(self) -> float:
+        return sum(self.seconds.values()) / self.period
+
+
+@dataclass
 class ScriptActivity:
     """Everything recorded about one rank of a script beyond its `RankLog`.
 
@@ -98,6 +120,8 @@ class ScriptActivity:
         events: The rank's actions in program order. Empty on real engines. Long runs keep only their first steps.
         operators: The GPU operators of each step that has events.
         untimed_products: For the steps that directly followed the timed ones, the number of the model's products.
+        periodic_work: The work that recurs, and was seen only after the timed steps.
+        differentiates_twice: Whether the backward pass of a module ran with `create_graph=True`.
         optimizers: The optimizers that were stepped, by the name of their class.
         call_sites: The caller of each communication operation, by the ID that events use for it.
         op_indices: The index in `RankLog.ops` for each of these IDs.
@@ -110,6 +134,8 @@ class ScriptActivity:
     events: list[ActivityEvent] = field(default_factory=list)
     operators: list[StepOperators] = field(default_factory=list, repr=False)
     untimed_products: list[int] = field(default_factory=list)
+    periodic_work: list[PeriodicWork] = field(default_factory=list)
+    differentiates_twice: bool = False
     optimizers: dict[str, ScriptOptimizer] = field(default_factory=dict)
     call_sites: dict[int, CommCallSite] = field(default_factory=dict)
     op_indices: dict[int, int] = field(default_factory=dict)

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from operator import itemgetter
+from collections.abc import Iterator
 
 from geartrain.common.units import format_time
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.time_breakdown import RunBreakdown
 from geartrain.scripts.diagnosis.candidate_fix import CandidateFix
 from geartrain.scripts.diagnosis.communication_fixes import propose_communication_fixes
-from geartrain.scripts.diagnosis.compute_fixes import propose_compute_fixes, propose_larger_batch
+from geartrain.scripts.diagnosis.compute_fixes import (
+    propose_compute_fixes,
+    propose_larger_batch,
+    propose_less_recomputation,
+)
 from geartrain.scripts.diagnosis.compute_profile import profile_compute
-from geartrain.scripts.diagnosis.host_fixes import propose_host_fixes
+from geartrain.scripts.diagnosis.host_fixes import FIX_BY_CATEGORY, propose_host_fixes
 from geartrain.scripts.diagnosis.recorded_run import RecordedRun, SteadyStateSteps
 from geartrain.scripts.diagnosis.replay import WhatIfChange, replay_step_time
-from geartrain.scripts.diagnosis.results import SlowStepCause, StepDiagnosis, StragglerRank
+from geartrain.scripts.diagnosis.results import SlowStepCause, StepDiagnosis
+from geartrain.scripts.diagnosis.scope import find_spare_memory
 from geartrain.scripts.diagnosis.source_lines import read_source_line
 from geartrain.scripts.diagnosis.stragglers import find_straggler, propose_balanced_compute
 from geartrain.scripts.diagnosis.verdict import (
@@ -24,6 +29,7 @@ from geartrain.scripts.diagnosis.verdict import (
     judge_speed,
 )
 from geartrain.scripts.memory.advice import SizeLimit
+from geartrain.scripts.memory.verdict import judge_memory
 
 _MIN_HIDDEN_GAIN_FRACTION = 0.05
 _MIN_GAIN_VERSUS_FALLBACK = 0.3
@@ -49,12 +55,16 @@ def diagnose_script_run(record: RunRecord, breakdown: RunBreakdown, batch: SizeL
         caveats.append(f"Causes are taken from the first {run.window.stop} of {num_steps} steps.")
     if abs(replayed - observed) > _MAX_REPLAY_ERROR * observed:
         caveats.append(f"Gains are rough: a replay without any fix takes {format_time(replayed)}.")
-    step_time = observed if window.stop else None
-    causes: tuple[SlowStepCause, ...] = ()
+    periodic = sum(work.seconds_per_step for work in run.periodic_work)
+    if periodic >= MIN_GAIN_FRACTION * observed > 0:
+        caveats.append(f"The step time includes {format_time(periodic)} for work that recurs in later steps.")
+    step_time = observed + periodic if window.stop else None
+    causes: list[SlowStepCause] = []
     error_range = None
-    profile = profile_compute(run, step_time)
+    spare_bytes = find_spare_memory(run, judge_memory(record))
+    profile = profile_compute(run, observed if window.stop else None, knows_spare_memory=spare_bytes is not None)
     if replayed > 0 and observed > 0:
-        causes = _sort_causes_by_gain(run, replayed, observed)
+        causes = _sort_causes_by_gain(run, _propose_fixes(run, spare_bytes), replayed, observed)
         if step_time is not None:
             causes += _estimate_larger_batch(run, batch, replayed, observed)
             if has_guessed_kernels(run, profile):
@@ -66,39 +76,72 @@ def diagnose_script_run(record: RunRecord, breakdown: RunBreakdown, batch: SizeL
         steps=num_steps,
         warmup_steps=window.first,
         step_time=step_time,
-        step_time_range=None if error_range is None else error_range.around(observed),
+        step_time_range=None if error_range is None else error_range.around(observed + periodic),
         error_range=error_range,
         speed=judge_speed(run, profile, best_gain=best_gain, knows_batch_room=batch is not None),
         compute=profile,
-        causes=causes,
-        straggler=_describe_straggler(run, replayed),
+        causes=tuple(causes),
+        straggler=find_straggler(run, replayed),
         measured_on_host=_measured_seconds_by_category(run),
         caveats=tuple(caveats),
     )
 
 
-def _sort_causes_by_gain(run: RecordedRun, replayed: float, observed: float) -> tuple[SlowStepCause, ...]:
-    """Return the causes of slow steps by the time that fixing them saves, then those that the largest one hides."""
+def _propose_fixes(run: RecordedRun, spare_bytes: int | None) -> list[CandidateFix]:
     proposed = [*propose_host_fixes(run), *propose_communication_fixes(run), propose_balanced_compute(run)]
     proposed += propose_compute_fixes(run)
-    visible = []
+    if spare_bytes:
+        proposed.append(propose_less_recomputation(run, spare_bytes))
+    return [candidate for candidate in proposed if candidate is not None]
+
+
+def _sort_causes_by_gain(
+    run: RecordedRun, candidates: list[CandidateFix], replayed: float, observed: float
+) -> list[SlowStepCause]:
+    """Return the causes of slow steps by the time that fixing them saves, then those that the largest one hides."""
+    scale = min(1.0, observed / replayed)
+    causes = [cause for cause in _describe_periodic_work(run) if cause.gain >= MIN_GAIN_FRACTION * observed]
+    best_gain = max((cause.gain / scale for cause in causes), default=0.0)
+    best_change = None  # periodic work is not replayed, and hides nothing
     without_gain = []
-    for candidate in filter(None, proposed):
+    for candidate in candidates:
         fix, gain = _choose_fix(run, candidate, WhatIfChange(), replayed)
-        if gain >= MIN_GAIN_FRACTION * replayed:
-            visible.append((fix, gain))
-        else:
+        if gain < MIN_GAIN_FRACTION * replayed:
             without_gain.append(candidate)
-    if not visible:
-        return ()
-    best, best_gain = max(visible, key=itemgetter(1))
-    retried = (_choose_fix(run, candidate, best.change, replayed - best_gain) for candidate in without_gain)
-    hidden = [(fix, gain) for fix, gain in retried if gain >= _MIN_HIDDEN_GAIN_FRACTION * replayed]
-    return tuple(
-        _describe_cause(run, fix, gain * min(1.0, observed / replayed), after_first_fix=fixes is hidden)
-        for fixes in (visible, hidden)
-        for fix, gain in sorted(fixes, key=itemgetter(1), reverse=True)
-    )
+            continue
+        causes.append(_describe_cause(run, fix, gain * scale, after_first_fix=False))
+        if gain > best_gain:
+            best_gain = gain
+            best_change = fix.change
+    if best_change is not None:
+        for candidate in without_gain:
+            fix, gain = _choose_fix(run, candidate, best_change, replayed - best_gain)
+            if gain >= _MIN_HIDDEN_GAIN_FRACTION * replayed:
+                causes.append(_describe_cause(run, fix, gain * scale, after_first_fix=True))
+    return sorted(causes, key=lambda cause: (cause.after_first_fix, -cause.gain))
+
+
+def _describe_periodic_work(run: RecordedRun) -> Iterator[SlowStepCause]:
+    for work in run.periodic_work:
+        if work.trains:  # such as a generator's update, which is part of the method
+            continue
+        category = max(work.seconds, key=work.seconds.__getitem__)
+        kind = "periodic_work"
+        title = "evaluations" if work.evaluates else "periodic work"
+        if category in FIX_BY_CATEGORY:
+            kind = category.name.lower()
+            title = category.value
+        yield SlowStepCause(
+            kind=kind,
+            title=title,
+            detail=f"{format_time(sum(work.seconds.values()))} every {work.period:g} steps",
+            gain=work.seconds_per_step,
+            upper_bound=True,
+            after_first_fix=False,
+            fix=FIX_BY_CATEGORY.get(category, "do this less often, or on less data"),
+            ranks=(),
+            lines=(read_source_line(work.line),),
+        )
 
 
 def _estimate_larger_batch(
@@ -143,13 +186,6 @@ def _describe_cause(run: RecordedRun, fix: CandidateFix, gain: float, after_firs
         ranks=ranks if len(ranks) < len(run.ranks) else (),
         lines=tuple(map(read_source_line, lines)),
     )
-
-
-def _describe_straggler(run: RecordedRun, step_time: float) -> StragglerRank | None:
-    slow = find_straggler(run, step_time)
-    if slow is None:
-        return None
-    return StragglerRank(slow.rank, slow.extra_seconds, slow.category.value, slow.line and read_source_line(slow.line))
 
 
 def _measured_seconds_by_category(run: RecordedRun) -> dict[str, float]:

@@ -12,7 +12,7 @@ from geartrain.scripts.diagnosis.candidate_fix import CandidateFix, TimeByRankAn
 from geartrain.scripts.diagnosis.recorded_run import RecordedRun
 from geartrain.scripts.diagnosis.recosting import OperatorRewrite
 from geartrain.scripts.diagnosis.replay import WhatIfChange
-from geartrain.scripts.diagnosis.rewrites.attention import fuse_attention
+from geartrain.scripts.diagnosis.rewrites.attention import fuse_attention, use_causal_kernels
 from geartrain.scripts.diagnosis.rewrites.batch_size import ScaleBatch
 from geartrain.scripts.diagnosis.rewrites.fusion import (
     CompileOptimizers,
@@ -20,8 +20,13 @@ from geartrain.scripts.diagnosis.rewrites.fusion import (
     compile_model,
     compile_outside_model,
 )
-from geartrain.scripts.diagnosis.rewrites.gradients import freeze_unused_parameters
-from geartrain.scripts.diagnosis.rewrites.precision import Autocast, use_tf32
+from geartrain.scripts.diagnosis.rewrites.gradients import (
+    freeze_unused_parameters,
+    remove_anomaly_checks,
+    use_sparse_embeddings,
+)
+from geartrain.scripts.diagnosis.rewrites.precision import Autocast, model_dtypes, use_tf32
+from geartrain.scripts.diagnosis.rewrites.recomputation import KeepActivations, count_recomputed_products
 
 _PER_SAMPLE_CATEGORIES = (
     TimeCategory.DATA_LOADER,
@@ -47,6 +52,10 @@ def propose_compute_fixes(run: RecordedRun) -> Iterator[CandidateFix | None]:
         'call F.scaled_dot_product_attention on 4-D tensors (attn_implementation="sdpa" in Transformers, '
         "need_weights=False in nn.MultiheadAttention), or flex_attention if the scores are modified",
     )
+    fix = "pass is_causal=True instead of the mask; if it is not causal, use flex_attention with a block mask"
+    yield _propose(run, use_causal_kernels, "attention_mask", "attention with a mask tensor", fix)
+    yield _propose_no_anomaly_detection(run)
+    yield _propose_sparse_embeddings(run)
     if run.window.stop:
         fix = "call requires_grad_(False) on the parameters that no optimizer updates"
         yield _propose(run, freeze_unused_parameters, "unused_gradients", "unused gradients", fix, in_loop=True)
@@ -55,16 +64,27 @@ def propose_compute_fixes(run: RecordedRun) -> Iterator[CandidateFix | None]:
         fix = 'call torch.set_float32_matmul_precision("high"), which uses TF32'
         yield _propose(run, use_tf32, "fp32_matmul", "fp32 matmuls without tensor cores", fix)
     if "bf16" in dtypes or "fp16" in dtypes:
-        dtype = "bf16" if "bf16" in dtypes else "fp16"
-        fix = 'run the model and the loss under torch.autocast("cuda", torch.bfloat16)'
-        if dtype == "fp16":
-            fix = 'run the model and the loss under torch.autocast("cuda"), with a GradScaler'
-        yield _propose(run, Autocast(dtype), "mixed_precision", f"fp32 instead of {dtype}", fix, in_loop=True)
+        yield _propose_autocast(run, "bf16" if "bf16" in dtypes else "fp16")
+    yield from _propose_fused_optimizers(run)
+    if any(rank.activity.differentiates_twice for rank in run.ranks):
+        return  # compiled code has no second derivative
     fix = "compile the model with torch.compile; graph breaks would reduce the gain"
     yield _propose(run, compile_model, "compile", "an uncompiled model", fix, in_loop=True)
     fix = "move this code into a function, and compile that with torch.compile"
     yield _propose(run, compile_outside_model, "compile_outside_model", "uncompiled code outside the model", fix)
-    yield from _propose_fused_optimizers(run)
+
+
+def propose_less_recomputation(run: RecordedRun, spare_bytes: int) -> CandidateFix | None:
+    """Propose to checkpoint only as many blocks as is needed on GPUs with that much unused memory."""
+    rewrite = KeepActivations(spare_bytes)
+    recomputed = sum(map(count_recomputed_products, run.distinct_steps))
+    if not recomputed:
+        return None
+    remaining = sum(count_recomputed_products(rewrite(step)) for step in run.distinct_steps)
+    fix = "turn activation (gradient) checkpointing off; at this batch size, the activations fit"
+    if remaining:
+        fix = f"checkpoint only the first {remaining / recomputed:.0%} of these layers; at this batch size, that fits"
+    return _propose(run, rewrite, "recomputation", "activation checkpointing", fix, in_loop=True)
 
 
 def propose_larger_batch(run: RecordedRun, current: int, larger: int) -> CandidateFix | None:
@@ -89,6 +109,44 @@ def propose_larger_batch(run: RecordedRun, current: int, larger: int) -> Candida
     scales = {transfer.op.key: factor for transfer in transfers if transfer.site.origin in _ACTIVATION_ORIGINS}
     change = replace(candidate.change, rewrite=scale_host_work, transfer_scales=scales, batch_factor=factor)
     return replace(candidate, change=change, detail="for the same number of samples")
+
+
+def _propose_autocast(run: RecordedRun, dtype: str) -> CandidateFix | None:
+    fix = 'run the model and the loss under torch.autocast("cuda", torch.bfloat16)'
+    if dtype == "fp16":
+        fix = 'run the model and the loss under torch.autocast("cuda"), with a GradScaler'
+    used = {name for step in run.distinct_steps for name in model_dtypes(step)}
+    current = "fp32"
+    if "fp64" in used:
+        current = "fp64"
+        fix = f"if accuracy allows, convert the model and the data with float(), and {fix}"
+    elif "bf16" in used and dtype == "fp16":
+        current = "bf16"
+        fix = f"this GPU has no tensor cores for bf16, so keep the weights in fp32 and {fix}"
+    return _propose(run, Autocast(dtype), "mixed_precision", f"{current} instead of {dtype}", fix, in_loop=True)
+
+
+def _propose_sparse_embeddings(run: RecordedRun) -> CandidateFix | None:
+    fix = "pass sparse=True to the embeddings, and update them with SparseAdam, Adagrad or SGD, without weight decay"
+    candidate = _propose(run, use_sparse_embeddings, "dense_embeddings", "dense updates of large embeddings", fix)
+    if candidate is None:
+        return None
+    return replace(candidate, upper_bound=True)  # sparse optimizers also sort the indices
+
+
+def _propose_no_anomaly_detection(run: RecordedRun) -> CandidateFix | None:
+    fix = "remove set_detect_anomaly(True) or detect_anomaly(), which checks every gradient"
+    candidate = _propose(run, remove_anomaly_checks, "anomaly_detection", "anomaly detection", fix, in_loop=True)
+    if candidate is None:
+        return None
+    backward_lines = {event.line for rank in run.ranks for event in run.steady_state_events(rank) if event.in_backward}
+
+    def remove_wait(_rank: int, _step: int, event: ActivityEvent) -> ActivityEvent | None:
+        if event.category is TimeCategory.HOST_SYNC and event.line in backward_lines:
+            return None
+        return event
+
+    return replace(candidate, change=replace(candidate.change, rewrite=remove_wait))
 
 
 def _propose_fused_optimizers(run: RecordedRun) -> Iterator[CandidateFix]:

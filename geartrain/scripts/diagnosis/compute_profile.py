@@ -52,8 +52,7 @@ class ComputeProfile:
         model_flop: FLOPs per GPU and step of matmuls, convolutions and attention. Recomputation, the optimizer and
             the scores that a fused causal kernel skips do not count.
         kernel_time: GPU seconds per step of all kernels.
-        recompute_time, cuda_graph_time, custom_time: The parts of it for activation checkpointing, in CUDA graphs, and
-            in operators that are not PyTorch's.
+        cuda_graph_time, custom_time: The parts of it in CUDA graphs, and in operators that are not PyTorch's.
         unexamined: The parts of it that may be avoidable although no fix is estimated, by subject.
         modules, operators: All kernel seconds in two ways, the largest first.
     """
@@ -62,7 +61,6 @@ class ComputeProfile:
     mfu_dtype: str | None
     model_flop: float
     kernel_time: float
-    recompute_time: float
     cuda_graph_time: float
     custom_time: float
     unexamined: dict[str, float]
@@ -105,7 +103,7 @@ class ComputeProfile:
 _WeightedKernels = list[tuple[TimedKernel, float]]
 
 
-def profile_compute(run: RecordedRun, step_time: float | None) -> ComputeProfile | None:
+def profile_compute(run: RecordedRun, step_time: float | None, knows_spare_memory: bool) -> ComputeProfile | None:
     """Return the profile of a run's steady-state steps, or None if they have no timed GPU operators."""
     ranks = [rank for rank in run.ranks if rank.timer is not None]
     represented = {rank.rank: len(run.record.equivalent_ranks.get(rank.rank, [rank.rank])) for rank in ranks}
@@ -139,14 +137,13 @@ def profile_compute(run: RecordedRun, step_time: float | None) -> ComputeProfile
     mfu = model_flop / (step_time * peaks[fastest]) if step_time and fastest else None
     unexamined: dict[str, float] = defaultdict(float)
     for key, step_kernels in steps.items():
-        for subject, kernel in find_unexamined_kernels(step_kernels):
+        for subject, kernel in find_unexamined_kernels(step_kernels, knows_spare_memory):
             unexamined[subject] += kernel.device * weights[key]
     return ComputeProfile(
         mfu=mfu if mfu is not None and mfu <= 1 else None,
         mfu_dtype=fastest,
         model_flop=model_flop,
         kernel_time=kernel_time,
-        recompute_time=seconds_of(lambda kernel: kernel.operator.phase == "recompute"),
         cuda_graph_time=seconds_of(lambda kernel: kernel.operator.is_opaque),
         custom_time=seconds_of(is_custom),
         unexamined=dict(unexamined),

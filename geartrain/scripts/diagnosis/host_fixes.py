@@ -15,7 +15,7 @@ from geartrain.scripts.diagnosis.replay import WhatIfChange
 
 _RankEvents = Sequence[tuple[int, ActivityEvent]]
 
-_FIX_BY_CATEGORY = {
+FIX_BY_CATEGORY = {
     TimeCategory.DATA_LOADER: "raise the DataLoader's num_workers, or preprocess the data once",
     TimeCategory.WORKER_STARTUP: "create the DataLoader once, with persistent_workers=True",
     TimeCategory.HOST_COPY: "keep the data on the GPU, or prefetch it from pinned memory on a second stream",
@@ -37,7 +37,7 @@ def propose_host_fixes(run: RecordedRun) -> Iterator[CandidateFix]:
     for rank in run.ranks:
         for event in run.steady_state_events(rank):
             by_category[event.category].append((rank.rank, event))
-    for category in _FIX_BY_CATEGORY:
+    for category in FIX_BY_CATEGORY:
         if any(event.line or event.host for _, event in by_category[category]):
             yield _propose_removing_host_work(run, category, by_category[category])
     launches = [entry for entry in by_category[TimeCategory.COMPUTE] if entry[1].host]
@@ -59,7 +59,7 @@ def _format_events_per_step(run: RecordedRun, events: _RankEvents) -> str:
 def _propose_removing_host_work(run: RecordedRun, category: TimeCategory, events: _RankEvents) -> CandidateFix:
     spent = TimeByRankAndLine((rank, e.line, e.host + e.device or _NOMINAL_WAIT_SECONDS) for rank, e in events)
     change = _change_events_in_category(category, lambda _: None)
-    removal = CandidateFix(category.name.lower(), category.value, _FIX_BY_CATEGORY[category], change, spent)
+    removal = CandidateFix(category.name.lower(), category.value, FIX_BY_CATEGORY[category], change, spent)
     waits = [entry for entry in events if entry[1].action == "wait_mark"]
     slow_ranks = spent.most_affected_ranks()
     batches = [event for rank, event in events if event.action == "batch" and rank in slow_ranks]

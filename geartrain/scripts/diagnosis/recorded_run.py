@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.trace.rank_log import CommOp, OpKey, RankLog, RunRecord
-from geartrain.perf.trace.script_events import ActivityEvent, CommCallSite, ScriptActivity, TimeCategory
+from geartrain.perf.trace.script_events import ActivityEvent, CommCallSite, PeriodicWork, ScriptActivity, TimeCategory
 from geartrain.perf.trace.script_operators import StepOperators
 from geartrain.perf.trace.time_breakdown import RunBreakdown
 from geartrain.scripts.diagnosis.recosting import OperatorRewrite, StepTimer
@@ -123,11 +123,22 @@ class RecordedRun:
         """Return a rank's GPU operators in each steady-state step."""
         return [operators for step, operators in enumerate(rank.operators) if step in self.window]
 
+    @cached_property
+    def distinct_steps(self) -> list[StepOperators]:
+        """The GPU operators of the steady-state steps of all ranks, with equal steps listed once."""
+        steps = {id(step): step for rank in self.ranks for step in self.steady_state_operators(rank)}
+        return list(steps.values())
+
+    @cached_property
+    def periodic_work(self) -> list[PeriodicWork]:
+        """The recurring work that the recorded steps lack, on the rank with most of it, for which the others wait."""
+        by_rank = [rank.activity.periodic_work for rank in self.ranks]
+        return max(by_rank, key=lambda works: sum(work.seconds_per_step for work in works), default=[])
+
     @property
     def has_all_operators(self) -> bool:
         """Whether the operators of every steady-state step are known. Those of a very long step are not kept."""
-        steps = [step for rank in self.ranks for step in self.steady_state_operators(rank)]
-        return bool(steps) and (all(steps) or not self.window.stop)
+        return bool(self.distinct_steps) and (all(self.distinct_steps) or not self.window.stop)
 
     def steady_state_events(self, rank: RecordedRank) -> Iterator[ActivityEvent]:
         """Yield a rank's events in the steady-state steps."""

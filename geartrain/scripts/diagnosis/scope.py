@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from geartrain.perf.compute.kernel_classes import FUSED_OP_NAME
-from geartrain.perf.trace.script_operators import Operator
+from geartrain.perf.trace.script_events import TimeCategory
+from geartrain.perf.trace.script_memory import ScriptCoverage
 from geartrain.scripts.diagnosis.recorded_run import RecordedRank, RecordedRun
 from geartrain.scripts.diagnosis.recosting import TimedKernel
-from geartrain.scripts.diagnosis.rewrites.data_flow import class_of, is_compute_bound, is_in_rnn, name_of
+from geartrain.scripts.diagnosis.rewrites.attention import has_causal_mask_tensor, has_mask_tensor
+from geartrain.scripts.diagnosis.rewrites.data_flow import is_compute_bound, is_in_rnn, name_of
+from geartrain.scripts.diagnosis.rewrites.precision import model_dtypes
 from geartrain.scripts.diagnosis.source_lines import read_source_line
+from geartrain.scripts.memory.verdict import MemoryVerdict
 from geartrain.scripts.rounds import count_model_products, has_extra_passes
 
 _FACTORIZATIONS = frozenset(
@@ -18,9 +22,6 @@ _FACTORIZATIONS = frozenset(
         *("linalg_inv_ex", "_linalg_solve_ex", "linalg_lstsq", "linalg_pinv", "_linalg_det", "_linalg_slogdet"),
     }
 )
-_EMBEDDING_GRADIENTS = ("embedding_dense_backward", "_embedding_bag_backward", "_embedding_bag_dense_backward")
-_MIN_ROWS_PER_LOOKUP = 100
-"""Tables of recommenders exceed this; the vocabulary of a language model does not."""
 
 
 def find_untimed_work(run: RecordedRun) -> tuple[str, ...]:
@@ -47,23 +48,47 @@ def _work_in_other_steps(run: RecordedRun, rank: RecordedRank) -> Iterator[str]:
     if coverage.reached_end and coverage.steps <= timed_steps:
         return
     usual = max(map(count_model_products, run.steady_state_operators(rank)), default=0)
-    if any(has_extra_passes(count_model_products(step), usual) for step in rank.operators[: run.window.first]):
+    timed = run.periodic_work
+    for work in timed:
+        was_cut = not work.is_complete or (work.evaluates and coverage.evaluation == "partial")
+        if was_cut and not work.trains:
+            yield f"the rest of the periodic work at {read_source_line(work.line).format_location()}"
+    warmup = max(map(count_model_products, rank.operators[: run.window.first]), default=0)
+    if has_extra_passes(warmup, usual) and not any(work.evaluates or work.trains for work in timed):
         yield "extra passes of a model during warm-up, which may recur"
     if coverage.steps <= timed_steps:
         return
-    if coverage.inputs_vary or any(loader.shapes_vary for loader in coverage.loaders):
+    if _batches_vary(coverage):
         yield "later batches of other sizes"
-    if coverage.evaluation != "none":
+    if coverage.evaluation != "none" and not any(work.evaluates for work in timed):
         yield "later evaluations"
-    if coverage.saved:
+    if coverage.saved and not any(TimeCategory.CHECKPOINT in work.seconds for work in timed):
         yield "later saves"
+
+
+def _batches_vary(coverage: ScriptCoverage) -> bool:
+    return coverage.inputs_vary or any(loader.shapes_vary for loader in coverage.loaders)
+
+
+def find_spare_memory(run: RecordedRun, memory: MemoryVerdict | None) -> int | None:
+    """Return the bytes that the activations of a timed pass could take in addition, or None if that is unknown."""
+    if memory is None or memory.fits is None:
+        return None
+    if memory.verdict != "fits":
+        return 0
+    peaks_in_later_step = memory.iteration is not None and not memory.in_evaluation
+    if peaks_in_later_step or any(_batches_vary(peak.coverage) for peak in run.record.gpu_memory.values()):
+        return None
+    if any(transfer.op.kind == "send" for rank in run.ranks for transfer in rank.transfers.values()):
+        return None  # a pipeline holds the activations of several passes
+    margin = max(rank.required_high - rank.required for rank in memory.ranks)
+    return memory.limit - memory.required - margin
 
 
 def find_unmodeled_kernels(run: RecordedRun) -> tuple[str, ...]:
     """Return phrases for the kernels whose simulated time is known to be far from that on a GPU."""
-    steps = {id(step): step for rank in run.ranks for step in run.steady_state_operators(rank)}
     found = set()
-    for step in steps.values():
+    for step in run.distinct_steps:
         if any(name_of(operator) in _FACTORIZATIONS for operator in step):
             found.add("the arithmetic of matrix factorizations")
         if any(map(is_in_rnn, step)):
@@ -77,38 +102,22 @@ def is_custom(kernel: TimedKernel) -> bool:
     return not is_known and not is_compute_bound(kernel.operator)
 
 
-def find_unexamined_kernels(kernels: list[TimedKernel]) -> Iterator[tuple[str, TimedKernel]]:
+def find_unexamined_kernels(kernels: list[TimedKernel], knows_spare_memory: bool) -> Iterator[tuple[str, TimedKernel]]:
     """Yield the kernels of a step that may be avoidable although no fix is estimated, each after its subject."""
-    operators = [kernel.operator for kernel in kernels]
-    masked = {operator.position for operator in operators if _has_mask_tensor(operator)}
-    table_sizes = {operator.outputs[0].numel for operator in operators if _is_mostly_zero_gradient(operator)}
+    masked = set()
+    for kernel in kernels:
+        if has_mask_tensor(kernel.operator) and not has_causal_mask_tensor(kernel.operator):
+            masked.add(kernel.operator.position)
+    converts_float64 = "fp64" in model_dtypes(tuple(kernel.operator for kernel in kernels))
     for kernel in kernels:
         operator = kernel.operator
         if operator.is_opaque:
             yield "CUDA graphs", kernel
         elif is_custom(kernel):
             yield "custom operators", kernel
-        elif operator.phase == "recompute":
+        elif operator.phase == "recompute" and not knows_spare_memory:
             yield "recomputation", kernel
-        elif any(tensor.is_float and tensor.itemsize == 8 for tensor in operator.outputs):
+        elif not converts_float64 and any(tensor.is_float and tensor.itemsize == 8 for tensor in operator.outputs):
             yield "float64", kernel
         elif operator.position in masked or operator.forward_position in masked:
             yield "attention with a mask tensor", kernel
-        elif _mostly_reads(operator, table_sizes) and operator.phase == "optimizer":
-            yield "dense updates of large embeddings", kernel
-
-
-def _has_mask_tensor(operator: Operator) -> bool:
-    is_sdpa = class_of(operator) == "attention" and name_of(operator).startswith("_scaled_dot_product")
-    return is_sdpa and operator.phase == "forward" and len(operator.inputs) > 3  # after queries, keys and values
-
-
-def _is_mostly_zero_gradient(operator: Operator) -> bool:
-    if name_of(operator) not in _EMBEDDING_GRADIENTS or not operator.outputs:
-        return False
-    return operator.outputs[0].numel > _MIN_ROWS_PER_LOOKUP * operator.inputs[0].numel
-
-
-def _mostly_reads(operator: Operator, sizes: set[int]) -> bool:
-    matching = sum(tensor.numel for tensor in operator.inputs if tensor.numel in sizes)
-    return 2 * matching > sum(tensor.numel for tensor in operator.inputs)

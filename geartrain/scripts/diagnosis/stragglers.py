@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
 
 from geartrain.perf.trace.script_events import ActivityEvent, SourceLine, TimeCategory
 from geartrain.scripts.diagnosis.candidate_fix import CandidateFix, TimeByRankAndLine
 from geartrain.scripts.diagnosis.recorded_run import RecordedRun
 from geartrain.scripts.diagnosis.replay import WhatIfChange, step_times_without_communication
+from geartrain.scripts.diagnosis.results import StragglerRank
+from geartrain.scripts.diagnosis.source_lines import read_source_line
 
 _MIN_STEP_FRACTION = 0.05
 _MEASUREMENT_NOISE = 0.3
@@ -18,16 +19,7 @@ _MEASUREMENT_NOISE = 0.3
 _SecondsByLine = dict[SourceLine | None, float]
 
 
-class SlowRank(NamedTuple):
-    """A rank that works `extra_seconds` per step longer than the median rank, mostly on `category` at `line`."""
-
-    rank: int
-    extra_seconds: float
-    category: TimeCategory
-    line: SourceLine | None
-
-
-def find_straggler(run: RecordedRun, step_time: float) -> SlowRank | None:
+def find_straggler(run: RecordedRun, step_time: float) -> StragglerRank | None:
     """Return the rank whose steps are slowest without communication or, if all are equal, whose device is busiest."""
     if len(run.ranks) < 2:
         return None
@@ -46,7 +38,9 @@ def find_straggler(run: RecordedRun, step_time: float) -> SlowRank | None:
         is_measured = not run.record.virtual or category in run.ranks[slowest].activity.measured
         if excess[category] > (_MEASUREMENT_NOISE * sum(typical_work[category].values()) if is_measured else 0.0):
             by_line = _extra_time_by_source_line(work[category], typical_work[category])
-            return SlowRank(run.ranks[slowest].rank, extra, category, max(by_line, key=by_line.__getitem__))
+            line = max(by_line, key=by_line.__getitem__)
+            source = None if line is None else read_source_line(line)
+            return StragglerRank(run.ranks[slowest].rank, extra, category.value, source)
     return None
 
 

@@ -90,6 +90,8 @@ def judge_speed(
             not_examined.append("a larger batch")
         else:
             examined.append("batch size")
+        if any(rank.activity.differentiates_twice for rank in run.ranks):
+            not_examined.append("torch.compile, which cannot differentiate twice")
         for name, seconds in profile.unexamined.items():
             part = f"{name} ({seconds / profile.kernel_time:.0%} of kernel time)"
             if seconds >= MIN_GAIN_FRACTION * profile.kernel_time:
@@ -123,8 +125,7 @@ def estimate_error_range(run: RecordedRun, step_time: float, mfu: float | None) 
         mfu: Its MFU, which bounds how much faster it can be.
     """
     record = run.record
-    has_operators = any(run.steady_state_operators(rank) for rank in run.ranks)
-    if record.cluster is None or not isinstance(record.compute_model, FrameworkComputeModel) or not has_operators:
+    if record.cluster is None or not isinstance(record.compute_model, FrameworkComputeModel) or not run.distinct_steps:
         return None
 
     def share_saved_by(change: WhatIfChange) -> float:

@@ -42,6 +42,7 @@ class SimulatedHost:
         recording: Whether events are still being recorded.
         on_recorded_step_end: Called at the end of each step that has events, with the number of its operators. None
             stands for all that were recorded.
+        on_event: Called with each event, also after recording has stopped.
         notes: Caveats about host time, for the summary.
     """
 
@@ -56,6 +57,7 @@ class SimulatedHost:
         self.sleep_overhead = 0.0
         self.device_busy_until: Callable[[], float] = float
         self.on_recorded_step_end: Callable[[int | None], None] = lambda _: None
+        self.on_event: Callable[[ActivityEvent], None] = lambda _: None
         self.notes: set[str] = set()
         self._recorded_until = 0.0
         self._last_update: int | None = None  # its index among the events
@@ -130,6 +132,7 @@ class SimulatedHost:
 
     def record_event(self, event: ActivityEvent, begin: float | None = None) -> None:
         """Record an event that ends now on the host. `begin` is its start if it has advanced the clock."""
+        self.on_event(event)
         if not self.recording:
             return
         events = self.activity.events

@@ -97,6 +97,15 @@ def find_items(loop: LoopNode, variables: Mapping[str, Any]) -> Sequence[Any]:
     return items if isinstance(items, list | tuple) else ()
 
 
+def evaluate_integer(expression: ast.expr, variables: Mapping[str, Any]) -> int | None:
+    """Return the value of an expression, or None if it is no integer or would run the script's code."""
+    try:
+        value = _evaluate(expression, variables)
+    except _UnknownValueError:
+        return None
+    return value if isinstance(value, int) else None
+
+
 def _counter_ranges(loop: LoopNode, variables: Mapping[str, Any]) -> dict[str, range | None]:
     """Return the names of a loop's counters with their values, or with None for one that `+= 1` advances."""
     counters: dict[str, range | None] = {}

@@ -49,6 +49,7 @@ from geartrain.scripts.host_time.checkpoint_writes import time_checkpoint_writes
 from geartrain.scripts.host_time.data_loaders import DataLoaderTiming
 from geartrain.scripts.host_time.garbage_collection import time_garbage_collection
 from geartrain.scripts.host_time.host import SimulatedHost
+from geartrain.scripts.host_time.periodic_work import PeriodicWorkTimer
 from geartrain.scripts.host_time.thread_waits import record_thread_waits
 from geartrain.scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.scripts.memory.lookahead import Lookahead
@@ -141,6 +142,10 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
                 _install_host_timing(client.shared.host, program.shapes_only)
             if gpu is not None:
                 client.shared.lookahead = _make_lookahead(program, setup, client, gpu.memory_profile, notes)
+                if program.looks_ahead and program.steps is not None:
+                    _time_periodic_work(client, gpu.memory_profile, program.steps)
+            if mode is not None:  # after the lookahead's patches, so that the saves which it skips take their time
+                time_checkpoint_writes(client.shared.host, program.shapes_only)
             if program.observer is not None:
                 stack.enter_context(program.observer(client, lambda: _finish_rank(client, notes)))
             # Added last, so that the other listeners see the final step.
@@ -186,6 +191,14 @@ def _make_lookahead(
     )
     lookahead.install()
     return lookahead
+
+
+def _time_periodic_work(client: SchedulerClient, profile: GpuMemoryProfile, timed_steps: int) -> None:
+    timer = PeriodicWorkTimer(client.shared.host, timed_steps, functools.partial(client.send, "report_periodic_work"))
+    client.shared.host.on_event = timer.on_event
+    client.shared.steps.on_step_end.append(timer.on_step_end)
+    profile.input_listeners.append(timer.on_model_input)
+    atexit.register(timer.report_work)  # no step may follow the work
 
 
 def _is_looking_ahead(client: SchedulerClient) -> bool:
@@ -365,7 +378,6 @@ def _reset_exit_handlers() -> None:
 
 def _install_host_timing(host: SimulatedHost, shapes_only: bool) -> None:
     DataLoaderTiming(host, steady_state=shapes_only).install()
-    time_checkpoint_writes(host, shapes_only)
     time_garbage_collection(host)
     record_thread_waits(host)
     if host.measures:

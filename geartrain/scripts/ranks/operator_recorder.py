@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from types import FrameType
 from typing import Any
 
 import torch
@@ -172,7 +173,7 @@ class OperatorRecorder:
         phase: Phase = "forward"
         if in_backward() and not self._is_optimizer_hook():
             phase = "recompute"
-            if not site.modules and not _is_in_checkpointed_function():
+            if not (site.modules and _backward_called_module()) and not _is_in_checkpointed_function():
                 return self._locate_forward_operator(site)
         elif self._steps.in_optimizer_step and not site.modules and not torch.is_grad_enabled():  # not in a closure
             phase = "optimizer"
@@ -188,6 +189,8 @@ class OperatorRecorder:
         if index < 0 or is_accumulating_gradient():
             return self._sites.setdefault(backward_site, backward_site), "backward", -1
         forward = self._differentiable[index]
+        if forward.site.modules and _is_creating_graph():
+            self._host.activity.differentiates_twice = True
         return forward.site, "backward", forward.position
 
     def _storage_number(self, storage: Any) -> int:
@@ -201,3 +204,18 @@ class OperatorRecorder:
 
 def _is_in_checkpointed_function() -> bool:
     return torch.is_grad_enabled() and is_called_from_file(sys._getframe(), "utils", "checkpoint.py")
+
+
+def _backward_called_module() -> bool:
+    """Return whether a module runs inside backward. A force field has it the other way round."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code.co_name != "forward":
+        if frame.f_globals.get("__name__") == "torch.autograd":
+            return False
+        frame = frame.f_back
+    return True
+
+
+def _is_creating_graph() -> bool:
+    """Return whether the running backward pass has `create_graph=True`, other than through `torch.func`."""
+    return torch.is_grad_enabled() and not is_called_from_file(sys._getframe(), "_functorch", "eager_transforms.py")

@@ -27,7 +27,7 @@ from geartrain.engines.simulated.process_group import SimulatedGroup, SimulatedW
 from geartrain.engines.simulated.state import SimulationState
 from geartrain.engines.simulated.store import SimulatedStore
 from geartrain.perf.trace.rank_log import BlockedInterval, CommOp
-from geartrain.perf.trace.script_events import ScriptActivity, TimeCategory
+from geartrain.perf.trace.script_events import PeriodicWork, ScriptActivity, TimeCategory
 from geartrain.perf.trace.script_memory import PeakGpuMemory, PlaceholderUse
 from geartrain.scripts.ranks.blocked_threads import sleeping_thread_stats
 from geartrain.scripts.ranks.remote_objects import RemoteObjectTable
@@ -375,6 +375,12 @@ class RankProxy:
         activity = self._sim_thread.state.rank.log.activity
         if activity is not None:
             activity.untimed_products.append(num_products)
+
+    def handle_report_periodic_work(self, work: PeriodicWork) -> None:
+        """Record recurring work that was timed after the log was closed."""
+        activity = self._sim_thread.state.rank.log.activity
+        if activity is not None:
+            activity.periodic_work.append(work)
 
     def handle_report_out_of_memory(self, num_caught: int) -> None:
         """Record that the rank is about to fail because its GPU is full, after it has caught that many such errors."""

@@ -1,5 +1,7 @@
 """The step time covers work that only some steps do, or the verdict says what it leaves out."""
 
+import re
+
 import pytest
 
 import geartrain as gt
@@ -25,10 +27,10 @@ def update(inputs=x):
 def simulate(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
-    def run(source, *args, workers=1, **options):
+    def run(source, *args, workers=1, gpu="h100", **options):
         script = tmp_path / "train.py"
         script.write_text(PRELUDE + source)
-        return gt.simulate(script, args, gpu="h100", workers=workers, shapes_only=True, repeatable=True, **options)
+        return gt.simulate(script, args, gpu=gpu, workers=workers, shapes_only=True, repeatable=True, **options)
 
     return run
 
@@ -91,16 +93,12 @@ def test_untimed_work_narrows_the_verdict(simulate, work):
 
 
 UNEXAMINED = """\
-from torch.utils.checkpoint import checkpoint
-table = nn.Embedding(1 << 20, 64, device="cuda")
-optimizer.add_param_group({"params": table.parameters()})
 rnn = nn.GRU(64, 64, device="cuda")
 for _ in range(3):
-    checkpoint(nn.Sequential(model, model), x, use_reentrant=False).backward(x)
     q = x.view(8, -1, 8192, 64)
-    nn.functional.scaled_dot_product_attention(q, q, q, x[:8192])
+    nn.functional.scaled_dot_product_attention(q, q, q, x[:1])
     x.double()
-    rnn(table(torch.arange(2, device="cuda")))[0].sum().backward()
+    rnn(torch.ones(2, 64, device="cuda"))[0].sum().backward()
     optimizer.step()
     optimizer.zero_grad()
 """
@@ -108,7 +106,7 @@ for _ in range(3):
 
 def test_kernels_without_advice_are_listed(simulate):
     diagnosis = simulate(UNEXAMINED).diagnosis
-    subjects = {"recomputation", "float64", "attention with a mask tensor", "dense updates of large embeddings"}
+    subjects = {"float64", "attention with a mask tensor"}
     assert diagnosis.compute.unexamined.keys() == subjects
     assert diagnosis.speed.may_gain_more
     assert diagnosis.step_time_range is None  # because of the RNN
@@ -144,3 +142,101 @@ def test_gain_on_gradients_matches_repaired_script(simulate, kind, source, worke
     assert cause.kind == kind
     assert cause.gain == pytest.approx(slow.step_time - repaired.step_time, rel=0.1)
     assert not {kind, "unused_gradients"} & {other.kind for other in repaired.diagnosis.causes}
+
+
+PERIODIC = """\
+other = torch.optim.SGD(make_layer().parameters())
+for index in range(0, 28, 2):  # as if it counted micro-batches
+    update()
+    if index % 10 == 0:
+        {}
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "work"),
+    [
+        ("checkpoint", "torch.save(model.state_dict(), 'model.pt')"),
+        pytest.param("periodic_work", "torch.no_grad()(model.eval())(x); model.train()", marks=pytest.mark.slow),
+        pytest.param(None, "model(x).backward(x); other.step()", marks=pytest.mark.slow),
+    ],
+)
+def test_periodic_work_counts_as_in_a_long_run(simulate, kind, work):
+    diagnosis = simulate(PERIODIC.format(work)).diagnosis
+    assert diagnosis.step_time == pytest.approx(simulate(PERIODIC.format(work), steps=12).step_time, rel=0.02)
+    assert not diagnosis.speed.not_timed
+    assert [cause.kind for cause in diagnosis.causes] == ([kind] if kind else [])
+
+
+KERNELS = """\
+from torch.utils.checkpoint import checkpoint
+slow = "repaired" not in sys.argv
+{}
+for _ in range(3):
+    {}
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+CHECKPOINTS = KERNELS.format(
+    "block = nn.Sequential(model, nn.GELU(), model)",
+    """y = x[:]
+    for index in range(int(sys.argv[1])):
+        y = checkpoint(block, y, use_reentrant=False) if index < int(sys.argv[2]) else block(y)
+    y.backward(x)""",
+)
+SLOW_KERNELS = {
+    "attention_mask": KERNELS.format(
+        "q = x.view(8, -1, 8192, 64).requires_grad_()",
+        "nn.functional.scaled_dot_product_attention(q, q, q, x[:8192] if slow else None, 0, not slow).backward(q)",
+    ),
+    "anomaly_detection": KERNELS.format("torch.autograd.set_detect_anomaly(slow)", "model(x).relu().backward(x)"),
+    "dense_embeddings": KERNELS.format(
+        "table = nn.Embedding(1 << 24, 64, sparse=not slow).cuda(); optimizer = torch.optim.SGD(table.parameters())",
+        "table(torch.arange(8, device='cuda')).sum().backward()",
+    ),
+    "mixed_precision": KERNELS.format(
+        "x = x.double() if slow else x.float(); model.to(x.dtype)",
+        "torch.autocast('cuda', torch.bfloat16)(model)(x).sum().backward()",
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", SLOW_KERNELS)
+def test_gain_on_kernels_matches_repaired_script(simulate, kind):
+    slow = simulate(SLOW_KERNELS[kind])
+    repaired = simulate(SLOW_KERNELS[kind], "repaired")
+    (cause,) = (cause for cause in slow.diagnosis.causes if cause.kind == kind)
+    assert cause.gain == pytest.approx(slow.step_time - repaired.step_time, rel=0.1)
+    assert kind not in {other.kind for other in repaired.diagnosis.causes}
+    assert not slow.diagnosis.compute.unexamined
+
+
+@pytest.mark.parametrize("blocks", [2, pytest.param(20, marks=pytest.mark.slow)])
+def test_checkpointing_is_removed_as_far_as_fits(simulate, blocks):
+    slow = simulate(CHECKPOINTS, blocks, blocks)
+    cause = slow.diagnosis.causes[0]
+    assert cause.kind == "recomputation"
+    percent = re.search(r"(\d+)%", cause.fix)
+    repaired = simulate(CHECKPOINTS, blocks, blocks * int(percent[1]) // 100 if percent else 0)
+    assert repaired.memory.verdict == "fits"
+    assert cause.gain == pytest.approx(slow.step_time - repaired.step_time, rel=0.05)
+
+
+@pytest.mark.filterwarnings("error:device .* gives no compute rate")
+def test_bf16_without_tensor_cores_is_a_delay(simulate):
+    assert simulate("for _ in range(3): update()", gpu="t4").diagnosis.causes[0].kind == "mixed_precision"
+
+
+FORCE_FIELD = """\
+class Forces(nn.Module):
+    def forward(self, positions):
+        return torch.autograd.grad(model(positions).sin().cos().sum(), positions, create_graph=True)[0]
+for _ in range(3):
+    Forces()(x[:].requires_grad_()).backward(x)
+    optimizer.step()
+"""
+
+
+def test_second_derivative_is_neither_compiled_nor_taken_for_recomputation(simulate):
+    assert not {"compile", "recomputation"} & {cause.kind for cause in simulate(FORCE_FIELD).diagnosis.causes}

@@ -86,6 +86,33 @@ def fuse_attention(step: StepOperators, normalizers: Collection[str] = _EXPONENT
     return tuple(fused.get(index, step[index]) for index in kept)
 
 
+def use_causal_kernels(step: StepOperators) -> StepOperators:
+    """Return the step with `is_causal=True` in place of each mask tensor that is taken to be causal."""
+    positions = {operator.position for operator in step if has_causal_mask_tensor(operator)}
+    if not positions:
+        return step
+    operators = list(step)
+    for index, operator in enumerate(step):
+        if class_of(operator) == "attention" and positions & {operator.position, operator.forward_position}:
+            operators[index] = operator._replace(cost=replace(operator.cost, causal=True))
+    return tuple(operators)
+
+
+def has_mask_tensor(operator: Operator) -> bool:
+    """Return whether an operator is the forward of `scaled_dot_product_attention` with an `attn_mask`."""
+    is_sdpa = class_of(operator) == "attention" and name_of(operator).startswith("_scaled_dot_product")
+    return is_sdpa and operator.phase != "backward" and len(operator.inputs) > 3  # after queries, keys and values
+
+
+def has_causal_mask_tensor(operator: Operator) -> bool:
+    """Return whether all samples and heads share one square mask, which so cannot be for padding."""
+    if not has_mask_tensor(operator):
+        return False
+    query_shape, key_shape = operator.cost.key[1][:2]
+    mask = operator.inputs[3]
+    return bool(query_shape[0] > 1 and mask.stored_numel == query_shape[-2] ** 2 == key_shape[-2] ** 2)
+
+
 class _AttentionFinder:
     def __init__(self, step: StepOperators) -> None:
         self._step = step

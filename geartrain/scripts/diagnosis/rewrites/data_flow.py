@@ -11,7 +11,6 @@ from geartrain.perf.compute.matmul_dims import op_base_name
 from geartrain.perf.trace.script_operators import Operator, StepOperators
 
 _base_name = cache(op_base_name)
-_kernel_class = cache(kernel_class)
 
 
 def name_of(operator: Operator) -> str:
@@ -21,7 +20,7 @@ def name_of(operator: Operator) -> str:
 
 def class_of(operator: Operator) -> KernelClass:
     """Return a class such as "product"."""
-    return _kernel_class(operator.cost.name)
+    return kernel_class(operator.cost.name)
 
 
 def is_compute_bound(operator: Operator) -> bool:
@@ -32,6 +31,13 @@ def is_compute_bound(operator: Operator) -> bool:
 def is_in_rnn(operator: Operator) -> bool:
     """Return whether an operator is part of a recurrent layer, which a GPU runs as one call of cuDNN."""
     return operator.site.modules[-1:] in (("LSTM",), ("GRU",), ("RNN",))
+
+
+def without_operators(step: StepOperators, indices: set[int]) -> StepOperators:
+    """Return the step without the operators at `indices`, or the same object if there are none."""
+    if not indices:
+        return step
+    return tuple(operator for index, operator in enumerate(step) if index not in indices)
 
 
 class DataFlow:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from dataclasses import replace
 from typing import Any
 
 from geartrain.perf.trace.script_operators import Operator, StepOperators, TensorUse
-from geartrain.scripts.diagnosis.rewrites.data_flow import DataFlow, name_of
+from geartrain.scripts.diagnosis.rewrites.data_flow import DataFlow, is_compute_bound, name_of, without_operators
+
+_EMBEDDING_GRADIENTS = ("embedding_dense_backward", "_embedding_bag_backward", "_embedding_bag_dense_backward")
+_MIN_ROWS_PER_LOOKUP = 10
 
 
 def freeze_unused_parameters(step: StepOperators) -> StepOperators:
@@ -28,7 +32,55 @@ def freeze_unused_parameters(step: StepOperators) -> StepOperators:
         readers = flow.readers[index]
         if step[index].phase in ("backward", "recompute") and readers and removed.issuperset(readers):
             removed.add(index)
-    return tuple(operator for index, operator in enumerate(step) if index not in removed)
+    return without_operators(step, removed)
+
+
+def remove_anomaly_checks(step: StepOperators) -> StepOperators:
+    """Return the step without the search for NaN that anomaly detection adds after each node of backward."""
+    removed: set[int] = set()
+    for index, operator in enumerate(step):
+        if operator.phase == "backward" and name_of(operator) == "_is_any_true" and name_of(step[index - 1]) == "isnan":
+            removed.update((index - 1, index))
+    return without_operators(step, removed)
+
+
+def use_sparse_embeddings(step: StepOperators) -> StepOperators:
+    """Return the step with gradients and updates for only those rows of large tables that were looked up."""
+    used_sizes = _find_sparsely_used_tables(step)
+    updated = [tensor.numel for operator in step if operator.phase == "optimizer" for tensor in operator.inputs]
+    # Unless the tables are most of the model, as in a recommender, they are not worth a second optimizer.
+    if 2 * sum(numel for numel in updated if numel in used_sizes) <= sum(updated):
+        return step
+
+    def shrink(tensor: TensorUse) -> TensorUse:
+        if tensor.numel not in used_sizes:
+            return tensor
+        return tensor._replace(numel=used_sizes[tensor.numel], stored_numel=used_sizes[tensor.numel])
+
+    operators = list(step)
+    for index, operator in enumerate(step):
+        old_bytes = sum(tensor.nbytes for tensor in (*operator.inputs, *operator.outputs))
+        if operator.phase in ("backward", "optimizer") and old_bytes:
+            inputs = tuple(map(shrink, operator.inputs))
+            outputs = tuple(map(shrink, operator.outputs))
+            ratio = sum(tensor.nbytes for tensor in (*inputs, *outputs)) / old_bytes
+            cost = replace(operator.cost, flop=operator.cost.flop * ratio, nbytes=operator.cost.nbytes * ratio)
+            operators[index] = operator._replace(cost=cost, inputs=inputs, outputs=outputs)
+    return tuple(operators)
+
+
+def _find_sparsely_used_tables(step: StepOperators) -> dict[int, int]:
+    """Map the number of elements of each mostly unused table to the number that one of its lookups reads."""
+    used_sizes: dict[int, int] = {}
+    for operator in step:
+        if name_of(operator) in _EMBEDDING_GRADIENTS and operator.outputs:
+            size = operator.outputs[0].numel
+            gradient_shape = operator.cost.key[1][0]
+            num_indices = operator.inputs[1].numel
+            used_sizes[size] = max(used_sizes.get(size, 0), num_indices * gradient_shape[-1])
+    # A table that is also the output layer has a dense gradient anyway.
+    tied = {tensor.numel for operator in step if is_compute_bound(operator) for tensor in operator.inputs}
+    return {size: used for size, used in used_sizes.items() if size > _MIN_ROWS_PER_LOOKUP * used and size not in tied}
 
 
 def copy_buckets_once(step: StepOperators) -> StepOperators:

@@ -1,4 +1,4 @@
-"""Rewrites an fp32 step for tensor cores: with TF32, or as `torch.autocast` would run it."""
+"""Rewrites a step for tensor cores: with TF32, or as `torch.autocast` would run it."""
 
 from __future__ import annotations
 
@@ -35,11 +35,19 @@ def _can_use_tf32(operator: Operator) -> bool:
 
 @dataclass(frozen=True)
 class Autocast:
-    """Rewrites a step as if its forward pass ran under `torch.autocast` with `dtype`, "bf16" or "fp16"."""
+    """Rewrites a step as if its forward pass ran under `torch.autocast` with `dtype`, "bf16" or "fp16".
+
+    A model in float64 is converted to float32 first, since autocast would leave it alone.
+    """
 
     dtype: str
 
     def __call__(self, step: StepOperators) -> StepOperators:
+        dtypes = model_dtypes(step)
+        if "fp64" in dtypes:
+            step = tuple(map(_from_fp64_to_fp32, step))
+        if "bf16" in dtypes and self.dtype == "fp16":
+            step = tuple(map(_from_bf16_to_fp16, step))
         if not any(operator.phase == "forward" and _is_cast_down(operator) for operator in step):
             return step
         # In fp32, `scaled_dot_product_attention` falls back to unfused operators for grouped queries.
@@ -48,6 +56,30 @@ class Autocast:
         for operator in step:
             rewriter.add(operator)
         return tuple(rewriter.operators)
+
+
+def model_dtypes(step: StepOperators) -> set[str]:
+    """Return the formats, such as "fp32", of the matmuls, convolutions and attention kernels in backward."""
+    return {operator.cost.dtype for operator in step if operator.phase == "backward" and is_compute_bound(operator)}
+
+
+def _from_fp64_to_fp32(operator: Operator) -> Operator:
+    def narrow(tensor: TensorUse) -> TensorUse:
+        return tensor._replace(itemsize=4) if tensor.is_float and tensor.itemsize == 8 else tensor
+
+    if operator.cost.dtype != "fp64":
+        return operator
+    return operator._replace(
+        cost=_with_dtype(operator.cost, "fp32", 0.5),
+        inputs=tuple(map(narrow, operator.inputs)),
+        outputs=tuple(map(narrow, operator.outputs)),
+    )
+
+
+def _from_bf16_to_fp16(operator: Operator) -> Operator:
+    if operator.cost.dtype != "bf16":
+        return operator
+    return operator._replace(cost=_with_dtype(operator.cost, "fp16", 1.0))
 
 
 def _is_cast_down(operator: Operator) -> bool:
