@@ -43,7 +43,7 @@ from geartrain.engines.simulated.rank_threads import (
     PythonNumpyRngState,
     RankThreads,
     configure_process_for_simulation,
-    run_ranks,
+    run_and_collect_logs,
 )
 from geartrain.engines.simulated.replay import (
     RecordedTraining,
@@ -74,7 +74,6 @@ class SimulatedEngine(Engine):
 
     Args:
         compute: Estimates operator times. With None, computation takes no time.
-        algorithms: Algorithm for each collective type, overriding the size-based choice.
         cores: The most cores to compute on, which changes no result. Default: as many as PyTorch would use.
         device: Where all ranks compute: "cpu", "cuda" or "mps". A GPU has its own operators, rounding and random
             numbers, so results and times differ somewhat from those on the CPU.
@@ -86,7 +85,6 @@ class SimulatedEngine(Engine):
     def __init__(
         self,
         compute: ComputeModel | None = None,
-        algorithms: dict[str, str] | None = None,
         *,
         cores: int | None = None,
         device: str = "cpu",
@@ -95,11 +93,10 @@ class SimulatedEngine(Engine):
         self._cores = cores
         self._device = device
         self._compute = compute
-        self._algorithms = dict(algorithms or {})
 
     def with_compute(self, compute: ComputeModel) -> SimulatedEngine:
         """Return this engine with another estimate of operator times."""
-        return SimulatedEngine(compute, self._algorithms, cores=self._cores, device=self._device)
+        return SimulatedEngine(compute, cores=self._cores, device=self._device)
 
     def run(
         self,
@@ -180,7 +177,7 @@ class SimulatedEngine(Engine):
     ) -> RunRecord:
         """Simulate `main` on all ranks of `placement`. `prepare` sets up faults or a recording."""
         explain = FailureExplainer()
-        simulation = explain.simulation = SimulationState(placement, self._algorithms, explain, self._compute)
+        simulation = explain.simulation = SimulationState(placement, explain, self._compute)
         swappables: list[PerThreadGlobalState] = [] if meta else [PythonNumpyRngState(seed)]
         accelerator_costs = None
         if meta:
@@ -219,7 +216,7 @@ class SimulatedEngine(Engine):
         ):
             for rank in range(simulation.placement.num_ranks):
                 ranks.start(rank, simulation.placement.role(rank), body(rank))
-            record = run_ranks(ranks)
+            record = run_and_collect_logs(simulation, ranks.run)
         if accelerator_costs is not None:
             record.notes.extend(accelerator_costs.notes())
         return record
@@ -253,7 +250,8 @@ def _can_survive_loss(simulation: SimulationState, main: Trainer, ranks: Sequenc
     return (
         main.on_lost_worker == "survives"
         and bool(ranks)
-        and max(ranks) < workers > len(simulation.lost_ranks) + len(ranks)
+        and max(ranks) < workers
+        and len(simulation.lost_ranks) + len(ranks) < workers
     )
 
 
@@ -272,10 +270,9 @@ class SimulatedContext(Context):
     Args:
         ranks: The run's rank manager.
         rank, seed, device: See `Context`.
-        scope: Prefix for group names, which avoids collisions with a script's own groups.
     """
 
-    def __init__(self, ranks: RankThreads, rank: int, seed: int, device: torch.device, scope: str = "") -> None:
+    def __init__(self, ranks: RankThreads, rank: int, seed: int, device: torch.device) -> None:
         self._ranks = ranks
         self._simulation = ranks.simulation
         self._scheduler = ranks.simulation.scheduler
@@ -301,7 +298,6 @@ class SimulatedContext(Context):
             world = dist.group.WORLD
             assert world is not None, "the default process group is initialized"
             self.workers = world
-        self._scope = scope
         self.everyone = self._register_group("everyone", tuple(range(self.world_size)))
         self._state.context = self
 
@@ -318,8 +314,8 @@ class SimulatedContext(Context):
         )
 
     def _register_group(self, name: str, ranks: tuple[int, ...]) -> SimulatedGroup:
-        group = make_group(self._simulation, self._scope + name, ranks, ranks.index(self.rank))
-        add_group_to_world(group, self._scope + name, BACKEND, ranks)
+        group = make_group(self._simulation, name, ranks, ranks.index(self.rank))
+        add_group_to_world(group, name, BACKEND, ranks)
         return group
 
     def rng(self, purpose: str) -> torch.Generator:
@@ -361,12 +357,12 @@ class SimulatedContext(Context):
     def datagrams(self, size: int) -> DatagramEndpoint:
         self._scheduler.depends_on_timing = True
         self._num_datagrams += 1
-        return SimulatedDatagrams(self._simulation, f"{self._scope}datagrams-{self._num_datagrams}", self.rank)
+        return SimulatedDatagrams(self._simulation, f"datagrams-{self._num_datagrams}", self.rank)
 
     def tensor_shared_within_node(self, like: torch.Tensor) -> torch.Tensor:
         self._scheduler.depends_on_timing = True
         self._num_memories += 1
-        key = (self._scope, self.nodes[self.rank], self._num_memories)
+        key = (self.nodes[self.rank], self._num_memories)
         with uncharged():
             shared_tensor = self._simulation.shared_tensors.setdefault(key, torch.zeros_like(like))
             # Each rank needs its own tensor object, because autograd keeps a version counter per tensor.
@@ -385,7 +381,7 @@ class SimulatedContext(Context):
         steps = self._state.log.steps
         if phase == "begin":
             self._state.limit_log(now)
-            self._ranks.resample_compute_speed(self.rank)
+            self._ranks.speed_sampler(self.rank).resample()
             self._state.step = step
             if self.role == "worker":  # whose host does not run ahead during an evaluation or a checkpoint
                 thread.host_time = now

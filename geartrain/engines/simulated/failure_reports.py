@@ -160,18 +160,15 @@ class FailureExplainer:
     def _likely_deadlock_cause(self) -> str:
         """The likely cause of a deadlock."""
         waiting = self._blocked_threads()
-        pending_group = next((group for t in waiting if (group := _awaited_group(t)) is not None), None)
+        awaited = [_awaited(thread) for thread in waiting]
+        pending_group = next((item for item in awaited if isinstance(item, SimulatedGroupState)), None)
         if pending_group is not None:
             return (
                 f"{format_ranks(pending_group.missing_ranks())} did not call "
                 f"new_group for {format_ranks(pending_group.ranks)}, or made other "
                 "groups before: all ranks must call it for all groups, in the same order"
             )
-        collectives = [
-            collective
-            for t in waiting
-            if (collective := _awaited_collective(t)) is not None and collective.missing_ranks()
-        ]
+        collectives = [item for item in awaited if isinstance(item, PendingCollective) and item.missing_ranks()]
         if collectives:
             first = min(collectives, key=lambda m: m.sequence)
             absent = first.missing_ranks()
@@ -189,7 +186,7 @@ class FailureExplainer:
                 f"a cycle of waits: {chain}; a blocking send or recv waits for its other end: order the calls so that "
                 "one side sends while the other receives, or use isend/irecv or batch_isend_irecv"
             )
-        messages = [message for t in waiting if (message := _awaited_message(t)) is not None and not message.matched]
+        messages = [item for item in awaited if isinstance(item, PendingMessage) and not item.matched]
         if messages:
             return f"{messages[0].done}: the matching call is never made (check tag, group and peer)"
         return "each waits for something that no rank will do"
@@ -270,33 +267,18 @@ def _current_step(thread: SimThread) -> int | None:
     return step
 
 
-def _awaited_collective(thread: SimThread) -> PendingCollective | None:
-    owner = getattr(thread.waits_for.describe, "__self__", None) if thread.waits_for else None
-    return owner if isinstance(owner, PendingCollective) else None
-
-
-def _awaited_message(thread: SimThread) -> PendingMessage | None:
-    owner = getattr(thread.waits_for.describe, "__self__", None) if thread.waits_for else None
-    return owner if isinstance(owner, PendingMessage) else None
-
-
-def _awaited_group(thread: SimThread) -> SimulatedGroupState | None:
-    """Return the process group whose creation a thread is waiting for, if any."""
-    owner = getattr(thread.waits_for.describe, "__self__", None) if thread.waits_for else None
-    return owner if isinstance(owner, SimulatedGroupState) else None
+def _awaited(thread: SimThread) -> object:
+    """Return the collective, the message or the new process group that a thread waits for, if any."""
+    return getattr(thread.waits_for.describe, "__self__", None) if thread.waits_for else None
 
 
 def _awaited_ranks(thread: SimThread) -> list[int]:
     """Return the global ranks that a blocked thread is waiting for."""
-    pending_group = _awaited_group(thread)
-    if pending_group is not None:
-        return pending_group.missing_ranks()
-    collective = _awaited_collective(thread)
-    message = _awaited_message(thread)
-    if collective is not None:
-        return collective.missing_ranks()
-    if message is not None and message.peer is not None and not message.matched:
-        return [message.group_state.ranks[message.peer]]
+    awaited = _awaited(thread)
+    if isinstance(awaited, SimulatedGroupState | PendingCollective):
+        return awaited.missing_ranks()
+    if isinstance(awaited, PendingMessage) and awaited.peer is not None and not awaited.matched:
+        return [awaited.group_state.ranks[awaited.peer]]
     return []
 
 

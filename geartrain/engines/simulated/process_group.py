@@ -159,9 +159,8 @@ class SimulatedGroup(PythonProcessGroup):
         """Enter a collective whose reduction is given by name."""
         group_state = self.group_state
         simulation = group_state.simulation
-        thread = (
-            simulation.scheduler.current_thread()
-        )  # no sync needed: the collective starts at the latest entry time, in any arrival order
+        # Earlier events need not run: the collective starts at the latest entry time, in any order of arrival.
+        thread = simulation.scheduler.current_thread()
         size = _collective_bytes(call, group_state.size)
         sequence = self.sequence
         self.sequence = self.sequence + 1
@@ -217,7 +216,10 @@ class SimulatedGroup(PythonProcessGroup):
         op = CommOp(key, kind, *sent, thread.now, thread.name, (global_rank,), size)
         thread.state.rank.log.ops.append(op)
         message = PendingMessage(group_state, tensor, is_send, self.group_rank, peer, tag, op, on_receive)
-        (group_state.post_message_in_order if in_order else group_state.post_message)(message)
+        if in_order:
+            group_state.post_message_in_order(message)
+        else:
+            group_state.post_message(message)
         work = SimulatedWork(simulation, message.done, op, [tensor], message)
         if peer is None or in_order:
             simulation.scheduler.depends_on_timing = True
@@ -260,13 +262,11 @@ def create_group(request: ProcessGroupArgs) -> SimulatedGroup:
 
 def make_group(simulation: SimulationState, name: str, ranks: tuple[int, ...], group_rank: int) -> SimulatedGroup:
     """Return one rank's handle to the group with this name and these global ranks."""
-    group_state = simulation.shared_objects_of_type(SimulatedGroupState).get((name, ranks))
-    if group_state is None:
+    states = simulation.shared_objects_of_type(SimulatedGroupState)
+    if (name, ranks) not in states:
         make_state = simulation.make_group_state or SimulatedGroupState
-        group_state = simulation.shared_objects_of_type(SimulatedGroupState)[name, ranks] = make_state(
-            simulation, name, ranks
-        )
-    return SimulatedGroup(group_state, group_rank)
+        states[name, ranks] = make_state(simulation, name, ranks)
+    return SimulatedGroup(states[name, ranks], group_rank)
 
 
 register_backend(BACKEND, create_group)

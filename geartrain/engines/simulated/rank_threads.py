@@ -208,10 +208,6 @@ class RankThreads:
         """Return the object that draws the random per-step compute speed of the simulated `rank`."""
         return self._speed_samplers[rank]
 
-    def resample_compute_speed(self, rank: int) -> None:
-        """Draw the random variation of a rank's compute speed for the next training step."""
-        self._speed_samplers[rank].resample()
-
     def on_thread_switch(self, thread: SimThread) -> None:
         previous = self._running
         if previous is thread:
@@ -254,11 +250,6 @@ def configure_process_for_simulation() -> Iterator[None]:
             yield
     finally:
         torch.set_num_threads(num_threads)
-
-
-def run_ranks(ranks: RankThreads) -> RunRecord:
-    """Run the started ranks and return their logs and results."""
-    return run_and_collect_logs(ranks.simulation, ranks.run)
 
 
 def run_and_collect_logs(simulation: SimulationState, run: Callable[[], None]) -> RunRecord:

@@ -15,7 +15,7 @@ from geartrain.engines.simulated.discrete_event.scheduler import ErrorFactory, S
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.engines.simulated.preemption import SimulatedPreemption
 from geartrain.perf.cluster.placement import Placement
-from geartrain.perf.comm.transfer_times import route_collective, route_uneven_all_to_all
+from geartrain.perf.comm.transfer_times import RoutedCollective, route_collective, route_uneven_all_to_all
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.graph.framework_overhead import framework_comm_overheads
 from geartrain.perf.trace.rank_log import BlockedInterval, OpKey, RankLog, Span
@@ -109,16 +109,12 @@ class SimulationState:
 
     Args:
         placement: Assignment of ranks to devices. Its links form the network.
-        algorithms: Algorithm for each collective type, overriding the cluster's setting and the size-based choice.
         explain: See `Scheduler`.
         compute: The run's compute model. If it includes a training framework, that also slows communication.
     """
 
-    def __init__(
-        self, placement: Placement, algorithms: dict[str, str], explain: ErrorFactory, compute: ComputeModel | None
-    ) -> None:
+    def __init__(self, placement: Placement, explain: ErrorFactory, compute: ComputeModel | None) -> None:
         self.placement = placement
-        self.algorithms = algorithms
         timing = framework_comm_overheads(compute)
         self.collective_efficiency = timing.collective_efficiency
         # A slowdown that was calibrated for the cluster replaces the framework's, and `predict` adds it.
@@ -145,7 +141,7 @@ class SimulationState:
         self.loss_detected_at = 0.0  # when the other ranks detect the latest failure
         self.loses_datagrams = False
         self.sample_delivery: Callable[[Sequence[int]], bool] = lambda links: True  # whether a datagram arrives
-        self.shared_tensors: dict[tuple[str, int, int], torch.Tensor] = {}  # by (scope, node, index)
+        self.shared_tensors: dict[tuple[int, int], torch.Tensor] = {}  # by (node, index)
         self.control_logs: dict[str, Any] = {}  # out-of-band messages between ranks, by log name
         self.findings: Callable[[], Sequence[Finding]] = tuple  # non-fatal warnings about the program
         self.notes: list[str] = []  # caveats about the run, shown with its results
@@ -163,35 +159,15 @@ class SimulationState:
         key = (kind, ranks, nbytes, element_size, root)
         load = self._load_cache.get(key)
         if load is None:
-            load = self._load_cache[key] = self._compute_collective_load(kind, ranks, nbytes, element_size, root)
+            routed = route_collective(self.placement, kind, ranks, nbytes, element_size=element_size, root=root)
+            load = self._load_cache[key] = _network_load(routed)
         return load
-
-    def _compute_collective_load(
-        self, kind: str, ranks: tuple[int, ...], nbytes: int, element_size: int, root: int
-    ) -> CollectiveNetworkLoad:
-        placed = route_collective(
-            self.placement,
-            kind,
-            ranks,
-            nbytes,
-            element_size=element_size,
-            root=root,
-            algorithm=self.algorithms.get(kind),
-        )
-        loads = {link: float(load) for link, load in placed.bytes_per_link.items()}
-        return CollectiveNetworkLoad(
-            placed.algorithm, placed.overhead_seconds, max(loads.values(), default=0.0), loads, placed.traffic_per_rank
-        )
 
     def uneven_all_to_all_load(
         self, ranks: tuple[int, ...], split_bytes: Sequence[Sequence[int]]
     ) -> CollectiveNetworkLoad:
         """Return the latency and bytes per link of an all-to-all where rank i sends `split_bytes[i][j]` to rank j."""
-        routed = route_uneven_all_to_all(self.placement, ranks, split_bytes, self.algorithms.get("all_to_all"))
-        loads = {link: float(nbytes) for link, nbytes in routed.bytes_per_link.items()}
-        return CollectiveNetworkLoad(
-            routed.algorithm, routed.overhead_seconds, max(loads.values(), default=0.0), loads, routed.traffic_per_rank
-        )
+        return _network_load(route_uneven_all_to_all(self.placement, ranks, split_bytes))
 
     def link_bytes(self) -> dict[str, float]:
         """Return the bytes carried so far by each link, omitting unused links."""
@@ -225,6 +201,12 @@ class SimulationState:
                 rank.overlap.record_stall(begin, thread.now)
                 if not rank.has_pending_communication():  # which would hide the delay
                     thread.now += rank.overlap.pop_compute_delay()
+
+
+def _network_load(routed: RoutedCollective) -> CollectiveNetworkLoad:
+    loads = {link: float(nbytes) for link, nbytes in routed.bytes_per_link.items()}
+    busiest = max(loads.values(), default=0.0)
+    return CollectiveNetworkLoad(routed.algorithm, routed.overhead_seconds, busiest, loads, routed.traffic_per_rank)
 
 
 def format_ranks(ranks: Sequence[int], max_ranges: int = 8) -> str:

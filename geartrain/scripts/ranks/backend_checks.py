@@ -84,16 +84,11 @@ def _is_dense(tensor: Tensor) -> bool:
 
 def reject_dtensor(kind: str, tensor: Tensor) -> None:
     """Raise `NotImplementedError`, as PyTorch does, if a communication call is given a DTensor."""
-    if type(tensor) not in (Tensor, Parameter) and not isinstance(tensor, Buffer) and is_dtensor_like(tensor):
+    if type(tensor) not in (Tensor, Parameter) and not isinstance(tensor, Buffer) and hasattr(tensor, "to_local"):
         raise NotImplementedError(
             f"{kind} was given a {type(tensor).__name__}, which is sharded over the ranks, and has no sharding "
             "strategy for it; pass the local shard (`to_local()`), or use `redistribute` or `full_tensor`"
         )
-
-
-def is_dtensor_like(tensor: Tensor) -> bool:
-    """Return whether `tensor` wraps a local shard, as a DTensor does."""
-    return hasattr(tensor, "to_local")
 
 
 def _check_equal_sizes(input_tensor: Tensor, outputs: Sequence[Tensor]) -> None:

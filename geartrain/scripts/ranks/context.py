@@ -55,9 +55,6 @@ class _RemoteObject:
     def call(self, method: str, *arguments: Any) -> Any:
         return get_client().request("remote_object_call", self._object_id, method, arguments)
 
-    def send(self, method: str, *arguments: Any) -> None:
-        self.call(method, *arguments)
-
 
 class _ProcessState:
     """Process-wide setup and cached context of this rank."""
@@ -119,7 +116,8 @@ class RankProcessContext(Context):
         self.scope = f"{name}-"
         self._notifier = _RemoteObject("changes")
         self._log = _RemoteObject("log")
-        self.clock, self.trace = _RemoteClock(), _RemoteTraceRecorder(self._log)
+        self.clock = _RemoteClock()
+        self.trace = _RemoteTraceRecorder(self._log)
         self._generators: dict[str, torch.Generator] = {}
         self._speed_sampler = setup.speed_sampler
         self.control_plane = _RemoteControlPlane(self, self._generators, self._log, setup.speed_sampler)
@@ -188,19 +186,15 @@ class RankProcessContext(Context):
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
         client = get_client()
         if phase == "begin":
-            client.on_blocked = _noop  # from now on, the speed is sampled once per step
+            client.on_blocked = lambda: None  # from now on, the speed is sampled once per step
             self._speed_sampler.resample()
-            self._log.send("begin_step", step, values)
+            self._log.call("begin_step", step, values)
         else:
             client.sim_thread.host_time = client.sim_thread.now
             for name, value in values.items():
                 if isinstance(value, DeferredRead):
                     values[name] = float(value)
-            self._log.send("end_step", values)
-
-
-def _noop() -> None:
-    return
+            self._log.call("end_step", values)
 
 
 class _RemoteClock:
@@ -222,10 +216,10 @@ class _RemoteTraceRecorder:
         try:
             yield
         finally:
-            self._log.send("span", Span(begin, thread.now, name, thread.name))
+            self._log.call("span", Span(begin, thread.now, name, thread.name))
 
     def count(self, name: str, value: float) -> None:
-        self._log.send("count", name, value)
+        self._log.call("count", name, value)
 
 
 class _RemoteQueue(Queue):
@@ -238,7 +232,7 @@ class _RemoteQueue(Queue):
     def put(self, item: Any) -> None:
         item_id = next(_object_ids)
         self._items[item_id] = item
-        self._remote.send("put", item_id)
+        self._remote.call("put", item_id)
 
     def get(self, deadline: float | None = None) -> Any:
         return self._items.pop(self._remote.call("get", deadline))
@@ -252,8 +246,6 @@ class _RemoteBackgroundTask(BackgroundTask):
 
     def __init__(self, notifier: _RemoteObject, fn: Callable[[], None], name: str, daemon: bool) -> None:
         self.name = name
-        self._fn = fn
-        self._daemon = daemon
         self._ended = _RemoteObject("queue")
         self._joined = False
         client = get_client()
@@ -269,8 +261,8 @@ class _RemoteBackgroundTask(BackgroundTask):
             try:
                 with torch.set_grad_enabled(grad_enabled):
                     fn()
-                self._ended.send("put", 0)
-                notifier.send("notify")
+                self._ended.call("put", 0)
+                notifier.call("notify")
                 task_client.request("thread_exit")
             except BaseException as error:
                 task_client.report_failure(error)
@@ -297,7 +289,7 @@ class _RemoteDatagrams(DatagramEndpoint):
         self._remote = _RemoteObject("packets", name)
 
     def send(self, targets: Sequence[int], packets: Packets) -> None:
-        self._remote.send("send", tuple(targets), packets)
+        self._remote.call("send", tuple(targets), packets)
 
     def receive(self, deadline: float | None = None, preferred_count: int = 1) -> list[Packets]:
         result: list[Packets] = self._remote.call("receive", deadline, preferred_count)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -46,7 +46,6 @@ def simulate_script(
     compute: ComputeModel | None = None,
     real_clock: bool = False,
     seed: int | None = None,
-    algorithms: Mapping[str, str] | None = None,
     module: bool = False,
     fake_cuda: bool = True,
     steps: int | None = None,
@@ -68,7 +67,6 @@ def simulate_script(
         real_clock: Whether `time.time`, `sleep` and similar functions use real time.
         seed: Seed for the ranks' (distinct) initial RNG states, jitter and stragglers. None picks a new seed for every
             run.
-        algorithms: Algorithm for each collective type, overriding the size-based choice.
         module: Whether `script` is a module name, as with `python -m`.
         fake_cuda: Whether to give the script the cluster's GPUs, computing on the CPU. The host's GPUs are never used.
         steps: Stop the script after this many optimizer steps. Default: run it to its end. With `shapes_only`, time 3
@@ -101,9 +99,9 @@ def simulate_script(
         main = Launch(main.name, main.arguments, main.is_module, ranks=ranks)
     main.check()
     placement = Placement(cluster, ranks)
-    nodes = (
-        (0,) * ranks if cluster.name == LOCAL_CLUSTER_NAME else placement.nodes
-    )  # its one node per rank only models compute
+    nodes = placement.nodes
+    if cluster.name == LOCAL_CLUSTER_NAME:
+        nodes = (0,) * ranks  # its one node per rank only models compute
     make_env = partial(
         make_torchrun_env, address="127.0.0.1", port=DEFAULT_MASTER_PORT, run_id="simulated", agent_store=False
     )
@@ -122,7 +120,7 @@ def simulate_script(
         looks_ahead=looks_ahead,
         observer=observer,
     )
-    simulate = partial(_simulate_guarded, cluster=cluster, algorithms=dict(algorithms or {}), compute=compute)
+    simulate = partial(_simulate_guarded, cluster=cluster, compute=compute)
     can_hide_gpus = nodes.count(0) < cluster.node(0)[0].devices_per_node
     while True:
         try:
@@ -157,31 +155,27 @@ def _collective_seconds(cluster: Cluster, world_size: int, kind: str, ranks: tup
     return routed.overhead_seconds + routed.transmission_seconds
 
 
-def _simulate_guarded(
-    program: SimulatedScript, cluster: Cluster, algorithms: dict[str, str], compute: ComputeModel | None
-) -> RunRecord:
+def _simulate_guarded(program: SimulatedScript, cluster: Cluster, compute: ComputeModel | None) -> RunRecord:
     with detect_nested_launch() as folder:
         program = replace(program, run_folder=folder)
-        record = _simulate(program, cluster, algorithms, compute)
+        record = _simulate(program, cluster, compute)
         length = max(map(find_round_length, record.logs), default=0)
         if not length:
             return record
         # Looking ahead has shown that the round is short, and that the script changes no file in it.
         write_output("stderr", f"Some work recurs after {length} steps: starting again to time a whole round.\n")
         try:
-            return _simulate(replace(program, steps=DEFAULT_STEPS - 1 + length), cluster, algorithms, compute)
+            return _simulate(replace(program, steps=DEFAULT_STEPS - 1 + length), cluster, compute)
         except RunError:  # it may refuse to run twice; the verdict on the first run says what was not timed
             return record
 
 
-def _simulate(
-    program: SimulatedScript, cluster: Cluster, algorithms: dict[str, str], compute: ComputeModel | None
-) -> RunRecord:
+def _simulate(program: SimulatedScript, cluster: Cluster, compute: ComputeModel | None) -> RunRecord:
     preload_torch_modules(program.main)
 
     def make_simulation() -> SimulationState:
         explain = FailureExplainer(suggest_fix)
-        explain.simulation = SimulationState(Placement(cluster, len(program.environment)), algorithms, explain, compute)
+        explain.simulation = SimulationState(Placement(cluster, len(program.environment)), explain, compute)
         return explain.simulation
 
     def run(simulation: SimulationState, max_memory_errors: int | None) -> RunRecord:

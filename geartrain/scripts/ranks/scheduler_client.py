@@ -153,7 +153,7 @@ class SchedulerClient:
         self._connection = connection
         self.sim_thread = sim_thread
         self.shared = shared
-        self.on_blocked: Callable[[], None] = _noop
+        self.on_blocked: Callable[[], None] = lambda: None
         """Called after the thread has been blocked for some virtual time."""
         self.awaiting_reply = False
         """Whether the thread is waiting for a reply."""
@@ -239,10 +239,6 @@ def is_single_threaded() -> bool:
 def current_user_stack() -> Sequence[SourceLocation]:
     """Return the innermost frames of user code, or () if only geartrain code is on the stack."""
     return tuple(frame for frame in user_stack(sys._getframe(1)) if not is_geartrain_file(frame[0]))[-MAX_STACK_FRAMES:]
-
-
-def _noop() -> None:
-    return
 
 
 # --- per-thread clients ---

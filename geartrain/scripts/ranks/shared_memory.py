@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import mmap
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -160,16 +160,22 @@ def _round_up_to_pages(nbytes: int) -> int:
 
 
 class SharedBlockFinalizer:
-    """Returns a shared memory block to its rank once nothing in the scheduler's process references it."""
+    """Returns blocks of shared memory to their rank once nothing in the scheduler's process references them."""
 
-    __slots__ = ("_freed_offsets", "_offset")
-
-    def __init__(self, offset: int, freed_offsets: list[int]) -> None:
-        self._offset = offset
-        self._freed_offsets = freed_offsets
+    def __init__(self, offsets: Sequence[int], free: Callable[[Sequence[int]], None]) -> None:
+        self._offsets = offsets
+        self._free = free
 
     def __del__(self) -> None:
-        self._freed_offsets.append(self._offset)
+        self._free(self._offsets)
+
+
+def _attach_blocks(
+    tensor: Any, packed: SharedTensorRef | SharedSparseRef, free: Callable[[Sequence[int]], None]
+) -> None:
+    parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
+    tensor.finalizer = SharedBlockFinalizer([part.offset for part in parts if part.offset is not None], free)
+    tensor.packed = packed
 
 
 def view_shared_memory_tensor(
@@ -179,31 +185,14 @@ def view_shared_memory_tensor(
 
     When the view is deleted, its memory offsets are appended to `freed_offsets`, so that the rank can reuse them.
     """
-    tensor: Any = memory.view(packed)
-    parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
-    tensor.lent = [SharedBlockFinalizer(part.offset, freed_offsets) for part in parts if part.offset is not None]
-    tensor.packed = packed
-    return tensor  # type: ignore[no-any-return]
+    tensor = memory.view(packed)
+    _attach_blocks(tensor, packed, freed_offsets.extend)
+    return tensor
 
 
 def to_shared_ref(tensor: Any, region: SharedMemoryRegion) -> SharedTensorRef | SharedSparseRef:
     """Return a tensor's shared memory reference, copying it into `region` if it has none."""
     if getattr(tensor, "packed", None) is None:
-        freed = _ImmediateFreeList(region)
-        packed = region.store_tensor(tensor)
-        parts = (packed.indices, packed.values) if isinstance(packed, SharedSparseRef) else (packed,)
-        tensor.lent = [SharedBlockFinalizer(part.offset, freed) for part in parts if part.offset is not None]
-        tensor.packed = packed
+        _attach_blocks(tensor, region.store_tensor(tensor), region.free)
     ref: SharedTensorRef | SharedSparseRef = tensor.packed
     return ref
-
-
-class _ImmediateFreeList(list[int]):
-    """List-like object whose `append(offset)` immediately frees the shared memory block at that offset."""
-
-    def __init__(self, region: SharedMemoryRegion) -> None:
-        super().__init__()
-        self._region = region
-
-    def append(self, offset: int) -> None:
-        self._region.free([offset])

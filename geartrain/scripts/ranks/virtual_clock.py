@@ -107,7 +107,9 @@ class VirtualClock(threading.local):
     """Minimum and maximum seconds that a clock read takes in a busy-wait loop (heuristic)."""
 
     def __init__(self, main: SchedulerClient) -> None:
-        self._last_time, self._reads, self._next_check = -1.0, 0, self.READS_PER_BUSY_WAIT_CHECK
+        self._last_time = -1.0
+        self._reads = 0
+        self._next_check = self.READS_PER_BUSY_WAIT_CHECK
         self._loop: ActivePythonLoop | None = None
         self._loop_start_reads = 0
         self._waited = 0.0
@@ -142,12 +144,10 @@ class VirtualClock(threading.local):
         thread = client.sim_thread
         thread.polls_at_last_read = thread.polls
         if thread.now != self._last_time:
-            self._last_time, self._reads, self._next_check, self._loop = (
-                thread.now,
-                0,
-                self.READS_PER_BUSY_WAIT_CHECK,
-                None,
-            )
+            self._last_time = thread.now
+            self._reads = 0
+            self._next_check = self.READS_PER_BUSY_WAIT_CHECK
+            self._loop = None
         self._reads += 1
         if self._reads >= self._next_check:
             self._advance_if_busy_waiting(thread, sys._getframe(2))
@@ -157,7 +157,9 @@ class VirtualClock(threading.local):
         """Advance virtual time slightly if the user's script is busy-waiting on the clock."""
         loop = find_enclosing_loop(frame)
         if loop is None or loop != self._loop:
-            self._loop, self._loop_start_reads, self._waited = loop, self._reads, 0.0
+            self._loop = loop
+            self._loop_start_reads = self._reads
+            self._waited = 0.0
         elif self._reads - self._loop_start_reads >= (
             self.READS_PER_BUSY_WAIT_CHECK
             if loop.location in self._busy_wait_loops
@@ -271,9 +273,9 @@ def _wrap_select(select: Callable[..., Any], clock: VirtualClock) -> Callable[..
         client = existing_thread_client()
         if client is None or clock.is_real_time or timeout is None or timeout <= 0:
             return select(selector, timeout)
-        ready = select(
-            selector, 0 if is_single_threaded() and len(selector.get_map()) <= 1 else timeout
-        )  # one descriptor is the event loop's own wake-up socket
+        # One descriptor is the event loop's own wake-up socket.
+        only_sleeps = is_single_threaded() and len(selector.get_map()) <= 1
+        ready = select(selector, 0 if only_sleeps else timeout)
         if not ready:
             client.request("sleep", timeout)
         return ready

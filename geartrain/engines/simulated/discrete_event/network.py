@@ -42,7 +42,6 @@ _PARTIAL_SOLVE_RTOL = 1e-6
 class Flow:
     """A transfer in flight, created by `FluidNetwork.start`. Only the network may modify it."""
 
-    # fmt: off
     __slots__ = (
         "done",
         "ended",
@@ -57,7 +56,6 @@ class Flow:
         "volume",
         "weights",
     )
-    # fmt: on
 
     def __init__(
         self, sequence: int, now: float, links: Sequence[int], loads: Sequence[float], done: Callable[[float], None]
@@ -87,7 +85,6 @@ class FluidNetwork:
 
     Attributes:
         link_bytes: bytes carried by each link, added when a flow ends: exact once all flows have ended.
-        link_busy: seconds in which each link had at least one flow; counted when the link falls idle.
 
     The caller owns the clock: it queries `next_event`, calls `advance` at that time, and starts flows at or before it.
     Results are bitwise deterministic.
@@ -108,11 +105,8 @@ class FluidNetwork:
             if not 0 < capacity < math.inf:
                 raise ValueError(f"the capacity of link {link} is {capacity!r}; expected finite bytes/s above 0")
         self.link_bytes: list[float] = [0.0] * len(self._capacities)
-        self.link_busy: list[float] = [0.0] * len(self._capacities)
-        self._busy_since = [0.0] * len(self._capacities)
-        self._flows_by_link: list[dict[int, tuple[Flow, float]]] = [
-            {} for _ in self._capacities
-        ]  # by sequence; the weight
+        # For each link, its flows with their weights, by sequence number.
+        self._flows_by_link: list[dict[int, tuple[Flow, float]]] = [{} for _ in self._capacities]
         self._active: dict[int, Flow] = {}
         self._heap: list[tuple[float, int, Flow]] = []
         self._dirty_links: dict[int, None] = {}  # links whose flows must be solved again, in order of first touch
@@ -155,8 +149,6 @@ class FluidNetwork:
             if link_flows:
                 uncontended = False
                 self._dirty_links[link] = None
-            else:
-                self._busy_since[link] = now
             link_flows[flow.sequence] = flow, weight
         if uncontended:
             self._set_flow_rate(flow, fair_rates([flow], self._capacities)[0])
@@ -196,7 +188,7 @@ class FluidNetwork:
             flow = heapq.heappop(self._heap)[2]
             flow.ended = True
             ended.append(flow)
-        ended.sort(key=_flow_start_order)
+        ended.sort(key=lambda flow: flow.sequence)
         for flow in ended:
             self._remove_flow(flow)
         for flow in ended:
@@ -221,8 +213,6 @@ class FluidNetwork:
             self.link_bytes[link] += load
             if link_flows:
                 self._dirty_links[link] = None
-            else:
-                self.link_busy[link] += self._now - self._busy_since[link]
 
     def _recompute_flow_rates(self) -> None:
         """Recompute the bandwidth shares of all transfers affected by links whose traffic or capacity changed."""
@@ -403,10 +393,6 @@ class _VectorizedFlowTable:
             flow.slot = slot
         self._alive = np.ones(len(self._flows), dtype=np.bool_)
         self._num_dead = 0
-
-
-def _flow_start_order(flow: Flow) -> int:
-    return flow.sequence
 
 
 def _nonzero_bytes_per_link(size: float, usage: Sequence[int] | Mapping[int, float]) -> tuple[list[int], list[float]]:

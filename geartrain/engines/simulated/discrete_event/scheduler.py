@@ -259,7 +259,7 @@ class Scheduler:
         if thread.name and thread.error is None:
             self.threads.remove(thread)  # a program may spawn any number of background tasks
         if self._num_alive == 0:
-            self._stop(None)
+            self.stop(None)
             return
         next_thread = self._next_thread()
         if next_thread is not None:
@@ -285,16 +285,17 @@ class Scheduler:
 
     def _wait_until_finished(self) -> None:
         """Wait for the run to end, and fail it if the running thread blocks outside the simulation."""
-        last_progress = (-1, 0.0)
+        last_switches = -1
+        last_cpu_time = 0.0
         idle_seconds = 0
         while not self._finished.acquire(timeout=1.0):
-            now = (self.switches, self.cpu_time())
-            idle_seconds = (
-                idle_seconds + 1
-                if now[0] == last_progress[0] and now[1] - last_progress[1] < MIN_BUSY_CPU_SECONDS
-                else 0
-            )
-            last_progress = now
+            switches = self.switches
+            cpu_time = self.cpu_time()
+            idle_seconds += 1
+            if switches != last_switches or cpu_time - last_cpu_time >= MIN_BUSY_CPU_SECONDS:
+                idle_seconds = 0
+            last_switches = switches
+            last_cpu_time = cpu_time
             if idle_seconds >= HANG_TIMEOUT:
                 self._abort_with_error(None, self.running)
 
@@ -316,9 +317,10 @@ class Scheduler:
             failure = self._explain(error, thread)
         except BaseException as fault:  # the run must stop regardless, or all other threads would hang
             failure = error or fault
-        self._stop(failure)
+        self.stop(failure)
 
-    def _stop(self, failure: BaseException | None) -> None:
+    def stop(self, failure: BaseException | None) -> None:
+        """End the run, and have `run` raise `failure` if there is one."""
         if self.stopping:
             return
         self.failure = failure
@@ -368,10 +370,6 @@ class Scheduler:
         self._sequence += 1
         heapq.heappush(self._passive_timers, (when, self._sequence, callback))
         self._next_passive_time = self._passive_timers[0][0]
-
-    def stop(self, failure: BaseException) -> None:
-        """Abort the run with `failure`. Intended for timer callbacks."""
-        self._stop(failure)
 
     def kill_rank(self, rank: int) -> None:
         """Suspend all threads of a rank until the run ends. Intended for timer callbacks."""
@@ -431,15 +429,6 @@ class Scheduler:
             return True
         self.back_off_polling(f"polling for {event}")
         return event.done
-
-    def read_clock(self) -> float:
-        """Return the calling thread's time. Each read has a small cost that grows in a busy loop."""
-        self.depends_on_timing = True
-        thread = self.current_thread()
-        thread.polls += 1
-        thread.polls_at_last_read = thread.polls
-        thread.now += _clock_read_cost(thread.polls)
-        return thread.now
 
     def thread_time(self) -> float:
         """Return the calling thread's time, normally without advancing it.
@@ -535,11 +524,10 @@ class Scheduler:
             if self._queue:
                 return True
             now = self.external_cpu_time()
-            cpu_time, idle_seconds = (
-                (now, 0.0)
-                if now - cpu_time >= MIN_BUSY_CPU_SECONDS
-                else (cpu_time, idle_seconds + EXTERNAL_POLL_INTERVAL)
-            )
+            idle_seconds += EXTERNAL_POLL_INTERVAL
+            if now - cpu_time >= MIN_BUSY_CPU_SECONDS:
+                cpu_time = now
+                idle_seconds = 0.0
         return False
 
     # --- thread switching ---

@@ -176,15 +176,6 @@ def test_advance_before_the_next_event_only_moves_the_clock() -> None:
         network.advance(1.5)
 
 
-def test_busy_time_counts_overlap_once() -> None:
-    network = FluidNetwork([10.0, 10.0])
-    run_arrivals(
-        network,
-        [Arrival(0.0, 10, unit_weights(0)), Arrival(0.5, 10, unit_weights(0)), Arrival(5.0, 10, unit_weights(0, 1))],
-    )
-    assert network.link_busy == [3.0, 1.0]
-
-
 @pytest.mark.parametrize("capacity", [0.0, -1.0, math.inf, math.nan])
 def test_invalid_capacity_raises(capacity: float) -> None:
     with pytest.raises(ValueError, match="link 1 "):
@@ -261,7 +252,6 @@ def test_network_is_deterministic() -> None:
     second = FluidNetwork(capacities)
     assert run_arrivals(first, arrivals) == run_arrivals(second, arrivals)
     assert first.link_bytes == second.link_bytes
-    assert first.link_busy == second.link_busy
 
 
 def test_integer_byte_counts_are_exact() -> None:
