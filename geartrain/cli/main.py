@@ -62,13 +62,16 @@ def _run_command(args: list[str]) -> None:
     import_with_gc_paused("geartrain.cli.app")
     from geartrain.cli.app import app
     from geartrain.cli.errors import exit_with_error
-    from geartrain.cli.output import print_notes
+    from geartrain.cli.output import format_own_warnings_plainly, print_notes
     from geartrain.common.options import options_as_flags
     from geartrain.common.usercode.trust_policy import trust_command_line_scripts
 
     try:
         try:
-            with nullcontext() if args[:1] in SCRIPT_COMMANDS else trust_command_line_scripts(args, print_notes):
+            with (
+                format_own_warnings_plainly(),
+                nullcontext() if args[:1] in SCRIPT_COMMANDS else trust_command_line_scripts(args, print_notes),
+            ):
                 app(args, prog_name="geartrain")
         finally:
             flush_stdout()

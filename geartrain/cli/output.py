@@ -89,6 +89,25 @@ def print_warnings_plainly() -> Iterator[None]:
         yield
 
 
+@contextmanager
+def format_own_warnings_plainly() -> Iterator[None]:
+    """Leave the source location out of geartrain's warnings. Those of a user's script keep theirs."""
+    module: Any = warnings
+    original = warnings.formatwarning
+    package = os.path.dirname(os.path.dirname(__file__)) + os.sep
+
+    def format_warning(message: Any, category: Any, filename: str, lineno: int, line: str | None = None) -> str:
+        if filename.startswith(package):
+            return wrap_text(f"warning: {message}") + "\n"
+        return original(message, category, filename, lineno, line)
+
+    module.formatwarning = format_warning
+    try:
+        yield
+    finally:
+        module.formatwarning = original
+
+
 def try_write(write: Callable[[], object]) -> bool:
     """Call `write` and return whether it succeeded. Output errors are printed rather than raised."""
     try:

@@ -1,5 +1,6 @@
 """The PyTorch versions that the simulator works with."""
 
+import os
 import warnings
 
 from geartrain.common.errors import ConfigurationError
@@ -29,6 +30,9 @@ def check_torch_version(installed: str) -> None:
             f"  if it fails, {_INSTALL_COMMAND}",
             stacklevel=2,
         )
+        # Each Python process of a simulated command would repeat it.
+        filters = [os.environ.get("PYTHONWARNINGS"), "ignore:the simulator was tested with"]
+        os.environ["PYTHONWARNINGS"] = ",".join(filter(None, filters))
 
 
 def _release(version: str) -> tuple[int, ...]:

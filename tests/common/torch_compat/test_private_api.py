@@ -2,6 +2,7 @@
 
 import inspect
 import re
+import warnings
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,6 +20,7 @@ from torch.multiprocessing import ProcessContext
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.flop_counter import FlopCounterMode
 
+from geartrain.cli import output
 from geartrain.common import torch_compat
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import (
@@ -38,7 +40,8 @@ ROOT = Path(__file__).parents[3]
 CLUSTER = load_cluster("ethernet-10g")
 
 
-def test_older_torch_is_refused_and_newer_gets_a_warning(recwarn):
+def test_older_torch_is_refused_and_newer_gets_a_warning(recwarn, monkeypatch):
+    monkeypatch.setenv("PYTHONWARNINGS", "")  # so that it is restored
     for tested in ("2.13.0+cpu", "2.15.0"):
         check_torch_version(tested)
     assert not recwarn
@@ -47,6 +50,12 @@ def test_older_torch_is_refused_and_newer_gets_a_warning(recwarn):
     for newer in ("2.16.0a0+git1234", "3.0.0"):
         with pytest.warns(UserWarning, match=re.escape(newer)):
             check_torch_version(newer)
+
+
+def test_commands_show_the_location_only_of_others_warnings():
+    with output.format_own_warnings_plainly():
+        assert ".py" not in warnings.formatwarning("untested", UserWarning, output.__file__, 1)
+        assert "train.py" in warnings.formatwarning("untested", UserWarning, "train.py", 1)
 
 
 def test_renamed_collectives_are_imported_from_torch_compat():
