@@ -431,7 +431,6 @@ def make_gloo_group(store: Any, rank: int, size: int, timeout: timedelta = DEFAU
     group = dist.ProcessGroup(store, rank, size)
     group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
     backend = dist.ProcessGroupGloo(PrefixStore("cpu/", store), rank, size, timeout=timeout)
-    backend._set_sequence_number_for_group()
     group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, backend)
     return group
 
@@ -442,6 +441,5 @@ def make_nccl_group(store: Any, rank: int, size: int, timeout: timedelta = DEFAU
     options = dist.ProcessGroupNCCL.Options()
     options._timeout = timeout
     backend = dist.ProcessGroupNCCL(PrefixStore("cuda/", store), rank, size, options)
-    backend._set_sequence_number_for_group()
     group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)
     return group
