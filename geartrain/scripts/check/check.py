@@ -18,7 +18,7 @@ from geartrain.report.progress import ProgressOption, make_progress
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike
 from geartrain.scripts.check.checker import run_checks
-from geartrain.scripts.check.ignored_findings import IgnoredRule, parse_ignored_rules, partition_suppressed_findings
+from geartrain.scripts.check.ignored_findings import parse_ignored_rules, partition_suppressed_findings
 from geartrain.scripts.check.recorded_run import ScriptRecording, record_script
 from geartrain.scripts.check.recording.file_undo_log import FileUndoLog
 from geartrain.scripts.check.recording.recorder import RecordingOptions
@@ -92,25 +92,38 @@ def check_script(
     def check_launch(main: Launch) -> ScriptCheckReport:
         # Only a command has an environment of its own, and then it says how many ranks to start.
         may_use_one_rank = workers is None and main.environment is None
-        return _check_launch(
-            main, str(script), may_use_one_rank, steps, ignored, strict, more_args, seed, cluster, progress
+        runs, notes = _start_runs(main, str(script), may_use_one_rank, steps, more_args, seed, cluster, progress)
+        outcomes = list(run_checks(runs))
+        findings, suppressed = partition_suppressed_findings(
+            (item for item in outcomes if isinstance(item, Finding)), ignored
+        )
+        return ScriptCheckReport(
+            script=str(script),
+            workers=runs.num_ranks,
+            steps=runs.main.num_steps,
+            checks=judge_rules(outcomes, findings, {item.rule for item in ignored if item.pattern == "*"}),
+            findings=findings,
+            suppressed=suppressed,
+            error=_describe_failure(runs.main),
+            notes=(*notes, *runs.notes(), *main.notes),
+            strict=strict,
+            first_program_only=main.first_program_only,
         )
 
     return request.run(check_launch)
 
 
-def _check_launch(
+def _start_runs(
     main: Launch,
     script: str,
     may_use_one_rank: bool,
     steps: int | None,
-    ignored: Sequence[IgnoredRule],
-    strict: bool,
     resume_args: tuple[str, ...],
     seed: int,
     cluster: ClusterLike | None,
     progress: ProgressOption,
-) -> ScriptCheckReport:
+) -> tuple[ScriptRuns, list[str]]:
+    """Record the main run on the ranks and devices that suit the script. Also return notes on that choice."""
     workers = main.ranks
 
     def record_run(
@@ -148,22 +161,7 @@ def _check_launch(
             "The script joins no process group, so it was checked as one process. If it is meant for torchrun, "
             f"pass {Option('workers', 2)}."
         )
-    outcomes = list(run_checks(runs))
-    findings, suppressed = partition_suppressed_findings(
-        (item for item in outcomes if isinstance(item, Finding)), ignored
-    )
-    return ScriptCheckReport(
-        script=str(script),
-        workers=workers,
-        steps=runs.main.num_steps,
-        checks=judge_rules(outcomes, findings, {item.rule for item in ignored if item.pattern == "*"}),
-        findings=findings,
-        suppressed=suppressed,
-        error=_describe_failure(runs.main),
-        notes=(*notes, *runs.notes(), *main.notes),
-        strict=strict,
-        first_program_only=main.first_program_only,
-    )
+    return runs, notes
 
 
 def _split_resume_args(resume_args: str | Sequence[object]) -> tuple[str, ...]:

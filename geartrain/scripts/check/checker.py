@@ -86,11 +86,6 @@ def _check_parameter_updates(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     yield from parameters.check_parameter_updates(runs.main)
 
 
-def _check_training_loop(runs: ScriptRuns) -> Iterator[RuleOutcome]:
-    yield from parameters.check_gradient_values(runs.main)
-    yield from training_loop.check_training_loop(runs.main)
-
-
 def _check_disjoint_data(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     if runs.num_ranks == 1:  # its loader workers can still repeat each other
         yield _needs_second_rank(runs, ("duplicate-data",))
@@ -124,7 +119,10 @@ CHECKS = (
     Check(("optimizer-settings", "replicas-differ"), _check_replicas, needs_peers=True),
     Check(("optimizer-settings",), lambda runs: schedule.check_schedules(runs.main)),
     Check(("not-updated",), _check_parameter_updates, needs_steps=False),
-    Check(("stale-gradient", "discarded-gradient", "eval-mode", "non-finite"), _check_training_loop),
+    Check(
+        ("stale-gradient", "discarded-gradient", "eval-mode", "non-finite"),
+        lambda runs: training_loop.check_training_loop(runs.main),
+    ),
     Check(("uninitialized", "unused-weights", "lost-tie", "lost-update"), lambda runs: state.check_state(runs.main)),
     Check(("partial-save",), lambda runs: state.check_saved_models(runs.main, ReplicaGroups(runs.main, runs.one_rank))),
     Check(("repeated-draws",), lambda runs: samples.check_random_draws(runs.main)),

@@ -41,7 +41,16 @@ class RankRecording:
         self.steps = self.records_of_type(ScriptStep)
         self.parameters = {record.name: record for record in self.records_of_type(ParameterRecord)}
         self.exit = next(iter(self.records_of_type(RankExit)), None)
-        self.steps_and_tail = [*self.steps, *([self.exit.tail] if self.exit else [])]
+        self.epochs = self.records_of_type(LoaderEpochRecord)
+        self.steps_and_tail = list(self.steps)
+        if self.exit:
+            self.steps_and_tail.append(self.exit.tail)
+
+    @cached_property
+    def training_epochs(self) -> list[LoaderEpochRecord]:
+        """The passes over a `DataLoader` that fed training steps, as opposed to validation."""
+        epochs = sorted(self.epochs, key=lambda epoch: epoch.first_step)
+        return [epoch for epoch in epochs if 0 < epoch.last_step - epoch.first_step <= 2 * epoch.num_batches]
 
     def records_of_type(self, record_type: type[RecordT]) -> list[RecordT]:
         """Return the records of one type, in order."""
@@ -65,7 +74,8 @@ class RankRecording:
         records: list[object] = []
         for record in self._records:
             if isinstance(record, ScriptStep):
-                records += [] if record.index in dropped else [keep_others(record)]
+                if record.index not in dropped:
+                    records.append(keep_others(record))
             elif isinstance(record, RankExit):
                 records.append(replace(record, tail=keep_others(record.tail)))
             elif is_dataclass(record) and not isinstance(record, type) and getattr(record, "name", None) not in names:
@@ -111,9 +121,7 @@ class ScriptRecording:
     @cached_property
     def has_truncated_epoch(self) -> bool:
         """Whether an epoch was ended early."""
-        return any(
-            loader_pass.shortened for rank in self.ranks for loader_pass in rank.records_of_type(LoaderEpochRecord)
-        )
+        return any(epoch.shortened for rank in self.ranks for epoch in rank.epochs)
 
     @property
     def is_distributed(self) -> bool:
@@ -178,13 +186,7 @@ def record_script(
 
         try:
             record: object = simulate_script(
-                main,
-                (),
-                cluster,
-                num_ranks,
-                seed=seed,
-                observer=observer,
-                on_restart=discard_first_attempt,
+                main, (), cluster, num_ranks, seed=seed, observer=observer, on_restart=discard_first_attempt
             )
         except RunError as failure:
             record = failure.record

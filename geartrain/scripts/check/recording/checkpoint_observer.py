@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import threading
 from collections.abc import Iterator, Mapping
@@ -10,10 +9,12 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer
 
 from geartrain.common.usercode.stack_frames import SourceLocation
+from geartrain.scripts.check.recording import faults
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import RecordWriter, current_script_location
 from geartrain.scripts.check.recording.tensor_dependencies import TensorDependencyTracker
 from geartrain.scripts.check.recording.tensor_summary import tensor_norm
@@ -49,18 +50,11 @@ class OptimizerState:
     norms: dict[tuple[str, str], float]
 
 
-@dataclass(frozen=True)
-class OptimizerReset:
-    """A line that created an optimizer without state, for parameters whose earlier optimizer had some."""
-
-    step: int
-    location: SourceLocation | None
-
-
 class CheckpointObserver:
-    """Writes `CheckpointAccess`, `SavedTensors`, `OptimizerState` and `OptimizerReset` records."""
+    """Writes `CheckpointAccess`, `SavedTensors` and `OptimizerState` records."""
 
-    def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter) -> None:
+    def __init__(self, tracker: TensorDependencyTracker, writer: RecordWriter, reporter: faults.FaultReporter) -> None:
+        self._reporter = reporter
         self._tracker = tracker
         self._writer = writer
         self._optimizers: list[Optimizer] = []
@@ -71,21 +65,23 @@ class CheckpointObserver:
         save = torch.save
         load = torch.load
 
-        @functools.wraps(save)
+        @replaces(torch, "save")
         def record_and_save(obj: Any, *args: Any, **kwargs: Any) -> None:
-            if norms := dict(_tensor_norms(obj, "")):
+            norms = {}
+            for key, tensor in named_tensors(obj):
+                if tensor.is_floating_point() and tensor.numel() > 1:
+                    norms[key, tensor.numel()] = tensor_norm(tensor)
+            if norms:
                 self._record_access("save", args[0] if args else kwargs.get("f"))
                 self._writer.write(SavedTensors(self._tracker.step.index, current_script_location(), norms))
             save(obj, *args, **kwargs)
 
-        @functools.wraps(load)
+        @replaces(torch, "load")
         def load_and_record(*args: Any, **kwargs: Any) -> Any:
             loaded = load(*args, **kwargs)
             if isinstance(loaded, Mapping):
                 self._record_access("load", args[0] if args else kwargs.get("f"))
             return loaded
-
-        vars(torch).update(save=record_and_save, load=load_and_record)
 
     def record_file(self, path: str, is_write: bool) -> None:
         """Record an access to a file that is named like a checkpoint."""
@@ -104,7 +100,7 @@ class CheckpointObserver:
         # Another line, or other parameters, mean a new phase of training.
         previous = self._latest_by_line.get(created_at, optimizer)
         if not norms and _parameter_ids(previous) == _parameter_ids(optimizer) and _state_norms(previous, names):
-            self._writer.write(OptimizerReset(self._tracker.step.index, created_at))
+            self._reporter.report(faults.OPTIMIZER_RESET, (), created_at)
         self._latest_by_line[created_at] = optimizer
 
     def record_final_states(self, names: Mapping[int, str]) -> None:
@@ -135,11 +131,14 @@ def _state_norms(optimizer: Optimizer, names: Mapping[int, str]) -> dict[tuple[s
     return norms
 
 
-def _tensor_norms(value: object, path: str) -> Iterator[tuple[tuple[str, int], float]]:
+def named_tensors(value: object, path: str = "") -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors in a checkpoint, each with its keys joined by dots."""
+    if isinstance(value, nn.Module):
+        value = dict(value.named_parameters())
+    if isinstance(value, list | tuple):
+        value = dict(enumerate(value))
     if isinstance(value, Mapping):
         for key, item in value.items():
-            yield from _tensor_norms(item, f"{path}.{key}" if path else str(key))
-    elif isinstance(value, list | tuple):
-        yield from _tensor_norms(dict(enumerate(value)), path)
-    elif path and isinstance(value, Tensor) and value.is_floating_point() and value.numel() > 1:
-        yield (path, value.numel()), tensor_norm(value)
+            yield from named_tensors(item, f"{path}.{key}" if path else str(key))
+    elif isinstance(value, Tensor) and path:
+        yield path, value

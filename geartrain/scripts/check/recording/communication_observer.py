@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
@@ -17,9 +16,11 @@ from torch import Tensor
 from geartrain.common.torch_compat import in_backward
 from geartrain.common.torch_compat.introspection import has_plain_storage
 from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file, is_geartrain_file, user_stack
-from geartrain.perf.trace.script_findings import Finding, format_file_and_line
+from geartrain.perf.trace.script_findings import format_file_and_line
+from geartrain.scripts.check.recording.faults import FaultReporter, ScriptFault
 from geartrain.scripts.check.recording.forward_observer import ForwardObserver
 from geartrain.scripts.check.recording.parameter_observer import ParameterObserver
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
     ActivationExchange,
     DeferredCollective,
@@ -56,13 +57,13 @@ class CommunicationObserver:
 
     def __init__(
         self,
-        rank: int,
         tracker: TensorDependencyTracker,
         forward: ForwardObserver,
         parameters: ParameterObserver,
         writer: RecordWriter,
+        reporter: FaultReporter,
     ) -> None:
-        self._rank = rank
+        self._reporter = reporter
         self._tracker = tracker
         self._writer = writer
         self._forward = forward
@@ -72,16 +73,16 @@ class CommunicationObserver:
     def install(self) -> None:
         """Check the reads of CPU tensors that run no operator."""
         for name in ("tolist", "numpy", "__repr__"):
-            setattr(Tensor, name, self._wrap_read_with_race_check(getattr(Tensor, name)))
+            self._observe_read(name)
 
-    def _wrap_read_with_race_check(self, read: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(read)
+    def _observe_read(self, name: str) -> None:
+        read = getattr(Tensor, name)
+
+        @replaces(Tensor, name)
         def check_and_read(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
             if type(tensor) is Tensor and not is_geartrain_file(sys._getframe(1).f_code.co_filename):
                 self.check_buffer_race(tensor, self._tracker.storage_state_of(tensor), is_write=False)
             return read(tensor, *args, **kwargs)
-
-        return check_and_read
 
     def record_launch(
         self,
@@ -147,17 +148,13 @@ class CommunicationObserver:
             conflicts = (is_write or buffer.is_output) and buffer.location not in self._reported
             if conflicts and np.shares_memory(buffer.footprint, _memory_layout_array(tensor)):
                 self._reported.add(buffer.location)
-                finding = Finding(
+                fault = ScriptFault(
                     rule="buffer-in-flight",
                     message=f"A tensor is {'written' if is_write else 'read'} while the {buffer.kind} started at "
                     f"{format_file_and_line(buffer.location)} may still be using it.",
                     fix="Call wait() on the handle first, or communicate a copy.",
-                    ranks=(self._rank,),
-                    step=self._tracker.step.index,
-                    tensors=(self._parameters.describe_tensor(tensor),),
-                    location=current_script_location(),
                 )
-                self._writer.write(finding)
+                self._reporter.report(fault, (self._parameters.describe_tensor(tensor),), current_script_location())
 
     def _record_sent_tensors(
         self,

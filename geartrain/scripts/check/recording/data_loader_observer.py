@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dis
-import functools
 import heapq
 import weakref
 from collections import deque
@@ -24,6 +23,7 @@ from geartrain.common.torch_compat.dataloader_hooks import (
 )
 from geartrain.scripts.check.recording.forward_observer import find_tensors
 from geartrain.scripts.check.recording.generators import find_generators, generator_state
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
     LoaderEpochRecord,
     RecordWriter,
@@ -80,12 +80,10 @@ class LoaderObserver:
     def _observe_creation(self, observed_class: Any) -> None:
         initialize = observed_class.__init__
 
-        @functools.wraps(initialize)
+        @replaces(observed_class, "__init__")
         def record_and_initialize(instance: Any, *args: Any, **kwargs: Any) -> None:
             initialize(instance, *args, **kwargs)
             self._created_at[instance] = current_script_location()
-
-        observed_class.__init__ = record_and_initialize
 
     def write_epoch_records(self) -> None:
         """Write the passes that have yielded a batch."""

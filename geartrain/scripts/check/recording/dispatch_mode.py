@@ -21,11 +21,7 @@ from geartrain.common.usercode.stack_frames import is_called_from_file
 from geartrain.scripts.check.recording.communication_observer import CommunicationObserver
 from geartrain.scripts.check.recording.forward_observer import ForwardObserver
 from geartrain.scripts.check.recording.gradient_path import GradientPathObserver
-from geartrain.scripts.check.recording.records import (
-    RandomDraw,
-    RecordWriter,
-    current_script_location,
-)
+from geartrain.scripts.check.recording.records import RandomDraw, RecordWriter, current_script_location
 from geartrain.scripts.check.recording.replay import ValueKind, ValueTape
 from geartrain.scripts.check.recording.shuffle_observer import record_shuffle
 from geartrain.scripts.check.recording.state_observer import StateObserver
@@ -186,7 +182,8 @@ class TensorDependencyMode(DispatchMode):
             return (states[0].bits if op.name == "ones_like" else 0), 0
         if op.name in _INPUT_LAYER_OPS and not backward and not self._forward.depth:
             self._record_batch_outside_module(tensors, states)
-        bits = last_comm = 0
+        bits = 0
+        last_comm = 0
         written_ids = set(map(id, written))
         for tensor, state in zip(tensors, states, strict=True):
             if state.in_flight:
@@ -285,7 +282,8 @@ class TensorDependencyMode(DispatchMode):
             if overwrites and has_plain_storage(tensor) and tensor.nbytes == raw_storage(tensor).nbytes():
                 state.bits = MODEL if state.is_parameter else 0
             state.bits |= bits
-            state.last_comm, state.writes = max(state.last_comm, last_comm), state.writes + 1
+            state.last_comm = max(state.last_comm, last_comm)
+            state.writes += 1
             if state.gradient_use == "consumed":
                 state.gradient_use = "stale" if op.name == "add_" and _is_backward_running() else ""
             elif state.gradient_use == "unused" and op.name == "add_" and _is_backward_running():

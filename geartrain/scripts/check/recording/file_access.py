@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 import threading
@@ -16,6 +15,7 @@ import torch.distributed as dist
 from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.scripts.check.recording.checkpoint_observer import CheckpointObserver
 from geartrain.scripts.check.recording.file_undo_log import FileUndoLog
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import FileAccess, RecordWriter, current_script_location
 from geartrain.scripts.check.recording.tensor_dependencies import TensorDependencyTracker
 from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
@@ -65,15 +65,13 @@ class FileObserver:
         """Wrap a function that opens its second argument in native code, which raises no audit event."""
         original: Callable[..., Any] = getattr(owner, name)
 
-        @functools.wraps(original)
+        @replaces(owner, name)
         def write_file(*args: Any, **kwargs: Any) -> Any:
             if path := _resolve_path(args[1] if len(args) > 1 else kwargs.get(path_argument)):
                 self._handle_audit_event("os.truncate", (path,))
                 self._record_access(path, "write")
                 self._checkpoints.record_file(path, is_write=True)
             return original(*args, **kwargs)
-
-        setattr(owner, name, write_file)
 
     def _handle_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         if event not in _AUDIT_EVENTS or threading.get_ident() in self._busy_threads:

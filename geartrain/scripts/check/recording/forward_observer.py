@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import sys
 import weakref
 from collections.abc import Callable, Mapping
@@ -17,6 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from geartrain.common.torch_compat import in_backward
 from geartrain.common.torch_compat.introspection import tree_leaves
 from geartrain.common.usercode.stack_frames import SourceLocation, frame_variables, is_called_from_file, is_user_file
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
     DETAILED_STEPS,
     EvaluationProbe,
@@ -79,7 +79,9 @@ class ForwardObserver:
         self._layer_of_bit: dict[int, int] = {}
         self._eval_calls = WeakIdKeyDictionary()
         self._parents: dict[int, weakref.ref[nn.Module]] = {}
-        self._needs_input = self._tokens_dispatched = self._outer_grad_enabled = False
+        self._needs_input = False
+        self._tokens_dispatched = False
+        self._outer_grad_enabled = False
         self._input_bits_step = 0
         self._input_bits = 0
         self._last_all_to_all = 0
@@ -98,7 +100,7 @@ class ForwardObserver:
         """Observe all module calls. Global forward hooks would not do, since they get no keyword arguments."""
         original_call = nn.Module.__call__
 
-        @functools.wraps(original_call)
+        @replaces(nn.Module, "__call__")
         def call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
             if torch.compiler.is_compiling() or in_backward() or not (self.depth or _has_parameters(module)):
                 return original_call(module, *args, **kwargs)
@@ -113,7 +115,6 @@ class ForwardObserver:
             self._leave_module(module, output)
             return output
 
-        setattr(nn.Module, "__call__", call)  # noqa: B010  (mypy rejects assigning to a method)
         register_module_module_registration_hook(self._record_parent)
         self._observe_eval()
         self._observe_detach()
@@ -122,19 +123,17 @@ class ForwardObserver:
         """Observe `train(False)`, since Transformers' models have an `eval` of their own."""
         train = nn.Module.train
 
-        @functools.wraps(train)
+        @replaces(nn.Module, "train")
         def record_and_train(module: nn.Module, mode: bool = True) -> nn.Module:
             if not mode and isinstance(module, _MODE_DEPENDENT_LAYERS) and module.training:
                 self._eval_calls[module] = current_script_location()
             return train(module, mode)
 
-        setattr(nn.Module, "train", record_and_train)  # noqa: B010  (as above)
-
     def _observe_detach(self) -> None:
         """Observe the method, since the dispatch mode also sees autograd detach the tensors that it saves."""
         detach = Tensor.detach
 
-        @functools.wraps(detach)
+        @replaces(Tensor, "detach")
         def record_and_detach(tensor: Tensor) -> Tensor:
             is_watched = not self._tracker.step.index and is_user_file(sys._getframe(1).f_code.co_filename)
             if is_watched and tensor.grad_fn is not None and tensor.dim():  # a scalar is detached for logging
@@ -144,19 +143,19 @@ class ForwardObserver:
                         self.cut_at[layer] = current_script_location()
             return detach(tensor)
 
-        setattr(Tensor, "detach", record_and_detach)  # noqa: B010  (as above)
-
     def root_module_of(self, module: nn.Module) -> nn.Module:
         """Return the top-level module that contains `module`."""
         visited = {id(module)}
         while (parent := self._parent_of(module)) is not None and id(parent) not in visited:
-            visited.add(id(module := parent))
+            visited.add(id(parent))
+            module = parent
         return module
 
     def record_all_to_all(self, input_comm: int) -> None:
         """Note an all-to-all of activations that depend on communication number `input_comm`."""
         if not self._tokens_dispatched or input_comm >= self._last_all_to_all:
-            self._tokens_dispatched, self._last_all_to_all = not self._tokens_dispatched, self._tracker.comm_count
+            self._tokens_dispatched = not self._tokens_dispatched
+            self._last_all_to_all = self._tracker.comm_count
 
     def record_input(self, tensors: list[Tensor], training: bool) -> None:
         """Mark the arguments of a forward pass as data, and record its samples unless they are activations."""

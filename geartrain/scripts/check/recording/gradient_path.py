@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import functools
+import inspect
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR, LRScheduler, MultiplicativeLR, ReduceLROnPlateau
 
 from geartrain.common.torch_compat import current_graph_task_id
@@ -20,6 +21,7 @@ from geartrain.common.usercode.stack_frames import (
     is_called_from_file,
     user_stack,
 )
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
     DETAILED_STEPS,
     BackwardCall,
@@ -61,33 +63,28 @@ class GradientPathObserver:
         plateau_init = ReduceLROnPlateau.__init__
         plateau_step = ReduceLROnPlateau.step
 
-        @functools.wraps(backward)
+        @replaces(torch.autograd, "backward")
         def record_and_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
             if current_graph_task_id() == -1:  # reentrant checkpoints nest their passes
                 self._record_backward_pass(tensors)
             backward(tensors, *args, **kwargs)
 
-        @functools.wraps(scheduler_step)
+        @replaces(LRScheduler, "step")
         def step_and_record(scheduler: LRScheduler, *args: Any, **kwargs: Any) -> None:
             scheduler_step(scheduler, *args, **kwargs)
             self._add_scheduler(scheduler)
             if scheduler.last_epoch > 0:
                 self._record_periodic_update("scheduler", _is_past_its_end(scheduler), self._position_of(scheduler))
 
-        @functools.wraps(plateau_step)
+        @replaces(ReduceLROnPlateau, "step")
         def step_plateau_and_record(scheduler: ReduceLROnPlateau, *args: Any, **kwargs: Any) -> None:
             plateau_step(scheduler, *args, **kwargs)
             self._record_periodic_update("scheduler", False)
 
-        @functools.wraps(plateau_init)
+        @replaces(ReduceLROnPlateau, "__init__")
         def init_and_record(scheduler: ReduceLROnPlateau, *args: Any, **kwargs: Any) -> None:
             plateau_init(scheduler, *args, **kwargs)
             self._add_scheduler(scheduler)  # unlike the others, it takes no first step
-
-        setattr(ReduceLROnPlateau, "__init__", init_and_record)  # noqa: B010  (as below)
-        setattr(ReduceLROnPlateau, "step", step_plateau_and_record)  # noqa: B010  (as below)
-        vars(torch.autograd)["backward"] = record_and_backward
-        setattr(LRScheduler, "step", step_and_record)  # noqa: B010  (mypy rejects assigning to a method)
 
     def record_operator(
         self, name: str, arguments: Mapping[str, Any], inputs: Sequence[Tensor], outputs: Sequence[Tensor], bits: int
@@ -243,6 +240,17 @@ class GradientPathObserver:
         if in_forward:
             return in_forward[-1]
         return own[0] if own else current_script_location()
+
+
+def set_initial_loss_scale(scale: float) -> None:
+    """Make each `GradScaler` start at `scale`."""
+    original_init = GradScaler.__init__
+
+    @replaces(GradScaler, "__init__")
+    def init_with_scale(*args: Any, **kwargs: Any) -> None:
+        call = inspect.signature(original_init).bind(*args, **kwargs)
+        call.arguments["init_scale"] = scale
+        original_init(*call.args, **call.kwargs)
 
 
 def _default_reduction(operation: str) -> int | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 from collections import deque
@@ -23,12 +22,13 @@ from geartrain.scripts.check.recording.checkpoint_observer import CheckpointObse
 from geartrain.scripts.check.recording.communication_observer import CommunicationObserver
 from geartrain.scripts.check.recording.data_loader_observer import LoaderObserver
 from geartrain.scripts.check.recording.dispatch_mode import TensorDependencyMode
+from geartrain.scripts.check.recording.faults import FaultReporter
 from geartrain.scripts.check.recording.file_access import FileObserver
 from geartrain.scripts.check.recording.file_undo_log import FileUndoLog
 from geartrain.scripts.check.recording.forward_observer import ForwardObserver
-from geartrain.scripts.check.recording.gradient_path import GradientPathObserver
-from geartrain.scripts.check.recording.loss_scale import set_initial_loss_scale
+from geartrain.scripts.check.recording.gradient_path import GradientPathObserver, set_initial_loss_scale
 from geartrain.scripts.check.recording.parameter_observer import ParameterObserver
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
     EvalOutputRecord,
     EvaluationProbe,
@@ -110,15 +110,17 @@ class TrainingRecorder:
         self._writer = writer
         self._shared = client.shared
         self._stop = stop
-        self._tracker = tracker = TensorDependencyTracker()
+        tracker = TensorDependencyTracker()
+        reporter = FaultReporter(client.sim_thread.rank, tracker, writer)
+        self._tracker = tracker
         is_probed = options.probe is not None and options.probe.rank == client.sim_thread.rank
         self._forward = ForwardObserver(tracker, options.probe if is_probed else None)
         self._parameters = ParameterObserver(tracker, self._forward, writer, options.record_values)
-        self._comm = CommunicationObserver(client.sim_thread.rank, tracker, self._forward, self._parameters, writer)
+        self._comm = CommunicationObserver(tracker, self._forward, self._parameters, writer, reporter)
         self._tape = ValueTape(tracker, writer, options.record_values, options.replay)
         self._gradient_path = GradientPathObserver(tracker)
-        self._checkpoints = CheckpointObserver(tracker, writer)
-        self._model_state = StateObserver(tracker, self._forward, self._parameters, writer)
+        self._checkpoints = CheckpointObserver(tracker, writer, reporter)
+        self._model_state = StateObserver(tracker, self._forward, self._parameters, writer, reporter)
         self._loaders = LoaderObserver(tracker, writer, self._tape, options.shorten_epochs, options.replaced_half)
         self._output: deque[str] = deque(maxlen=_NUM_KEPT_WRITES)
         self._updated_step: ScriptStep | None = None
@@ -220,25 +222,21 @@ class TrainingRecorder:
     def _observe_optimizer_creation(self) -> None:
         initialize: Callable[..., None] = Optimizer.__init__
 
-        @functools.wraps(initialize)
+        @replaces(Optimizer, "__init__")
         def record_and_initialize(optimizer: Optimizer, *args: Any, **kwargs: Any) -> None:
             self._optimizer_locations[id(optimizer)] = current_script_location()
             initialize(optimizer, *args, **kwargs)
 
-        setattr(Optimizer, "__init__", record_and_initialize)  # noqa: B010  (mypy rejects assigning to a method)
-
     def _observe_zero_grad(self, owner_class: Any, get_parameters: Callable[[Any], Iterable[Tensor]]) -> None:
         zero_grad = owner_class.zero_grad
 
-        @functools.wraps(zero_grad)
+        @replaces(owner_class, "zero_grad")
         def record_and_zero_grad(owner: Any, *args: Any, **kwargs: Any) -> Any:
             step = self._tracker.step
             is_unused = step.backward_location and not step.gradients_read
             if is_unused and self._parameters.covers_all_params_with_grads(get_parameters(owner)):
                 step.discard = ZeroGradRecord(len(step.train_inputs), current_script_location())
             return zero_grad(owner, *args, **kwargs)
-
-        owner_class.zero_grad = record_and_zero_grad
 
     def _before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Record an outermost update, after its closure if it has one, since that computes the gradients."""
@@ -391,12 +389,10 @@ class TrainingRecorder:
 def _observe_seeding(tracker: TensorDependencyTracker) -> None:
     manual_seed: Callable[[int], torch.Generator] = vars(torch)["manual_seed"]
 
-    @functools.wraps(manual_seed)
+    @replaces(torch, "manual_seed")
     def record_and_seed(seed: int) -> torch.Generator:
         tracker.seeded_at = current_script_location()
         return manual_seed(seed)
-
-    vars(torch)["manual_seed"] = record_and_seed
 
 
 def _flatten_param_groups(param_groups: Sequence[Mapping[str, Any]]) -> list[Tensor]:

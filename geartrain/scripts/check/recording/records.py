@@ -336,6 +336,17 @@ class ScriptStep:
         return {name for name, snapshot in self.parameters.items() if snapshot.settings is not None}
 
     @property
+    def gradient_norms(self) -> dict[str, float]:
+        """The norms of the gradients that an optimizer used, by parameter."""
+        return {name: snapshot.gradient.norm for name, snapshot in self.parameters.items() if snapshot.gradient}
+
+    @property
+    def learning_rate(self) -> float:
+        """The largest learning rate, or 0 if there is none."""
+        rates = [snapshot.settings.get("lr") for snapshot in self.parameters.values() if snapshot.settings]
+        return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
+
+    @property
     def train_inputs(self) -> list[ModelInput]:
         """The batches that the gradients depend on."""
         return [batch for batch in self.inputs if batch.trained]

@@ -25,6 +25,7 @@ from geartrain.common.torch_compat import current_graph_task_id, without_dispatc
 from geartrain.common.torch_compat.introspection import unwrap_local_tensor
 from geartrain.common.usercode.stack_frames import innermost_model_location, user_stack
 from geartrain.scripts.check.recording.forward_observer import find_tensors
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import DETAILED_STEPS, RecordWriter, ScriptStep
 from geartrain.scripts.check.recording.tensor_dependencies import MODEL, REPLAYED, TensorDependencyTracker
 from geartrain.scripts.check.recording.tensor_summary import local_shard_to_numpy
@@ -142,7 +143,7 @@ class ValueTape:
         """Give the merged step's last backward pass the weight of all. The others run, since libraries count them."""
         backward = torch.autograd.backward
 
-        @functools.wraps(backward)
+        @replaces(torch.autograd, "backward")
         def weighted_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
             step = self._tracker.step
             if step.index != plan.merged_step or current_graph_task_id() != -1:
@@ -154,8 +155,6 @@ class ValueTape:
             backward(tensors, *args, **kwargs)
             if not weight:
                 step.random_draws.clear()
-
-        vars(torch.autograd)["backward"] = weighted_backward
 
     def record_value(self, name: str, kind: ValueKind, outputs: Sequence[Tensor]) -> None:
         """Record the last output of operator `name`. It is kept if the step's gradients turn out to depend on it."""
@@ -363,7 +362,7 @@ def _expose_attention_dropout() -> None:
     """Compute attention with dropout from separate operators, since a fused kernel never shows its mask."""
     attention: Callable[..., Tensor] = F.scaled_dot_product_attention
 
-    @functools.wraps(attention)
+    @replaces(F, "scaled_dot_product_attention")
     def attend(*args: Any, **kwargs: Any) -> Tensor:
         dropout = args[_ATTENTION_DROPOUT_POSITION] if len(args) > _ATTENTION_DROPOUT_POSITION else 0.0
         if not kwargs.get("dropout_p", dropout) or any(type(tensor) is not Tensor for tensor in args[:1]):
@@ -371,18 +370,14 @@ def _expose_attention_dropout() -> None:
         with sdpa_kernel(SDPBackend.MATH):
             return attention(*args, **kwargs)
 
-    vars(F)["scaled_dot_product_attention"] = attend
-
 
 def _split_batch_norm(count_parts: Callable[[], int]) -> None:
     """Normalize each rank's part of a merged batch with its own statistics."""
     batch_norm: Callable[..., Tensor] = F.batch_norm
 
-    @functools.wraps(batch_norm)
+    @replaces(F, "batch_norm")
     def normalize_parts(input: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         num_parts = count_parts()
         if len(input) % num_parts or len(input) < 2 * num_parts:
             return batch_norm(input, *args, **kwargs)
         return torch.cat([batch_norm(part, *args, **kwargs) for part in input.chunk(num_parts)])
-
-    vars(F)["batch_norm"] = normalize_parts

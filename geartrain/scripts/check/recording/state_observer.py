@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
@@ -16,8 +16,11 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from geartrain.common.torch_compat.introspection import OperatorSignature
 from geartrain.common.usercode.stack_frames import SourceLocation
+from geartrain.scripts.check.recording import faults
+from geartrain.scripts.check.recording.checkpoint_observer import named_tensors
 from geartrain.scripts.check.recording.forward_observer import ForwardObserver
 from geartrain.scripts.check.recording.parameter_observer import ParameterObserver, without_wrappers
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import RecordWriter, current_script_location
 from geartrain.scripts.check.recording.tensor_dependencies import (
     DATA,
@@ -33,27 +36,6 @@ _ALLOCATING_OPS = frozenset(("empty", "empty_like", "empty_strided", "new_empty"
 _COPYING_OPS = frozenset(("_to_copy", "clone", "copy_"))
 _CONVERTING_METHODS = ("to", "to_empty", "half", "bfloat16", "type")
 _HALF_DTYPES = (torch.float16, torch.bfloat16)
-
-
-@dataclass(frozen=True)
-class StateFault:
-    """Something that went wrong with the state of a trained model.
-
-    Attributes:
-        kind: "unwritten" if training read memory that nothing wrote, "untied" if tied weights were separated,
-            "unmatched" if loaded keys missed their parameters, "overwritten" if random values replaced loaded ones,
-            "rounded" if the decay of a moving average is too small for its dtype, "placeholder" if an evaluation read
-            a random buffer that only training computes, "dropout" if a layer in eval mode drew a mask, "aliased"
-            if a `state_dict` that was kept for later has changed with the model, and "statistics" if a copy of the
-            model was evaluated with running statistics that never moved.
-    """
-
-    kind: Literal[
-        "unwritten", "untied", "unmatched", "overwritten", "rounded", "placeholder", "dropout", "aliased", "statistics"
-    ]
-    names: tuple[str, ...]
-    step: int
-    location: SourceLocation | None
 
 
 @dataclass(frozen=True)
@@ -136,7 +118,7 @@ class _RandomBuffer:
 
 
 class StateObserver:
-    """Writes `StateFault`, `HalfPrecisionCast`, `BroadcastBuffer` and `UsedWeights` records."""
+    """Reports faults of the state, and writes `HalfPrecisionCast`, `BroadcastBuffer` and `UsedWeights` records."""
 
     def __init__(
         self,
@@ -144,18 +126,18 @@ class StateObserver:
         forward: ForwardObserver,
         parameters: ParameterObserver,
         writer: RecordWriter,
+        reporter: faults.FaultReporter,
     ) -> None:
         self._tracker = tracker
         self._forward = forward
         self._parameters = parameters
         self._writer = writer
+        self._reporter = reporter
         self._slot_of_parameter = WeakIdKeyDictionary()
         self._ties: list[_Tie] = []
         self._loads: list[_Load] = []
         self._collected_at: dict[int, SourceLocation | None] = {}
         self._first_use_step = WeakIdKeyDictionary()
-        self._rounded_at: set[SourceLocation | None] = set()
-        self._dropout_at: set[SourceLocation | None] = set()
         self._random_buffers: dict[int, _RandomBuffer] = {}
         self._broadcast_buffers: dict[int, _WatchedBuffer] = {}
         self._state_dict_entries = WeakIdKeyDictionary()
@@ -167,14 +149,13 @@ class StateObserver:
             setattr(nn.Module, name, self._observe_conversion(getattr(nn.Module, name)))
         load_state_dict: Callable[..., Any] = nn.Module.load_state_dict
 
-        @functools.wraps(load_state_dict)
+        @replaces(nn.Module, "load_state_dict")
         def load_and_record(module: nn.Module, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
             self._check_kept_state_dict(state_dict, first_step=0)
             keys = load_state_dict(module, state_dict, *args, **kwargs)
             self._record_load(module, set(state_dict), keys.missing_keys, keys.unexpected_keys)
             return keys
 
-        setattr(nn.Module, "load_state_dict", load_and_record)  # noqa: B010  (mypy rejects assigning to a method)
         self._observe_state_dict()
         self._observe_save(torch, "save")
         self._observe_ddp()
@@ -204,7 +185,7 @@ class StateObserver:
     def _observe_state_dict(self) -> None:
         state_dict: Callable[..., Any] = nn.Module.state_dict
 
-        @functools.wraps(state_dict)
+        @replaces(nn.Module, "state_dict")
         def record_and_collect(*args: Any, **kwargs: Any) -> Any:
             entries = state_dict(*args, **kwargs)
             if not kwargs.get("prefix"):  # not for each submodule again
@@ -216,30 +197,26 @@ class StateObserver:
                         self._state_dict_entries[tensor] = step, writes, self._collected_at[step]
             return entries
 
-        setattr(nn.Module, "state_dict", record_and_collect)  # noqa: B010  (mypy rejects assigning to a method)
-
     def _check_kept_state_dict(self, value: object, first_step: int) -> None:
         """Record entries of a `state_dict` from `first_step` or later whose parameters training has changed since."""
-        kept = [(key, tensor) for key, tensor in _named_tensors(value, "") if tensor in self._state_dict_entries]
+        kept = [(key, tensor) for key, tensor in named_tensors(value) if tensor in self._state_dict_entries]
         trained = {id(self._tracker.storage_state_of(parameter)) for parameter in self._parameters.tensors()}
         for key, tensor in kept:
             step, writes, location = self._state_dict_entries[tensor]
             state = self._tracker.storage_state_of(tensor)
             if first_step <= step < self._tracker.step.index and id(state) in trained and state.writes > writes:
-                self._write_fault("aliased", (key,), location)
+                self._reporter.report(faults.ALIASED_STATE_DICT, (key,), location)
 
     def _observe_ddp(self) -> None:
         """Keep DDP's broadcasts from counting as writes on their source, which gets its own values back."""
         initialize: Callable[..., None] = DistributedDataParallel.__init__
 
-        @functools.wraps(initialize)
+        @replaces(DistributedDataParallel, "__init__")
         def initialize_and_restore(ddp: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
             restore = self._save_allocations(module)
             initialize(ddp, module, *args, **kwargs)
             if ddp.process_group.rank() == 0:
                 restore()
-
-        setattr(DistributedDataParallel, "__init__", initialize_and_restore)  # noqa: B010
 
     def _save_allocations(self, module: nn.Module) -> Callable[[], None]:
         """Return a function that marks the tensors of `module` that are unwritten now as unwritten again."""
@@ -256,15 +233,13 @@ class StateObserver:
     def _observe_save(self, module: Any, name: str) -> None:
         save = getattr(module, name)
 
-        @functools.wraps(save)
+        @replaces(module, name)
         def record_and_save(*args: Any, **kwargs: Any) -> Any:
             if self._tracker.step.index:
                 saved = args[0] if args else kwargs.get("obj", kwargs.get("tensors"))
-                self._record_use("saved", dict(_named_tensors(saved, "")))
+                self._record_use("saved", dict(named_tensors(saved)))
                 self._check_kept_state_dict(saved, first_step=1)  # one from the setup is meant to follow the model
             return save(*args, **kwargs)
-
-        setattr(module, name, record_and_save)
 
     # --- operators ---
 
@@ -307,13 +282,13 @@ class StateObserver:
                 buffer.evaluated_at = buffer.evaluated_at or current_script_location()
         buffer = self._random_buffers.pop(id(target), None)
         if buffer and buffer.evaluated_at and any(source.bits & MODEL for source in sources):
-            self._write_fault("placeholder", (buffer.name,), buffer.evaluated_at)
+            self._reporter.report(faults.RANDOM_PLACEHOLDER, (buffer.name,), buffer.evaluated_at)
 
     def record_dropout(self) -> None:
         """Record a dropout mask that was drawn in eval mode."""
-        if self._forward.in_eval_mode and (location := current_script_location()) not in self._dropout_at:
-            self._dropout_at.add(location)
-            self._write_fault("dropout", (type(self._forward.running[-1]).__name__,), location)
+        if self._forward.in_eval_mode:
+            location = current_script_location()
+            self._reporter.report(faults.DROPOUT_IN_EVAL_MODE, (type(self._forward.running[-1]).__name__,), location)
 
     def record_opaque_operator(self, tensors: list[Tensor]) -> None:
         """Take the arguments of a collective or a higher-order operator as written, since it may fill them."""
@@ -331,10 +306,8 @@ class StateObserver:
         bits = self._tracker.storage_state_of(source).bits
         is_weight = bits & MODEL and not bits & (DATA | GRADIENT) and output.dim()
         if is_weight and 0 < decay < torch.finfo(output.dtype).eps / 4:
-            location = current_script_location()
-            if location not in self._rounded_at:
-                self._rounded_at.add(location)
-                self._write_fault("rounded", (f"{output.dtype} with a decay of {1 - decay:g}",), location)
+            average = f"{output.dtype} with a decay of {1 - decay:g}"
+            self._reporter.report(faults.ROUNDED_AVERAGE, (average,), current_script_location())
 
     # --- conversions and ties ---
 
@@ -374,20 +347,21 @@ class StateObserver:
             # A checkpoint or a new layer with other values separates them on purpose.
             if tie.broken_at or _checksum(tied[0]) == _checksum(tied[1]):
                 location = tie.broken_at or tie.location
-                self._write_fault("untied", tuple(names[id(parameter)] for parameter in tied), location)
+                self._reporter.report(
+                    faults.UNTIED_WEIGHTS, tuple(names[id(parameter)] for parameter in tied), location
+                )
 
     # --- loading ---
 
     def _record_load(self, module: nn.Module, given: set[str], missing: list[str], unexpected: list[str]) -> None:
         loaded = given - set(unexpected)
+        unmatched = list(unexpected)
         if loaded:
             # Keys that differ only in a prefix, as after wrapping a model, were meant to match.
             suffixes = {suffix for key in missing for suffix in _suffixes(key)}
             unmatched = [key for key in unexpected if key in suffixes or not set(missing).isdisjoint(_suffixes(key))]
             unmatched = [key for key in unmatched if "." in key]
-        else:
-            unmatched = list(unexpected)
-        if loaded:  # a script may try again with other keys
+            # A script may try again with other keys.
             root = self._forward.root_module_of(module)
             for earlier in self._loads:
                 other = earlier.module()
@@ -395,14 +369,16 @@ class StateObserver:
                     earlier.unmatched = []
                     earlier.overwritten = set()
         self._loads.append(_Load(weakref.ref(module), current_script_location(), loaded, unmatched))
-        for tie in self._ties:
-            tie.location = current_script_location() if self._is_broken(tie) else tie.location
+        for tie in filter(self._is_broken, self._ties):
+            tie.location = current_script_location()
 
     def _record_random_write(self, target: Tensor) -> None:
         state = self._tracker.storage_state_of(target)
         for load in self._loads:
             module = load.module()
-            for name, parameter in module.named_parameters() if module is not None else ():
+            if module is None:
+                continue
+            for name, parameter in module.named_parameters():
                 if name in load.loaded and self._tracker.storage_state_of(parameter) is state:
                     load.overwritten.add(name)
                     load.overwritten_at = current_script_location()
@@ -413,11 +389,11 @@ class StateObserver:
             if module is None:
                 continue
             if load.unmatched:
-                self._write_fault("unmatched", tuple(load.unmatched), load.location)
+                self._reporter.report(faults.UNMATCHED_KEYS, tuple(load.unmatched), load.location)
             # Drawing a new head is normal, so most of the matrices must be lost.
             matrices = {name for name, parameter in module.named_parameters() if parameter.dim() > 1} & load.loaded
             if 2 * len(load.overwritten & matrices) > len(matrices):
-                self._write_fault("overwritten", tuple(sorted(load.overwritten)), load.overwritten_at)
+                self._reporter.report(faults.OVERWRITTEN_WEIGHTS, tuple(sorted(load.overwritten)), load.overwritten_at)
         self._loads = []
 
     # --- use ---
@@ -449,7 +425,7 @@ class StateObserver:
         for model in self._forward.trained_models.values():
             names = tuple(name for name, mean in _running_means(model).items() if name in unmoved and tensor_norm(mean))
             if names:
-                self._write_fault("statistics", names, current_script_location())
+                self._reporter.report(faults.INITIAL_STATISTICS, names, current_script_location())
 
     def _watch_buffers_after_broadcast(self, ddp: DistributedDataParallel) -> None:
         restore = self._save_allocations(ddp)
@@ -486,7 +462,7 @@ class StateObserver:
 
     def _report_read(self, name: str, state: StorageDependencyState) -> None:
         if state.unwritten_since:  # a cache may be written in the forward pass, before it is read
-            self._write_fault("unwritten", (without_wrappers(name),), state.unwritten_since[0])
+            self._reporter.report(faults.UNWRITTEN_MEMORY, (without_wrappers(name),), state.unwritten_since[0])
 
     def before_update(self) -> None:
         """Judge how the trained parameters came about. Call this before each optimizer step."""
@@ -498,7 +474,7 @@ class StateObserver:
         for parameter in self._parameters.tensors():
             allocation = self._tracker.storage_state_of(parameter).unwritten_since
             if allocation and parameter.requires_grad and parameter.grad is not None:
-                self._write_fault("unwritten", (names[id(parameter)],), allocation[0])
+                self._reporter.report(faults.UNWRITTEN_MEMORY, (names[id(parameter)],), allocation[0])
 
     def _record_use(self, use: Literal["saved", "evaluated"], tensors: Mapping[str, Tensor]) -> None:
         sizes_by_key: dict[object, int] = {}
@@ -527,9 +503,6 @@ class StateObserver:
             collected_at = self._collected_at.get(step, location)
             self._writer.write(UsedWeights(use, step, location, frozenset(checksums), sizes, num_values, collected_at))
 
-    def _write_fault(self, kind: Any, names: tuple[str, ...], location: SourceLocation | None) -> None:
-        self._writer.write(StateFault(kind, names, self._tracker.step.index, location))
-
 
 def _broadcast_buffers(ddp: DistributedDataParallel) -> dict[str, Tensor]:
     """Return the buffers that DDP overwrites, except those of PyTorch's own layers, which are designed for that."""
@@ -557,15 +530,3 @@ def _suffixes(key: str) -> list[str]:
     """Return "a.b.c" and "b.c" for "a.b.c". The last part alone, such as "weight", would identify nothing."""
     parts = key.split(".")
     return [".".join(parts[start:]) for start in range(max(1, len(parts) - 1))]
-
-
-def _named_tensors(value: object, path: str) -> Iterator[tuple[str, Tensor]]:
-    if isinstance(value, nn.Module):
-        value = dict(value.named_parameters())
-    if isinstance(value, list | tuple):
-        value = dict(enumerate(value))
-    if isinstance(value, Mapping):
-        for key, item in value.items():
-            yield from _named_tensors(item, f"{path}.{key}" if path else str(key))
-    elif isinstance(value, Tensor) and path:
-        yield path, value

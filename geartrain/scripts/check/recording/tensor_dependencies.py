@@ -62,7 +62,8 @@ class TensorDependencyTracker:
     def __init__(self) -> None:
         self.step = ScriptStep(index=0)
         self.seeded_at: SourceLocation | None = None
-        self.comm_count = self.functional_input_bits = 0
+        self.comm_count = 0
+        self.functional_input_bits = 0
         self._on_trained: dict[int, Callable[[], None]] = {}
         self._trained_bits = 0
 

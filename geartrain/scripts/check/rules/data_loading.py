@@ -12,7 +12,6 @@ from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.scripts.check.recording.records import (
-    LoaderEpochRecord,
     ScriptStep,
     ShuffleRecord,
 )
@@ -32,9 +31,8 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
     yield from _check_samplers(run)
     for rank in run.ranks:
         yield from _check_loader_workers(rank)
-    batches = {frozenset(run.global_batch_hashes(step)) for step in range(run.num_steps_on_all_ranks)} - {
-        frozenset[int]()
-    }
+    batches = {frozenset(run.global_batch_hashes(step)) for step in range(run.num_steps_on_all_ranks)}
+    batches.discard(frozenset())
     if len(batches) < 2:
         reason = "every step uses the same batch" if batches else "no batch was seen entering a model"
         yield NotChecked(("duplicate-data",), reason, "Train a module on at least two batches.")
@@ -65,7 +63,7 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
 def _model_input_finding_factory(rank: RankRecording, step: ScriptStep, ranks: tuple[int, ...]) -> partial[Finding]:
     """Blame the line that created the loader of a step's batch, or else the model's call."""
     batch = step.train_inputs[0]
-    epochs = [epoch for epoch in training_loader_epochs(rank) if epoch.first_step <= step.index <= epoch.last_step]
+    epochs = [epoch for epoch in rank.training_epochs if epoch.first_step <= step.index <= epoch.last_step]
     location = next((epoch.created_at for epoch in epochs if epoch.created_at), batch.location)
     tensor = f"model input {list(batch.shape)}"
     return partial(Finding, ranks=ranks, step=step.index, tensors=(tensor,), location=location)
@@ -100,28 +98,20 @@ def _find_shared_samples(steps: list[tuple[ScriptStep, ScriptStep]]) -> list[Scr
     return shared[:num_within_epoch]
 
 
-def training_loader_epochs(rank: RankRecording) -> list[LoaderEpochRecord]:
-    """Return the iterations over a `DataLoader` that fed training steps, excluding those used for validation."""
-    passes = sorted(rank.records_of_type(LoaderEpochRecord), key=lambda loader_pass: loader_pass.first_step)
-    return [p for p in passes if 0 < p.last_step - p.first_step <= 2 * p.num_batches]
-
-
 def _check_samplers(run: ScriptRecording) -> Iterator[Finding]:
-    firsts = [
-        (rank.rank, p) for rank in run.ranks for p in training_loader_epochs(rank)[:1] if p.sampler_seed is not None
-    ]
-    for rank, loader_pass in firsts[1:]:
-        if loader_pass.sampler_seed != firsts[0][1].sampler_seed:
+    firsts = [(rank.rank, p) for rank in run.ranks for p in rank.training_epochs[:1] if p.sampler_seed is not None]
+    for rank, epoch in firsts[1:]:
+        if epoch.sampler_seed != firsts[0][1].sampler_seed:
             yield Finding(
                 rule="duplicate-data",
                 message="The ranks' DistributedSamplers shuffle differently, so their shards overlap.",
                 fix="Pass the same seed and epoch to the sampler on all ranks.",
                 ranks=(firsts[0][0], rank),
-                step=loader_pass.first_step,
+                step=epoch.first_step,
                 tensors=("sample indices",),
-                location=loader_pass.sampler_created_at or loader_pass.location,
+                location=epoch.sampler_created_at or epoch.location,
             )
-        subset = loader_pass.subset
+        subset = epoch.subset
         first_subset = firsts[0][1].subset
         # Disjoint subsets may be the shards of nodes.
         if subset and first_subset and frozenset() < subset.indices & first_subset.indices < subset.indices:
@@ -131,24 +121,25 @@ def _check_samplers(run: ScriptRecording) -> Iterator[Finding]:
                 "that another holds out.",
                 fix="Split with a generator that has the same seed on all ranks.",
                 ranks=(firsts[0][0], rank),
-                step=loader_pass.first_step,
+                step=epoch.first_step,
                 tensors=("sample indices",),
-                location=subset.location or loader_pass.created_at,
+                location=subset.location or epoch.created_at,
             )
 
 
 def _check_loader_workers(rank: RankRecording) -> Iterator[Finding]:
-    finding = partial(Finding, rule="duplicate-data", ranks=(rank.rank,))
-    for loader_pass in training_loader_epochs(rank):
-        hashes = loader_pass.batch_hashes
-        workers = loader_pass.num_workers
+    for epoch in rank.training_epochs:
+        hashes = epoch.batch_hashes
+        workers = epoch.num_workers
         if len(set(hashes)) > 1 and all(a == b for a, b in zip(hashes[::workers], hashes[1::workers], strict=False)):
-            yield finding(
+            yield Finding(
+                rule="duplicate-data",
+                ranks=(rank.rank,),
                 message="The workers of a DataLoader yield the same batches.",
                 fix="Shard or seed the dataset by torch.utils.data.get_worker_info().",
-                step=loader_pass.first_step,
+                step=epoch.first_step,
                 tensors=("loader batch",),
-                location=loader_pass.created_at or loader_pass.location,
+                location=epoch.created_at or epoch.location,
             )
 
 
@@ -177,10 +168,10 @@ def check_reshuffling(run: ScriptRecording) -> Iterator[RuleOutcome]:
 def _find_dataloader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
     """For each dataset that is shuffled twice, yield whether the order repeats, and the second epoch's start."""
     by_dataset = defaultdict(list)
-    for loader_pass in training_loader_epochs(rank):
-        head = loader_pass.indices[:-1]  # the last index may be padding
-        if len(loader_pass.indices) >= _MIN_SHUFFLED_INDICES and head != sorted(head):
-            by_dataset[loader_pass.dataset_id].append(loader_pass)
+    for epoch in rank.training_epochs:
+        head = epoch.indices[:-1]  # the last index may be padding
+        if len(epoch.indices) >= _MIN_SHUFFLED_INDICES and head != sorted(head):
+            by_dataset[epoch.dataset_id].append(epoch)
     for first, *later in by_dataset.values():
         if later and later[0].first_step > first.first_step:
             repeated = all(a == b for other in later for a, b in zip(first.indices, other.indices, strict=False))
@@ -232,7 +223,7 @@ def _count_trained_samples(run: ScriptRecording) -> int:
 
 def _count_samples_per_epoch(run: ScriptRecording) -> int:
     """Return the total length of the ranks' first training loaders, or 0 if one is unknown."""
-    counts = [sum((p.length or 0) * p.batch_size for p in training_loader_epochs(rank)[:1]) for rank in run.ranks]
+    counts = [sum((p.length or 0) * p.batch_size for p in rank.training_epochs[:1]) for rank in run.ranks]
     return sum(counts) if all(counts) else 0
 
 

@@ -12,7 +12,6 @@ from functools import reduce
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.scripts.check.recorded_run import ScriptRecording
 from geartrain.scripts.check.recording.records import ParameterSnapshot
-from geartrain.scripts.check.recording.state_observer import StateFault
 from geartrain.scripts.check.recording.tensor_summary import TensorSummary
 from geartrain.scripts.check.rules import gradient_causes
 from geartrain.scripts.check.rules.gradient_causes import Cause
@@ -106,7 +105,7 @@ class OneRankComparison:
         for step in range(self._num_steps):
             if obstacle := self._reason_runs_are_incomparable(step):
                 return replace(result, obstacle=obstacle, remedy=_REMEDIES.get(obstacle, ""))
-            gradients = self._paired_tensor_summaries(step, lambda state: state.gradient)
+            gradients = self._gradients(step)
             self._largest_gradient = max(self._largest_gradient, _total_norms(gradients)[1])
             outcome = self._compare_gradients(step, gradients)
             if isinstance(outcome, Finding):
@@ -135,9 +134,9 @@ class OneRankComparison:
 
     def compare_direction(self, step: int) -> float | str:
         """Return the gradients' relative error apart from a common factor (0 for rounding), or why there is none."""
-        if not self._matches or _relative_error(self._paired_tensor_summaries(step, _weight_summary)) > 1e-6:
+        if not self._matches or _relative_error(self._weights(step)) > 1e-6:
             return "two runs on one rank have different weights"
-        gradients = self._paired_tensor_summaries(step, lambda state: state.gradient)
+        gradients = self._gradients(step)
         norm, expected_norm = _total_norms(gradients)
         if not 0 < norm * expected_norm < math.inf:
             return "the optimizer shows no finite gradients"
@@ -160,10 +159,7 @@ class OneRankComparison:
         if any(_replicas_differ(replicas, next_step) for match in self._matches for replicas in match.shards):
             return "the replicas take different steps"
         drift = _relative_error(self._weight_changes(0, step))
-        if (
-            drift > _MAX_DRIFT * self._tolerance
-            and _relative_error(self._paired_tensor_summaries(step, _weight_summary)) > 1e-6
-        ):
+        if drift > _MAX_DRIFT * self._tolerance and _relative_error(self._weights(step)) > 1e-6:
             return "the weights have moved apart"
         return ""
 
@@ -249,7 +245,8 @@ class OneRankComparison:
             settings = [state.settings for state in self._reference.ranks[0].steps[step].parameters.values()]
             if all(str(group["optimizer"]).startswith("torch.optim") for group in settings if group):
                 return False
-        rate, expected_rate = (_largest_learning_rate(run, step) for run in (self._run, self._reference))
+        rate = _largest_learning_rate(self._run, step)
+        expected_rate = _largest_learning_rate(self._reference, step)
         if rate and math.isclose(rate * factor, expected_rate, rel_tol=0.25):
             return True
         return self._weight_update_error(step) <= _UPDATE_TOLERANCE
@@ -264,7 +261,8 @@ class OneRankComparison:
 
     def _reason_for_any_difference(self, step: int) -> str:
         """Return why the distributed run is not meant to take the step of one rank, or ""."""
-        if any(fault.kind == "unwritten" for rank in self._run.ranks for fault in rank.records_of_type(StateFault)):
+        findings = [finding for rank in self._run.ranks for finding in rank.records_of_type(Finding)]
+        if any(finding.rule == "uninitialized" and finding.severity == "error" for finding in findings):
             return "training reads uninitialized memory"
         if any(recorded.compressed for recorded in self._run.step_on_each_rank(step)):
             return "the gradients are compressed"
@@ -321,10 +319,12 @@ class OneRankComparison:
         """Report a learning rate that decays faster than in the one-rank run, instead of differing by a constant."""
         if self._has_larger_batch:
             return None
-        initial, expected_initial = (_largest_learning_rate(run, 0) for run in (self._run, self._reference))
+        initial = _largest_learning_rate(self._run, 0)
+        expected_initial = _largest_learning_rate(self._reference, 0)
         if not step and self._run.global_batch_hashes(1) == self._reference.global_batch_hashes(1):
             step = 1  # a scheduler may step before the optimizer does
-        actual, expected = (_largest_learning_rate(run, step) for run in (self._run, self._reference))
+        actual = _largest_learning_rate(self._run, step)
+        expected = _largest_learning_rate(self._reference, step)
         if actual >= expected or actual * expected_initial >= expected * initial * (1 - 1e-6):
             return None
         recorded = self._run.step_on_each_rank(step)[0]
@@ -341,29 +341,15 @@ class OneRankComparison:
 
     def _have_same_hyperparameters(self, step: int) -> bool:
         """Return whether some rank uses the hyperparameters of the one-rank run."""
-        actual, expected = (
-            [
-                {key: value for key, value in state.settings.items() if key != "optimizer"}
-                for recorded in run.step_on_each_rank(step)
-                for state in recorded.parameters.values()
-                if state.settings
-            ]
-            for run in (self._run, self._reference)
-        )
-        return all(settings in actual for settings in expected)
+        actual = _hyperparameters(self._run, step)
+        return all(settings in actual for settings in _hyperparameters(self._reference, step))
 
     def _weight_update_error(self, step: int) -> float:
         """Return the relative error of the update, apart from the rounding of the weights and of tiny gradients."""
         threshold = 1e-4 * self._largest_gradient
-        noisy = {
-            name
-            for name, _, g in self._paired_tensor_summaries(step, lambda state: state.gradient)
-            if g.norm < threshold
-        }
+        noisy = {name for name, _, g in self._gradients(step) if g.norm < threshold}
         changes = [pair for pair in self._weight_changes(step, step + 1) if pair[0] not in noisy]
-        weight_norm = math.hypot(
-            *(expected.norm for _, _, expected in self._paired_tensor_summaries(step, _weight_summary))
-        )
+        weight_norm = math.hypot(*(expected.norm for _, _, expected in self._weights(step)))
         return _relative_error(changes, floor=1e-6 * weight_norm)
 
     def _weight_changes(self, start: int, end: int) -> SummaryPairs:
@@ -378,9 +364,13 @@ class OneRankComparison:
                 changes.append((match.full.record.name, a, b))
         return changes
 
-    def _paired_tensor_summaries(
-        self, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]
-    ) -> SummaryPairs:
+    def _weights(self, step: int) -> SummaryPairs:
+        return self._summaries(step, _weight_summary)
+
+    def _gradients(self, step: int) -> SummaryPairs:
+        return self._summaries(step, lambda state: state.gradient)
+
+    def _summaries(self, step: int, select: Callable[[ParameterSnapshot], TensorSummary | None]) -> SummaryPairs:
         pairs = ((match.full.record.name, _summarize_sharded_and_full(match, step, select)) for match in self._matches)
         return [(name, *pair) for name, pair in pairs if pair]
 
@@ -399,7 +389,7 @@ def check_loss_scaling(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     if steps[0].train_samples != steps[1].train_samples:
         yield NotChecked(("loss-scale",), "overflows hide whether the gradients depend on the loss scale")
         return
-    norms = [{name: state.gradient.norm for name, state in s.parameters.items() if state.gradient} for s in steps]
+    norms = [step.gradient_norms for step in steps]
     low_norm, high_norm = (math.hypot(*by_name.values()) for by_name in norms)
     if high_norm < low_norm / 2:
         yield Finding(
@@ -423,13 +413,9 @@ def _total_norms(pairs: SummaryPairs) -> tuple[float, float]:
     return math.hypot(*(actual.norm for _, actual, _ in pairs)), math.hypot(*(other.norm for _, _, other in pairs))
 
 
-def _drop_parameter_names(pairs: SummaryPairs) -> list[tuple[TensorSummary, TensorSummary]]:
-    return [(actual, expected) for _, actual, expected in pairs]
-
-
 def _relative_error(pairs: SummaryPairs, floor: float = 0.0) -> float:
-    error = math.hypot(*(actual.distance(expected) for actual, expected in _drop_parameter_names(pairs)))
-    scale = math.hypot(*(expected.magnitude for _, expected in _drop_parameter_names(pairs))) + floor
+    error = math.hypot(*(actual.distance(expected) for _, actual, expected in pairs))
+    scale = math.hypot(*(expected.magnitude for _, _, expected in pairs)) + floor
     return error / scale if scale else float(error > 0)
 
 
@@ -445,9 +431,17 @@ def _uses_local_sgd(replicas: ReplicaSet, step: int) -> bool:
     return all(step + 1 in p.snapshots and p.snapshots[step + 1].exchanged for p in replicas)
 
 
+def _hyperparameters(run: ScriptRecording, step: int) -> list[dict[str, object]]:
+    groups = []
+    for recorded in run.step_on_each_rank(step):
+        for state in recorded.parameters.values():
+            if state.settings:
+                groups.append({key: value for key, value in state.settings.items() if key != "optimizer"})
+    return groups
+
+
 def _largest_learning_rate(run: ScriptRecording, step: int) -> float:
-    rates = [(state.settings or {}).get("lr") for s in run.step_on_each_rank(step) for state in s.parameters.values()]
-    return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
+    return max((recorded.learning_rate for recorded in run.step_on_each_rank(step)), default=0.0)
 
 
 def _summarize_sharded_and_full(
@@ -468,7 +462,11 @@ def _match_parameters(layout: ReplicaGroups, reference: ScriptRecording) -> list
     """Pair up the trained parameters by their initial values. Return [] unless both runs train the same model."""
     candidates: dict[int, list[list[ReplicaSet]]] = defaultdict(list)
     for partition in layout.replica_sets.values():
-        for shards in [*([replicas] for replicas in partition), *([partition] if len(partition) > 1 else [])]:
+        # Each set of replicas may hold the whole parameter, or one of its shards.
+        layouts = [[replicas] for replicas in partition]
+        if len(partition) > 1:
+            layouts.append(partition)
+        for shards in layouts:
             if any(p.is_trained for replicas in shards for p in replicas):
                 candidates[sum(replicas[0].record.checksum for replicas in shards)].append(shards)
     owner = reference.ranks[0]

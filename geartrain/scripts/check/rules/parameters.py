@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from functools import partial
 
@@ -56,7 +55,7 @@ def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Itera
         if averaged and not (synced and has_optimizer[0]):
             yield from _check_weights_averaged_not_summed(first, len(run.ranks))
             yield NotChecked(("replicas-differ",), "the ranks train locally and exchange weights, as in local SGD")
-        elif synced and _has_other_settings(first, second, step - 1):
+        elif synced and _find_different_setting(first, second, step - 1):
             continue  # `check_optimizer_settings` names the cause
         elif not (synced or run.ran_to_completion or first.record.synced_by_ddp or run.num_steps > _MAX_SYNC_PERIOD):
             yield not_synchronized_yet()
@@ -64,12 +63,17 @@ def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Itera
             yield _describe_divergence(first, second, step, step == steps[0], synced)
 
 
-def _has_other_settings(first: LocalParameter, second: LocalParameter, step: int) -> bool:
+def _find_different_setting(first: LocalParameter, second: LocalParameter, step: int) -> str:
+    """Return a sentence on the first hyperparameter that differs in `step`, or ""."""
     if step not in first.snapshots or step not in second.snapshots:
-        return False
-    a = first.snapshots[step].settings or {}
-    b = second.snapshots[step].settings or {}
-    return any(b.get(key, value) != value for key, value in a.items())
+        return ""
+    settings = first.snapshots[step].settings or {}
+    others = second.snapshots[step].settings or {}
+    for key, value in settings.items():
+        if others.get(key, value) != value:
+            texts = [f"{item:g}" if isinstance(item, float) else item for item in (value, others[key])]
+            return f"{key} is {texts[0]} on rank {first.owner.rank} but {texts[1]} on rank {second.owner.rank}."
+    return ""
 
 
 def _diverge_in_last_step(first: LocalParameter, second: LocalParameter, step: int) -> bool:
@@ -166,16 +170,12 @@ def check_optimizer_settings(run: ScriptRecording, layout: ReplicaGroups) -> Ite
         if not first.record.layer_type and (first, second) not in replicas:
             continue  # equal positions in two optimizers need not hold the same parameter
         for step in sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_steps_on_all_ranks))):
-            a = first.snapshots[step].settings or {}
-            b = second.snapshots[step].settings or {}
-            if key := next((key for key in a if b.get(key, a[key]) != a[key]), None):
-                values = [f"{value:g}" if isinstance(value, float) else value for value in (a[key], b[key])]
+            if message := _find_different_setting(first, second, step):
                 updates = [*first.owner.steps[step].periodic_updates, *second.owner.steps[step].periodic_updates]
                 schedulers = [update.location for update in updates if update.kind == "scheduler"]
                 yield Finding(
                     rule="optimizer-settings",
-                    message=f"{key} is {values[0]} on rank {first.owner.rank} but {values[1]} on rank "
-                    f"{second.owner.rank}.",
+                    message=message,
                     fix="Step the scheduler and load its state on every rank. All-reduce any metric that it uses.",
                     ranks=(first.owner.rank, second.owner.rank),
                     step=step,
@@ -189,17 +189,15 @@ def check_parameter_updates(run: ScriptRecording) -> Iterator[Finding]:
     """Yield findings for parameters that are never updated."""
     updated = {name for rank in run.ranks for name in rank.parameters if rank.is_parameter_updated(name)}
     for rank in run.ranks:
-        for name in rank.parameters if rank.steps else ():
-            if name not in updated and not run.error:
+        for name in rank.parameters:
+            if rank.steps and name not in updated and not run.error:
                 yield from _check_unchanged_parameter(rank, name, bool(updated))
         if not updated and run.ran_to_completion:
             yield from _check_learning_rate(rank)
-        tail = (
-            rank.exit.tail
-            if rank.exit and rank.exit.has_optimizer and run.ran_to_completion and not run.num_steps
-            else None
-        )
-        if tail and len(tail.train_inputs) >= _MIN_BACKWARD_PASSES_WITHOUT_STEP:
+        if run.num_steps or not run.ran_to_completion or rank.exit is None:
+            continue
+        tail = rank.exit.tail
+        if rank.exit.has_optimizer and len(tail.train_inputs) >= _MIN_BACKWARD_PASSES_WITHOUT_STEP:
             yield Finding(
                 rule="not-updated",
                 message="The script computes gradients, but its optimizer never steps.",
@@ -208,13 +206,6 @@ def check_parameter_updates(run: ScriptRecording) -> Iterator[Finding]:
                 step=0,
                 location=tail.backward_location,
             )
-
-
-def check_gradient_values(run: ScriptRecording) -> Iterator[Finding]:
-    """Yield findings for parameters that get stale gradients or become non-finite."""
-    for rank in run.ranks:
-        for name in rank.parameters if rank.steps else ():
-            yield from _check_stale_grads_and_nans(rank, name)
 
 
 def _check_learning_rate(rank: RankRecording) -> Iterator[Finding]:
@@ -228,28 +219,6 @@ def _check_learning_rate(rank: RankRecording) -> Iterator[Finding]:
             step=0,
             tensors=("lr",),
             location=rank.steps[0].location,
-        )
-
-
-def _check_stale_grads_and_nans(rank: RankRecording, name: str) -> Iterator[Finding]:
-    snapshots = rank.parameter_snapshots(name)
-    finding = partial(Finding, ranks=(rank.rank,), tensors=(name,))
-    if stale := [step for step, state in snapshots.items() if state.stale_gradient]:
-        yield finding(
-            rule="stale-gradient",
-            message="The gradients still contain those that the previous step applied.",
-            fix="Call optimizer.zero_grad() after each step.",
-            step=stale[0],
-            location=rank.steps[stale[0]].backward_location,
-        )
-    broken = [step for step, state in snapshots.items() if not math.isfinite(state.weights.norm)]
-    if broken and broken[0] > min(snapshots):
-        yield finding(
-            rule="non-finite",
-            message="The step makes the weights NaN or infinite.",
-            fix="Look for an empty batch, an overflow in half precision, or a learning rate that is too high.",
-            step=broken[0] - 1,
-            location=rank.steps[broken[0] - 1].location,
         )
 
 

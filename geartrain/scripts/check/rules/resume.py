@@ -15,7 +15,7 @@ from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.perf.trace.script_findings import Finding, FindingRule, format_file_and_line, shorten_path
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.scripts.check.recording.checkpoint_observer import CheckpointAccess, OptimizerState, SavedTensors
-from geartrain.scripts.check.recording.records import LoaderEpochRecord, ScriptStep
+from geartrain.scripts.check.recording.records import ScriptStep
 from geartrain.scripts.check.rules.loop_start import find_loop_start
 from geartrain.scripts.check.runs import MORE_STEPS, ScriptRuns
 from geartrain.scripts.check.verdict import Evidence, NotChecked, RuleOutcome
@@ -80,7 +80,7 @@ def _may_load(run: ScriptRecording) -> bool:
 
 def _choose_interruption(run: ScriptRecording, steps: list[int]) -> int:
     """Return the save that leaves most to restore: within a later epoch, and with some steps still to come."""
-    epochs = [epoch for epoch in run.ranks[0].records_of_type(LoaderEpochRecord) if epoch.last_step > epoch.first_step]
+    epochs = [epoch for epoch in run.ranks[0].epochs if epoch.last_step > epoch.first_step]
     starts = {epoch.first_step for epoch in epochs}
 
     def preference(step: int) -> tuple[bool, ...]:
@@ -97,7 +97,7 @@ def _choose_interruption(run: ScriptRecording, steps: list[int]) -> int:
 
 def _follows_shortened_epoch(run: ScriptRecording, step: int) -> bool:
     """Return whether the script's arithmetic from steps to epochs may be off, because the recorder cut one short."""
-    return any(epoch.shortened and epoch.last_step <= step for epoch in run.ranks[0].records_of_type(LoaderEpochRecord))
+    return any(epoch.shortened and epoch.last_step <= step for epoch in run.ranks[0].epochs)
 
 
 class _ResumeComparison:
@@ -236,7 +236,7 @@ class _ResumeComparison:
         if _count_batches(self._resumed, step.index) == 1 < _count_batches(self._main, index):
             text = f"In step {index}, all ranks train on the same batch."
             return self._finding(text, self._fix("each rank's own random state and position in the data"))
-        epochs = [epoch for epoch in main.records_of_type(LoaderEpochRecord) if epoch.location == location]
+        epochs = [epoch for epoch in main.epochs if epoch.location == location]
         has_new_epoch = any(self._start <= epoch.first_step <= index for epoch in epochs)
         is_within_epoch = bool(step.loader_indices) and not has_new_epoch
         extra_steps = self._count_extra_steps()
@@ -287,7 +287,7 @@ class _ResumeComparison:
         )
 
     def _data_location(self, step: ScriptStep) -> SourceLocation | None:
-        epochs = self._resumed.ranks[0].records_of_type(LoaderEpochRecord)
+        epochs = self._resumed.ranks[0].epochs
         return next((epoch.location for epoch in epochs if epoch.first_step <= step.index <= epoch.last_step), None)
 
     def _compare_draws(self, main: RankRecording, pairs: list[tuple[ScriptStep, ScriptStep]]) -> Finding | None:

@@ -11,12 +11,10 @@ from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.scripts.check.recording.records import (
     EvaluationProbe,
-    LoaderEpochRecord,
     RandomDraw,
     ScriptStep,
     WorkerRandomState,
 )
-from geartrain.scripts.check.rules.data_loading import training_loader_epochs
 from geartrain.scripts.check.rules.outputs import find_printed_metrics
 from geartrain.scripts.check.runs import ScriptRuns
 from geartrain.scripts.check.verdict import Evidence, NotChecked, RuleOutcome
@@ -42,12 +40,10 @@ def check_training_samples(runs: ScriptRuns) -> Iterator[RuleOutcome]:
         if probed is None:
             yield NotChecked(("missing-data",), "the script failed when samples of a batch were replaced")
             return
-        is_unchanged.append(_gradient_norms(probed.ranks[0].steps[0]) == _gradient_norms(step))
+        is_unchanged.append(probed.ranks[0].steps[0].gradient_norms == step.gradient_norms)
     # If neither half matters, all samples are alike.
     if is_unchanged[0] != is_unchanged[1]:
-        epochs = [
-            epoch for epoch in runs.main.ranks[0].records_of_type(LoaderEpochRecord) if epoch.location == location
-        ]
+        epochs = [epoch for epoch in runs.main.ranks[0].epochs if epoch.location == location]
         yield Finding(
             rule="missing-data",
             message=f"The loader fetches {len(indices)} samples, but the model gets {num_rows:g}. Replacing the "
@@ -59,10 +55,6 @@ def check_training_samples(runs: ScriptRuns) -> Iterator[RuleOutcome]:
             # A script may pick the best of several candidates, or cut what does not fit into a packed row.
             severity="warning",
         )
-
-
-def _gradient_norms(step: ScriptStep) -> dict[str, float]:
-    return {name: state.gradient.norm for name, state in step.parameters.items() if state.gradient}
 
 
 def check_evaluation_samples(runs: ScriptRuns) -> Iterator[RuleOutcome]:
@@ -87,7 +79,7 @@ def _evaluating_steps(run: ScriptRecording, index: int) -> dict[int, ScriptStep]
 
 
 def _check_dropped_samples(rank: RankRecording) -> Iterator[Finding]:
-    for epoch in rank.records_of_type(LoaderEpochRecord):
+    for epoch in rank.epochs:
         is_whole_pass = epoch.first_step == epoch.last_step and epoch.num_batches == epoch.length
         if not (epoch.num_dropped and is_whole_pass) or epoch.first_step >= len(rank.steps_and_tail):
             continue
@@ -141,9 +133,7 @@ def _check_repeated_sample(runs: ScriptRuns, copies: list[EvaluationProbe]) -> I
                 yield Evidence(("evaluation-samples",), "changing a repeated sample's output changes no metric")
                 return
     rank = runs.main.ranks[copies[0].rank]
-    loaders = [
-        epoch for epoch in rank.records_of_type(LoaderEpochRecord) if epoch.first_step == index == epoch.last_step
-    ]
+    loaders = [epoch for epoch in rank.epochs if epoch.first_step == index == epoch.last_step]
     model_call = rank.steps_and_tail[index].inputs[copies[0].position].location
     yield Finding(
         rule="evaluation-samples",
@@ -244,7 +234,7 @@ def _report_draws(
 def _check_loader_generators(run: ScriptRecording) -> Iterator[Finding]:
     first_uses: dict[tuple[str, int], tuple[int, WorkerRandomState]] = {}
     for rank in run.ranks:
-        training_starts = {epoch.first_step: epoch for epoch in training_loader_epochs(rank)}
+        training_starts = {epoch.first_step: epoch for epoch in rank.training_epochs}
         for state in rank.records_of_type(WorkerRandomState):
             epoch = training_starts.get(state.step)
             if epoch is None or epoch.dataset_id != state.dataset_id:

@@ -10,7 +10,6 @@ from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.scripts.check.recording.records import SchedulePosition
-from geartrain.scripts.check.rules.data_loading import training_loader_epochs
 from geartrain.scripts.check.verdict import Evidence, RuleOutcome
 
 _MIN_STEPS = 4
@@ -64,7 +63,7 @@ def _describe_early_end(run: ScriptRecording, rank: RankRecording, advances: lis
     times = round(end.schedule.position / max(end.step, 1))
     if times > 1 and sum(advance.step == advances[-1].step for advance in advances) >= times:
         return f"{text}. The scheduler advances {times} times per step."
-    if run.stop_reason is None and end.schedule.length == len(training_loader_epochs(rank)):
+    if run.stop_reason is None and end.schedule.length == len(rank.training_epochs):
         return f"{text}. Its length is the number of epochs, but it advances after each step."
     return ""
 

@@ -1,4 +1,4 @@
-"""Checks that a model's state is written before it is read, stays tied, moves, and is saved and loaded whole."""
+"""Checks that a model's state moves, and is saved whole."""
 
 from __future__ import annotations
 
@@ -6,102 +6,25 @@ import math
 from collections import defaultdict
 from collections.abc import Iterator
 
-from geartrain.perf.trace.script_findings import Finding, FindingRule
+from geartrain.perf.trace.script_findings import Finding
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
-from geartrain.scripts.check.recording.checkpoint_observer import OptimizerReset
-from geartrain.scripts.check.recording.state_observer import BroadcastBuffer, HalfPrecisionCast, StateFault, UsedWeights
+from geartrain.scripts.check.recording.state_observer import BroadcastBuffer, HalfPrecisionCast, UsedWeights
 from geartrain.scripts.check.rules.replica_groups import ReplicaGroups
 from geartrain.scripts.check.verdict import Evidence, NotChecked, RuleOutcome
 
 _MIN_UPDATES = 3
 _BUFFER_ROUNDING = 1e-6
 
-_FAULTS: dict[str, tuple[FindingRule, str, str]] = {
-    "unwritten": (
-        "uninitialized",
-        "Training reads memory that was allocated here and never written.",
-        "Initialize or load these tensors. After to_empty(), compute buffers that are not in the checkpoint again.",
-    ),
-    "untied": (
-        "lost-tie",
-        "These weights were tied when the model was built, but train as separate parameters.",
-        "Tie them again after to_empty() or loading, before creating the optimizer.",
-    ),
-    "unmatched": (
-        "unused-weights",
-        "These loaded weights match no parameter, so the model runs without them.",
-        "Load into the unwrapped model, or rename the keys. Check what load_state_dict(strict=False) returns.",
-    ),
-    "overwritten": (
-        "unused-weights",
-        "Random values replace most of the loaded weights before training starts.",
-        "Initialize the model before loading, or initialize only the new layers.",
-    ),
-    "aliased": (
-        "unused-weights",
-        "This state_dict is loaded or saved later, but it shares the model's memory, so training has overwritten it.",
-        "Keep a copy: copy.deepcopy(model.state_dict()).",
-    ),
-    "rounded": (
-        "lost-update",
-        "A moving average decays by less than its dtype can represent, so the update is rounded away.",
-        "Keep the average in float32.",
-    ),
-    "statistics": (
-        "lost-update",
-        "A copy of the model is evaluated with the initial statistics of batch norm, although the model's have moved.",
-        "Copy or average the buffers along with the parameters.",
-    ),
-    "placeholder": (
-        "uninitialized",
-        "An evaluation reads buffers that hold random placeholders until the first pass in training mode.",
-        "Run a forward pass in training mode before this one.",
-    ),
-    "dropout": (
-        "eval-mode",
-        "Dropout stays on in eval mode, so the same sample gets another result each time.",
-        "Pass training=self.training to dropout, and give attention a dropout_p of 0 unless self.training.",
-    ),
-}
-"""The rule, the message and the fix for each kind of `StateFault`."""
-
 
 def check_state(run: ScriptRecording) -> Iterator[RuleOutcome]:
-    """Yield findings for state that is uninitialized, untied, loaded in vain, or updated without effect."""
+    """Yield findings for state that is updated without effect. The ranks report other faults as they run."""
     for rank in run.ranks:
-        for fault in rank.records_of_type(StateFault):
-            rule, message, fix = _FAULTS[fault.kind]
-            yield Finding(
-                rule=rule,
-                message=message,
-                fix=fix,
-                ranks=(rank.rank,),
-                step=fault.step,
-                tensors=fault.names,
-                location=fault.location,
-                # Such an evaluation misleads, but does not change the trained model.
-                severity="warning" if fault.kind in ("placeholder", "statistics") else "error",
-            )
-        yield from _check_optimizer_resets(rank)
         yield from _check_rounded_updates(run, rank)
         yield from _check_stale_copies(run, rank)
     yield from _check_overwritten_buffers(run)
     yield Evidence(("unused-weights",), "load_state_dict and from_pretrained are followed")
     if run.num_steps < _MIN_UPDATES:
         yield NotChecked(("lost-update",), f"the script took fewer than {_MIN_UPDATES} steps", "Let it train longer.")
-
-
-def _check_optimizer_resets(rank: RankRecording) -> Iterator[Finding]:
-    for reset in rank.records_of_type(OptimizerReset):
-        yield Finding(
-            rule="lost-update",
-            message="The optimizer is created again for the same parameters, so its momentum and other state are lost.",
-            fix="Create it once, before the loop. Change its learning rate with a scheduler.",
-            ranks=(rank.rank,),
-            step=reset.step,
-            location=reset.location,
-            severity="warning",  # federated averaging starts each round afresh
-        )
 
 
 def _check_overwritten_buffers(run: ScriptRecording) -> Iterator[Finding]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
+from functools import partial
 from itertools import pairwise
 
 from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
-from geartrain.scripts.check.recording.records import LoaderEpochRecord, ScriptStep
-from geartrain.scripts.check.rules.data_loading import training_loader_epochs
+from geartrain.scripts.check.recording.records import ScriptStep
 from geartrain.scripts.check.rules.outputs import find_printed_metrics
 
 _MIN_STEPS_FOR_PATTERN = 3
@@ -18,6 +19,8 @@ def check_training_loop(run: ScriptRecording) -> Iterator[Finding]:
     """Yield findings for gradients that are lost or reach another step, and for models in the wrong mode."""
     for rank in run.ranks:
         if rank.steps:
+            for name in rank.parameters:
+                yield from _check_gradient_values(rank, name)
             yield from _check_discarded_micro_batches(rank)
             yield from _check_missing_backward(rank)
             yield from _check_late_clipping(rank)
@@ -25,6 +28,28 @@ def check_training_loop(run: ScriptRecording) -> Iterator[Finding]:
             yield from _check_leftover_gradients(rank)
             yield from _check_mode_in_training(rank)
             yield from _check_mode_in_evaluation(rank)
+
+
+def _check_gradient_values(rank: RankRecording, name: str) -> Iterator[Finding]:
+    snapshots = rank.parameter_snapshots(name)
+    finding = partial(Finding, ranks=(rank.rank,), tensors=(name,))
+    if stale := [step for step, state in snapshots.items() if state.stale_gradient]:
+        yield finding(
+            rule="stale-gradient",
+            message="The gradients still contain those that the previous step applied.",
+            fix="Call optimizer.zero_grad() after each step.",
+            step=stale[0],
+            location=rank.steps[stale[0]].backward_location,
+        )
+    broken = [step for step, state in snapshots.items() if not math.isfinite(state.weights.norm)]
+    if broken and broken[0] > min(snapshots):
+        yield finding(
+            rule="non-finite",
+            message="The step makes the weights NaN or infinite.",
+            fix="Look for an empty batch, an overflow in half precision, or a learning rate that is too high.",
+            step=broken[0] - 1,
+            location=rank.steps[broken[0] - 1].location,
+        )
 
 
 def _check_discarded_micro_batches(rank: RankRecording) -> Iterator[Finding]:
@@ -38,11 +63,11 @@ def _check_discarded_micro_batches(rank: RankRecording) -> Iterator[Finding]:
             fix="Call zero_grad() once per optimizer step, not once per micro-batch.",
             ranks=(rank.rank,),
             step=step.index,
-            tensors=tuple(f"{name}.grad" for name, state in step.parameters.items() if state.gradient),
+            tensors=tuple(f"{name}.grad" for name in step.gradient_norms),
             location=discard.location,
         )
         return
-    epoch_ends = {epoch.last_step for epoch in training_loader_epochs(rank) if not epoch.shortened}
+    epoch_ends = {epoch.last_step for epoch in rank.training_epochs if not epoch.shortened}
     for step in lossy:
         if step.discard and step.index in epoch_ends:
             yield Finding(
@@ -58,7 +83,7 @@ def _check_discarded_micro_batches(rank: RankRecording) -> Iterator[Finding]:
 
 def _check_missing_backward(rank: RankRecording) -> Iterator[Finding]:
     """Report a loop that runs the model on each of a loader's batches, but `backward` only on every n-th."""
-    for epoch in training_loader_epochs(rank):
+    for epoch in rank.training_epochs:
         steps = rank.steps[epoch.first_step : epoch.last_step]
         num_batches = epoch.num_batches // max(len(steps), 1)
         is_pattern = len(steps) >= _MIN_STEPS_FOR_PATTERN and num_batches > 1
@@ -173,7 +198,7 @@ def _check_mode_in_training(rank: RankRecording) -> Iterator[Finding]:
 def _check_mode_in_evaluation(rank: RankRecording) -> Iterator[Finding]:
     """Report a metric from one pass over held-out data in training mode. Monte Carlo dropout makes several."""
     trained = {sample for step in rank.steps for sample in step.train_samples}
-    epochs = rank.records_of_type(LoaderEpochRecord)
+    epochs = rank.epochs
     evaluated: set[tuple[int, ...]] = set()
     for step in rank.steps_and_tail:
         batches = [batch for batch in step.inputs if not batch.trained and trained.isdisjoint(batch.samples)]

@@ -1,0 +1,94 @@
+"""The findings that a rank can report by itself, at the moment when they happen."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Literal
+
+from geartrain.common.usercode.stack_frames import SourceLocation
+from geartrain.perf.trace.script_findings import Finding, FindingRule
+from geartrain.scripts.check.recording.records import RecordWriter
+from geartrain.scripts.check.recording.tensor_dependencies import TensorDependencyTracker
+
+
+@dataclass(frozen=True)
+class ScriptFault:
+    """The part of a `Finding` that does not depend on where it happens."""
+
+    rule: FindingRule
+    message: str
+    fix: str
+    severity: Literal["error", "warning"] = "error"
+
+
+class FaultReporter:
+    """Writes a rank's findings among its records."""
+
+    def __init__(self, rank: int, tracker: TensorDependencyTracker, writer: RecordWriter) -> None:
+        self._rank = rank
+        self._tracker = tracker
+        self._writer = writer
+        self._reported: set[object] = set()
+
+    def report(self, fault: ScriptFault, tensors: tuple[str, ...], location: SourceLocation | None) -> None:
+        """Write a finding for the current step, unless an earlier step had the same one."""
+        if (fault, tensors, location) in self._reported:
+            return
+        self._reported.add((fault, tensors, location))
+        step = self._tracker.step.index
+        self._writer.write(Finding(**asdict(fault), ranks=(self._rank,), step=step, tensors=tensors, location=location))
+
+
+UNWRITTEN_MEMORY = ScriptFault(
+    "uninitialized",
+    "Training reads memory that was allocated here and never written.",
+    "Initialize or load these tensors. After to_empty(), compute buffers that are not in the checkpoint again.",
+)
+UNTIED_WEIGHTS = ScriptFault(
+    "lost-tie",
+    "These weights were tied when the model was built, but train as separate parameters.",
+    "Tie them again after to_empty() or loading, before creating the optimizer.",
+)
+UNMATCHED_KEYS = ScriptFault(
+    "unused-weights",
+    "These loaded weights match no parameter, so the model runs without them.",
+    "Load into the unwrapped model, or rename the keys. Check what load_state_dict(strict=False) returns.",
+)
+OVERWRITTEN_WEIGHTS = ScriptFault(
+    "unused-weights",
+    "Random values replace most of the loaded weights before training starts.",
+    "Initialize the model before loading, or initialize only the new layers.",
+)
+ALIASED_STATE_DICT = ScriptFault(
+    "unused-weights",
+    "This state_dict is loaded or saved later, but it shares the model's memory, so training has overwritten it.",
+    "Keep a copy: copy.deepcopy(model.state_dict()).",
+)
+ROUNDED_AVERAGE = ScriptFault(
+    "lost-update",
+    "A moving average decays by less than its dtype can represent, so the update is rounded away.",
+    "Keep the average in float32.",
+)
+INITIAL_STATISTICS = ScriptFault(
+    "lost-update",
+    "A copy of the model is evaluated with the initial statistics of batch norm, although the model's have moved.",
+    "Copy or average the buffers along with the parameters.",
+    severity="warning",  # the evaluation misleads, but the trained model is right
+)
+RANDOM_PLACEHOLDER = ScriptFault(
+    "uninitialized",
+    "An evaluation reads buffers that hold random placeholders until the first pass in training mode.",
+    "Run a forward pass in training mode before this one.",
+    severity="warning",  # the evaluation misleads, but the trained model is right
+)
+DROPOUT_IN_EVAL_MODE = ScriptFault(
+    "eval-mode",
+    "Dropout stays on in eval mode, so the same sample gets another result each time.",
+    "Pass training=self.training to dropout, and give attention a dropout_p of 0 unless self.training.",
+)
+OPTIMIZER_RESET = ScriptFault(
+    "lost-update",
+    "The optimizer is created again for the same parameters, so its momentum and other state are lost.",
+    "Create it once, before the loop. Change its learning rate with a scheduler.",
+    severity="warning",  # federated averaging starts each round afresh
+)
