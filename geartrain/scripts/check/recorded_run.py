@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from dataclasses import dataclass, is_dataclass, replace
 from functools import cached_property, partial
@@ -51,6 +51,27 @@ class RankRecording:
         """The passes over a `DataLoader` that fed training steps, as opposed to validation."""
         epochs = sorted(self.epochs, key=lambda epoch: epoch.first_step)
         return [epoch for epoch in epochs if 0 < epoch.last_step - epoch.first_step <= 2 * epoch.num_batches]
+
+    @cached_property
+    def trains_in_eval_mode(self) -> bool:
+        """Whether training changes a layer that started in eval mode."""
+        return any(record.in_eval_mode and self.is_parameter_updated(name) for name, record in self.parameters.items())
+
+    @cached_property
+    def _trial_starts(self) -> list[int]:
+        last_updates = {name: step.index for step in self.steps for name in step.updated_parameters}
+        starts = []
+        end = 0
+        for step in self.steps:
+            names = step.updated_parameters
+            if names and step.index > end:
+                starts.append(step.index)
+            end = max([end, *(last_updates[name] for name in names)])
+        return starts
+
+    def trial_of(self, step: int) -> int:
+        """Return how many other models had finished training before `step`, as in cross-validation or a sweep."""
+        return bisect_right(self._trial_starts, step)
 
     def records_of_type(self, record_type: type[RecordT]) -> list[RecordT]:
         """Return the records of one type, in order."""

@@ -38,7 +38,8 @@ def main():
     start = 0
     best = math.inf
     if sys.argv[-1].endswith(".pt"):
-        saved = torch.load(sys.argv[-1])  # BUG best one_shard
+        saved = torch.load(sys.argv[-1])  # BUG best one_shard frozen
+        net[0].requires_grad_("frozen" not in BUGS)
         net.load_state_dict(saved["net"])
         optimizer.load_state_dict(saved["optimizer"])
         start = saved["epoch"] + 1 + ("skipped" in BUGS) - ("repeated" in BUGS)  # BUG skipped repeated longer

@@ -62,3 +62,10 @@ def test_correct_script_resumes_from_any_checkpoint_that_is_named():
     report = gt.check_script(SCRIPT, resume_args="epoch-0.pt")
     assert not report.findings, report
     assert report.check("resume-mismatch").status == "passed", report
+
+
+@pytest.mark.slow
+def test_layers_that_stay_frozen_after_a_restart_are_named():
+    (finding,) = gt.check_script(SCRIPT, ["frozen"], workers=1, resume_args="epoch-0.pt").findings
+    assert finding.tensors == ("0.weight", "0.bias")
+    assert "unfreeze" in finding.fix

@@ -18,6 +18,7 @@ ERRORS = {
     "accelerate_fast_schedule": "optimizer-settings",
     "accelerate_sharded_twice": "missing-data",
     "best_weights_alias": "unused-weights",
+    "broadcast_loss": "loss-inputs",
     "eval_mode_kept": "eval-mode",
     "evaluation_in_training_mode": "eval-mode",
     "functional_dropout": "eval-mode",

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Subset, get_worker_info
 from torch.utils.weak import WeakIdKeyDictionary
 
@@ -21,8 +22,10 @@ from geartrain.common.torch_compat.dataloader_hooks import (
     wrap_loader_next,
     wrapped_method_caller_frame,
 )
+from geartrain.common.usercode.stack_frames import is_user_file
+from geartrain.scripts.check.recording import faults
+from geartrain.scripts.check.recording.dataset_state import StoredSamples, find_generators, generator_state
 from geartrain.scripts.check.recording.forward_observer import find_tensors
-from geartrain.scripts.check.recording.generators import find_generators, generator_state
 from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
     LoaderEpochRecord,
@@ -54,6 +57,7 @@ class LoaderObserver:
         self,
         tracker: TensorDependencyTracker,
         writer: RecordWriter,
+        reporter: faults.FaultReporter,
         tape: ValueTape,
         shorten_epochs: bool,
         replaced_half: int | None,
@@ -62,12 +66,15 @@ class LoaderObserver:
         self._tape = tape
         self._tracker = tracker
         self._writer = writer
+        self._reporter = reporter
         self._shorten_epochs = shorten_epochs
         self._current: weakref.WeakKeyDictionary[Any, LoaderEpochRecord] = weakref.WeakKeyDictionary()
         self._requested: weakref.WeakKeyDictionary[Any, deque[tuple[int, ...]]] = weakref.WeakKeyDictionary()
         self._created_at = WeakIdKeyDictionary()
         self._unwritten: list[LoaderEpochRecord] = []
-        self._used_fetchers: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._stored_samples: weakref.WeakKeyDictionary[Any, StoredSamples] = weakref.WeakKeyDictionary()
+        self._changed_samples: dict[tuple[str, int], int] = {}
+        self._placeholders: set[tuple[str, int]] = set()
 
     def install(self) -> None:
         """Patch PyTorch's data loaders in this process and in the workers that it forks."""
@@ -119,7 +126,8 @@ class LoaderObserver:
         if isinstance(indices, torch.Tensor):
             indices = indices.tolist()
         numbers = (int(index) for index in indices if isinstance(index, int | np.integer))
-        return SubsetRecord(frozenset(heapq.nsmallest(_NUM_SUBSET_INDICES, numbers)), self._created_at.get(dataset))
+        lowest = frozenset(heapq.nsmallest(_NUM_SUBSET_INDICES, numbers))
+        return SubsetRecord(lowest, id(dataset.dataset), self._created_at.get(dataset))
 
     def _record_indices(self, iterator: Any, indices: Any) -> None:
         epoch_record = self._current[iterator]
@@ -163,9 +171,38 @@ class LoaderObserver:
 
     def _fetch_batch(self, fetcher: Any, fetch: Callable[[], Any]) -> Any:
         # The workers of an iterable dataset may share a seed on purpose, to shuffle alike before they shard.
-        if fetcher in self._used_fetchers or isinstance(fetcher.dataset, IterableDataset):
+        if isinstance(fetcher.dataset, IterableDataset):
             return fetch()
-        self._used_fetchers.add(fetcher)
+        is_first = fetcher not in self._stored_samples
+        if is_first:
+            self._stored_samples[fetcher] = StoredSamples(fetcher.dataset)
+        stored = self._stored_samples[fetcher]
+        indices = cast(Any, fetch).args[1]
+        if not isinstance(indices, list):
+            indices = [indices]
+        views = [(key, view, view.copy()) for index in indices for key, view in stored.views(index)]
+        batch = self._fetch_first_batch(fetcher, fetch, indices) if is_first else fetch()
+        for key, view, before in views:
+            self._check_stored_sample(stored.dataset, key, before, view)
+        return batch
+
+    def _check_stored_sample(
+        self, dataset: Any, key: tuple[str, int], before: NDArray[Any], after: NDArray[Any]
+    ) -> None:
+        """Report a change on top of an earlier one. A cache changes once, and a new worker starts from a fresh copy."""
+        if key in self._placeholders or _have_same_values(before, after):
+            return
+        if not before.any():
+            self._placeholders.add(key)  # the dataset writes results there
+        elif self._changed_samples.get(key) == hash_bytes(before.tobytes()):
+            location = current_script_location()
+            code = getattr(dataset.__getitem__, "__code__", None)
+            if code is not None and is_user_file(code.co_filename):
+                location = code.co_filename, code.co_firstlineno, code.co_name
+            self._reporter.report(faults.CHANGED_SAMPLES, key[:1], location)
+        self._changed_samples[key] = hash_bytes(after.tobytes())
+
+    def _fetch_first_batch(self, fetcher: Any, fetch: Callable[[], Any], indices: object) -> Any:
         generators = find_generators({"dataset": fetcher.dataset, "collate_fn": fetcher.collate_fn})
         seeded_at = self._tracker.seeded_at if get_worker_info() is None else None
         before = {name: generator_state(generator) for name, generator in generators.items()}
@@ -175,7 +212,7 @@ class LoaderObserver:
             if after != before[name]:
                 state = WorkerRandomState(
                     dataset_id=id(fetcher.dataset),
-                    indices=repr(getattr(fetch, "args", ())[1:]),
+                    indices=repr(indices),
                     generator=name,
                     seeded_at=seeded_at if name == "torch" else None,
                     digest=hash_bytes(before[name] + after),
@@ -184,6 +221,13 @@ class LoaderObserver:
                 )
                 self._writer.write(state)
         return batch
+
+
+def _have_same_values(before: NDArray[Any], after: NDArray[Any]) -> bool:
+    """It does no harm to shuffle the points of a sample, or to normalize it again."""
+    if np.array_equal(before, after):
+        return True
+    return np.allclose(np.sort(before, axis=None), np.sort(after, axis=None), atol=1e-5, equal_nan=True)
 
 
 def _count_dropped_samples(loader: Any, sampler: Any) -> int:

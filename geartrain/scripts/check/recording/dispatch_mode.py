@@ -21,6 +21,7 @@ from geartrain.common.usercode.stack_frames import is_called_from_file
 from geartrain.scripts.check.recording.communication_observer import CommunicationObserver
 from geartrain.scripts.check.recording.forward_observer import ForwardObserver
 from geartrain.scripts.check.recording.gradient_path import GradientPathObserver
+from geartrain.scripts.check.recording.operands import OperandObserver
 from geartrain.scripts.check.recording.records import RandomDraw, RecordWriter, current_script_location
 from geartrain.scripts.check.recording.replay import ValueKind, ValueTape
 from geartrain.scripts.check.recording.shuffle_observer import record_shuffle
@@ -72,9 +73,11 @@ class TensorDependencyMode(DispatchMode):
         tape: ValueTape,
         gradient_path: GradientPathObserver,
         model_state: StateObserver,
+        operands: OperandObserver,
     ) -> None:
         super().__init__()
         self._model_state = model_state
+        self._operands = operands
         self._tape = tape
         self._gradient_path = gradient_path
         self._tracker = tracker
@@ -116,6 +119,8 @@ class TensorDependencyMode(DispatchMode):
                 self._tape.record_value(name, "view", [result])
             elif op.name in _SPLITTING_OPS and result and self._is_plain_data(tensors, states[0].bits, result[0]):
                 return self._tape.pass_parts(result)
+            elif op.name == "expand":
+                self._operands.record_expansion(result)
             return result
         if "c10d" in op.namespace or op.namespace == "_dtensor":
             self._model_state.record_opaque_operator(tensors)
@@ -133,6 +138,7 @@ class TensorDependencyMode(DispatchMode):
             return result
         if not _is_backward_running() and not self.in_optimizer_step():
             self._model_state.record_operator(op, arguments, tensors, outputs)
+            self._operands.record_operator(op.name, arguments, tensors, outputs[0], bits)
             self._comm.record_origin(tensors, outputs[0])
             self._gradient_path.record_operator(op.name, arguments, tensors, outputs, bits)
         kind = self._kind_of_taped_value(op, arguments, tensors, bits, result)

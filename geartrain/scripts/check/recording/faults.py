@@ -61,7 +61,7 @@ OVERWRITTEN_WEIGHTS = ScriptFault(
 )
 ALIASED_STATE_DICT = ScriptFault(
     "unused-weights",
-    "This state_dict is loaded or saved later, but it shares the model's memory, so training has overwritten it.",
+    "This state_dict is loaded or saved later, but it shares the model's memory, so it has changed with the model.",
     "Keep a copy: copy.deepcopy(model.state_dict()).",
 )
 ROUNDED_AVERAGE = ScriptFault(
@@ -91,4 +91,29 @@ OPTIMIZER_RESET = ScriptFault(
     "The optimizer is created again for the same parameters, so its momentum and other state are lost.",
     "Create it once, before the loop. Change its learning rate with a scheduler.",
     severity="warning",  # federated averaging starts each round afresh
+)
+ALIASED_COPY = ScriptFault(
+    "lost-update",
+    "This line combines each weight with itself: the moving average or earlier copy shares the model's memory.",
+    "Create it with copy.deepcopy() or clone(). copy.copy(), detach(), .data and state_dict() do not copy weights.",
+)
+CHANGED_SAMPLES = ScriptFault(
+    "changed-data",
+    "The stored samples are changed in place each time they are used, so the changes add up over the epochs.",
+    "Call clone() or copy() on a sample or batch before changing it.",
+)
+BROADCAST_LOSS = ScriptFault(
+    "loss-inputs",
+    "The loss broadcasts its input against its target, so it compares each prediction with all targets.",
+    "Give both the same shape, as with squeeze(-1).",
+)
+REPEATED_ACTIVATION = ScriptFault(
+    "loss-inputs",
+    "This loss expects logits but gets probabilities, so softmax or sigmoid is applied twice.",
+    "Remove the softmax or sigmoid before it.",
+)
+EXHAUSTED_PARAMETERS = ScriptFault(
+    "discarded-gradient",
+    "Nothing is clipped, because this generator of parameters has been used up.",
+    "Call model.parameters() again, or keep the parameters in a list.",
 )

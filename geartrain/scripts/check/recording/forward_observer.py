@@ -24,12 +24,7 @@ from geartrain.scripts.check.recording.records import (
     ModuleOutput,
     current_script_location,
 )
-from geartrain.scripts.check.recording.tensor_dependencies import (
-    DATA,
-    EVALUATION,
-    MODEL,
-    TensorDependencyTracker,
-)
+from geartrain.scripts.check.recording.tensor_dependencies import DATA, EVALUATION, MODEL, TensorDependencyTracker
 from geartrain.scripts.check.recording.tensor_summary import hash_samples, local_shard_to_numpy, tensor_norm
 
 _DROPOUT_LAYERS = (nn.Dropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)

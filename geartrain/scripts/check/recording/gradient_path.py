@@ -21,6 +21,7 @@ from geartrain.common.usercode.stack_frames import (
     is_called_from_file,
     user_stack,
 )
+from geartrain.scripts.check.recording import faults
 from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
     DETAILED_STEPS,
@@ -48,7 +49,8 @@ class GradientPathObserver:
         on_backward: Called before each backward pass.
     """
 
-    def __init__(self, tracker: TensorDependencyTracker) -> None:
+    def __init__(self, tracker: TensorDependencyTracker, reporter: faults.FaultReporter) -> None:
+        self._reporter = reporter
         self._tracker = tracker
         self.on_backward: Callable[[], None] = lambda: None
         self._weight_factors = (0.0, 0.0)
@@ -57,7 +59,9 @@ class GradientPathObserver:
         self._backward_stack: Sequence[SourceLocation] = ()
 
     def install(self) -> None:
-        """Observe backward passes and learning rate schedulers."""
+        """Observe backward passes, clipping and learning rate schedulers."""
+        self._observe_clipping("clip_grad_norm_")
+        self._observe_clipping("clip_grad_value_")
         backward = torch.autograd.backward
         scheduler_step = LRScheduler.step
         plateau_init = ReduceLROnPlateau.__init__
@@ -85,6 +89,15 @@ class GradientPathObserver:
         def init_and_record(scheduler: ReduceLROnPlateau, *args: Any, **kwargs: Any) -> None:
             plateau_init(scheduler, *args, **kwargs)
             self._add_scheduler(scheduler)  # unlike the others, it takes no first step
+
+    def _observe_clipping(self, name: str) -> None:
+        clip = getattr(torch.nn.utils, name)
+
+        @replaces(torch.nn.utils, name)
+        def check_and_clip(parameters: Any, *args: Any, **kwargs: Any) -> Any:
+            if inspect.isgenerator(parameters) and inspect.getgeneratorstate(parameters) == inspect.GEN_CLOSED:
+                self._reporter.report(faults.EXHAUSTED_PARAMETERS, (), current_script_location())
+            return clip(parameters, *args, **kwargs)
 
     def record_operator(
         self, name: str, arguments: Mapping[str, Any], inputs: Sequence[Tensor], outputs: Sequence[Tensor], bits: int
@@ -120,6 +133,7 @@ class GradientPathObserver:
     def _add_scheduler(self, scheduler: LRScheduler) -> None:
         if id(scheduler) not in self._scheduler_locations:
             self._scheduler_locations[id(scheduler)] = current_script_location()
+            self._tracker.step.new_scheduler = current_script_location()
         # These may be right at any position: their function can add an offset, or does not depend on it.
         has_position = not isinstance(scheduler, LambdaLR | MultiplicativeLR | ExponentialLR)
         if has_position and scheduler not in self._schedulers:

@@ -24,11 +24,7 @@ from geartrain.scripts.check.recording.records import (
     current_script_location,
 )
 from geartrain.scripts.check.recording.tensor_dependencies import GRADIENT, MODEL, TensorDependencyTracker
-from geartrain.scripts.check.recording.tensor_summary import (
-    TensorSketcher,
-    local_shard_to_numpy,
-    scalar_value,
-)
+from geartrain.scripts.check.recording.tensor_summary import TensorSketcher, local_shard_to_numpy, scalar_value
 
 _WRAPPER_ATTRIBUTES = frozenset(
     ("module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
@@ -49,11 +45,16 @@ class _TrackedParameter:
 
 
 class ParameterObserver:
-    """Tracks the parameters of the trained modules and of all stepped optimizers."""
+    """Tracks the parameters of the trained modules and of all stepped optimizers.
+
+    Attributes:
+        num_trained: The number of parameters that had a gradient in the latest optimizer step.
+    """
 
     def __init__(
         self, tracker: TensorDependencyTracker, forward: ForwardObserver, writer: RecordWriter, keep_values: bool
     ) -> None:
+        self.num_trained = 0
         self._bytes_to_keep = _MAX_KEPT_BYTES if keep_values else 0
         self._tracker = tracker
         self._forward = forward
@@ -154,6 +155,7 @@ class ParameterObserver:
                 if id(tensor) not in self._by_id:
                     self._track_parameter(f"param_groups[{group_index}][{index}]", tensor, None, None)
         self.snapshot_weights(step)
+        self.num_trained = 0
         for tensors, settings in groups:
             for tracked in filter(None, (self._by_id.get(id(tensor)) for tensor in tensors)):
                 snapshot = step.parameters.get(tracked.name)
@@ -164,6 +166,8 @@ class ParameterObserver:
                 snapshot.settings = settings
                 snapshot.gradient = summary and summary.scaled(1 / loss_scale)
                 if gradient is not None:
+                    self.num_trained += 1
+                    self._tracker.storage_state_of(tracked.tensor).is_trained = True
                     state = self._tracker.storage_state_of(gradient)
                     snapshot.stale_gradient = state.gradient_use == "stale"
                     snapshot.leftover_gradient = state.gradient_use == "leftover"
@@ -221,6 +225,7 @@ class ParameterObserver:
             sharded=hasattr(tensor, "placements") or is_flattened_by_fsdp(tensor),
             synced_by_ddp=ddp is not None and not has_comm_hook(ddp),
             maybe_expert=id(layer) in self._forward.expert_layers,
+            in_eval_mode=layer is not None and not layer.training,
             is_half=tensor.element_size() == 2,
             is_registered=layer is None or id(self._forward.root_module_of(layer)) not in self._forward.unregistered,
             bypass_location=self._forward.bypassed_at.get(id(layer)),

@@ -27,6 +27,7 @@ from geartrain.scripts.check.recording.file_access import FileObserver
 from geartrain.scripts.check.recording.file_undo_log import FileUndoLog
 from geartrain.scripts.check.recording.forward_observer import ForwardObserver
 from geartrain.scripts.check.recording.gradient_path import GradientPathObserver, set_initial_loss_scale
+from geartrain.scripts.check.recording.operands import OperandObserver
 from geartrain.scripts.check.recording.parameter_observer import ParameterObserver
 from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
@@ -118,10 +119,13 @@ class TrainingRecorder:
         self._parameters = ParameterObserver(tracker, self._forward, writer, options.record_values)
         self._comm = CommunicationObserver(tracker, self._forward, self._parameters, writer, reporter)
         self._tape = ValueTape(tracker, writer, options.record_values, options.replay)
-        self._gradient_path = GradientPathObserver(tracker)
+        self._gradient_path = GradientPathObserver(tracker, reporter)
+        self._operands = OperandObserver(tracker, self._parameters, reporter)
         self._checkpoints = CheckpointObserver(tracker, writer, reporter)
         self._model_state = StateObserver(tracker, self._forward, self._parameters, writer, reporter)
-        self._loaders = LoaderObserver(tracker, writer, self._tape, options.shorten_epochs, options.replaced_half)
+        self._loaders = LoaderObserver(
+            tracker, writer, reporter, self._tape, options.shorten_epochs, options.replaced_half
+        )
         self._output: deque[str] = deque(maxlen=_NUM_KEPT_WRITES)
         self._updated_step: ScriptStep | None = None
         self._weights_perturbed_in: ScriptStep | None = None
@@ -138,7 +142,14 @@ class TrainingRecorder:
     def install(self, journal: FileUndoLog) -> TensorDependencyMode:
         """Install all hooks, and return the dispatch mode under which the script must run."""
         mode = TensorDependencyMode(
-            self._tracker, self._forward, self._comm, self._writer, self._tape, self._gradient_path, self._model_state
+            self._tracker,
+            self._forward,
+            self._comm,
+            self._writer,
+            self._tape,
+            self._gradient_path,
+            self._model_state,
+            self._operands,
         )
         mode.in_optimizer_step = lambda: self._updated_step is self._tracker.step
         self._gradient_path.on_backward = self._record_python_draws

@@ -33,6 +33,7 @@ class ParameterRecord:
         sharded: Whether DTensor or FSDP manages it.
         synced_by_ddp: Whether DDP is expected to average its gradient in every step.
         maybe_expert: Whether its layer runs between two all-to-alls.
+        in_eval_mode: Whether its layer was in eval mode in its first step.
         is_half: Whether its dtype has 16 bits.
         is_registered: False if a model calls its layer, but does not have it among its submodules.
         bypass_location: The line that calls its layer without going through the DDP wrapper around it.
@@ -49,6 +50,7 @@ class ParameterRecord:
     sharded: bool
     synced_by_ddp: bool
     maybe_expert: bool
+    in_eval_mode: bool
     is_half: bool
     is_registered: bool
     bypass_location: SourceLocation | None
@@ -267,6 +269,7 @@ class ScriptStep:
         location: The line that updated the parameters.
         gradient_scalings: What was done to the gradients outside backward and the optimizer, in order.
         activation_scalings: The Python numbers that activations were multiplied by. Only in `DETAILED_STEPS`.
+        new_scheduler: The line that created a learning rate scheduler in this step.
         scheduler_positions: The class and `last_epoch` of the learning rate schedulers.
         module_outputs: By module name, in the order in which the modules returned. Only in `DETAILED_STEPS`.
         loader_indices: The indices of the last batch that a `DataLoader` yielded for training, and the line.
@@ -300,6 +303,7 @@ class ScriptStep:
     gradient_scalings: list[Scaling] = field(default_factory=list)
     activation_scalings: list[Scaling] = field(default_factory=list)
     periodic_updates: list[PeriodicUpdate] = field(default_factory=list)
+    new_scheduler: SourceLocation | None = None
     scheduler_positions: list[tuple[str, int]] = field(default_factory=list)
     module_outputs: dict[str, ModuleOutput] = field(default_factory=dict)
     loader_indices: tuple[tuple[int, ...], SourceLocation | None] | None = None
@@ -364,9 +368,10 @@ class ScriptStep:
 
 @dataclass(frozen=True)
 class SubsetRecord:
-    """The lowest indices of a `Subset`, and the line that created it."""
+    """The lowest indices of a `Subset`, the dataset that they refer to, and the line that created it."""
 
     indices: frozenset[int]
+    dataset_id: int
     location: SourceLocation | None
 
 

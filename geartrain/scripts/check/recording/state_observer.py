@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
@@ -109,6 +110,16 @@ class _Load:
 
 
 @dataclass
+class _StateDictEntry:
+    """When a `state_dict` was taken, and the number of writes to a tensor then and after a load replaced it."""
+
+    step: int
+    location: SourceLocation | None
+    writes: int
+    writes_after_load: int | None = None
+
+
+@dataclass
 class _RandomBuffer:
     """A buffer that still holds the random values that it was created with."""
 
@@ -152,7 +163,8 @@ class StateObserver:
         @replaces(nn.Module, "load_state_dict")
         def load_and_record(module: nn.Module, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
             self._check_kept_state_dict(state_dict, first_step=0)
-            keys = load_state_dict(module, state_dict, *args, **kwargs)
+            with self._watch_replaced_entries(state_dict):
+                keys = load_state_dict(module, state_dict, *args, **kwargs)
             self._record_load(module, set(state_dict), keys.missing_keys, keys.unexpected_keys)
             return keys
 
@@ -194,18 +206,33 @@ class StateObserver:
                 for tensor in entries.values():
                     if type(tensor) is Tensor:
                         writes = self._tracker.storage_state_of(tensor).writes
-                        self._state_dict_entries[tensor] = step, writes, self._collected_at[step]
+                        self._state_dict_entries[tensor] = _StateDictEntry(step, self._collected_at[step], writes)
             return entries
 
+    @contextmanager
+    def _watch_replaced_entries(self, loaded: Mapping[str, Any]) -> Iterator[None]:
+        """Mark the entries of other `state_dict`s that a load overwrites, such as a backup that is no copy."""
+        sources = {id(self._tracker.storage_state_of(tensor)) for _, tensor in named_tensors(loaded)}
+        watched = []
+        for tensor, entry in list(self._state_dict_entries.items()):
+            state = self._tracker.storage_state_of(tensor)
+            watched.append((entry, state, state.writes))
+        yield
+        for entry, state, writes in watched:
+            if state.writes > writes and id(state) not in sources:
+                entry.writes_after_load = state.writes
+
     def _check_kept_state_dict(self, value: object, first_step: int) -> None:
-        """Record entries of a `state_dict` from `first_step` or later whose parameters training has changed since."""
+        """Record entries of a `state_dict` from `first_step` or later whose parameters were trained or loaded since."""
         kept = [(key, tensor) for key, tensor in named_tensors(value) if tensor in self._state_dict_entries]
         trained = {id(self._tracker.storage_state_of(parameter)) for parameter in self._parameters.tensors()}
         for key, tensor in kept:
-            step, writes, location = self._state_dict_entries[tensor]
+            entry = self._state_dict_entries[tensor]
             state = self._tracker.storage_state_of(tensor)
-            if first_step <= step < self._tracker.step.index and id(state) in trained and state.writes > writes:
-                self._reporter.report(faults.ALIASED_STATE_DICT, (key,), location)
+            was_trained = entry.step < self._tracker.step.index and state.writes > entry.writes
+            was_replaced = entry.writes_after_load == state.writes
+            if entry.step >= first_step and id(state) in trained and (was_trained or was_replaced):
+                self._reporter.report(faults.ALIASED_STATE_DICT, (key,), entry.location)
 
     def _observe_ddp(self) -> None:
         """Keep DDP's broadcasts from counting as writes on their source, which gets its own values back."""

@@ -11,10 +11,7 @@ from itertools import combinations
 from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
-from geartrain.scripts.check.recording.records import (
-    ScriptStep,
-    ShuffleRecord,
-)
+from geartrain.scripts.check.recording.records import LoaderEpochRecord, ScriptStep, ShuffleRecord
 from geartrain.scripts.check.rules.replica_groups import find_pipeline_stages
 from geartrain.scripts.check.verdict import NotChecked, RuleOutcome
 
@@ -143,10 +140,21 @@ def _check_loader_workers(rank: RankRecording) -> Iterator[Finding]:
             )
 
 
+def check_data_is_reused(run: ScriptRecording) -> Iterator[NotChecked]:
+    """Say if no rank could have seen a stored sample change twice. The ranks report that themselves."""
+    for rank in run.ranks:
+        datasets = [epoch.dataset_id for epoch in rank.training_epochs]
+        samples = [sample for step in rank.steps for sample in step.train_samples]
+        if len(set(datasets)) < len(datasets) or len(set(samples)) < len(samples):
+            return
+    yield NotChecked(("changed-data",), "no sample was seen twice", "Train for two epochs.")
+
+
 def check_reshuffling(run: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield a finding for each rank that shuffles its data into the same order in every epoch."""
     saw_two_shuffles = False
     for rank in run.ranks:
+        yield from _check_cached_epoch(rank)
         for repeated, step, location in (*_find_dataloader_shuffles(rank), *_find_manual_shuffles(rank)):
             saw_two_shuffles = True
             if repeated:
@@ -165,13 +173,35 @@ def check_reshuffling(run: ScriptRecording) -> Iterator[RuleOutcome]:
         )
 
 
+def _is_shuffled(epoch: LoaderEpochRecord) -> bool:
+    head = epoch.indices[:-1]  # the last index may be padding
+    return len(epoch.indices) >= _MIN_SHUFFLED_INDICES and head != sorted(head)
+
+
+def _check_cached_epoch(rank: RankRecording) -> Iterator[Finding]:
+    if len(rank.training_epochs) != 1:
+        return
+    epoch = rank.training_epochs[0]
+    length = epoch.last_step - epoch.first_step
+    batches = [step.train_samples for step in rank.steps[epoch.first_step :]]
+    repeats = length > 1 and all(batches) and batches[:length] == batches[length : 2 * length]
+    if repeats and _is_shuffled(epoch) and batches[0] != batches[1]:
+        yield Finding(
+            rule="no-reshuffle",
+            message="The loader shuffles, but runs only once: later epochs replay the batches of the first.",
+            fix="Iterate over the loader again in each epoch. itertools.cycle() keeps what it has yielded.",
+            ranks=(rank.rank,),
+            step=epoch.last_step,
+            location=epoch.location,
+        )
+
+
 def _find_dataloader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
     """For each dataset that is shuffled twice, yield whether the order repeats, and the second epoch's start."""
     by_dataset = defaultdict(list)
     for epoch in rank.training_epochs:
-        head = epoch.indices[:-1]  # the last index may be padding
-        if len(epoch.indices) >= _MIN_SHUFFLED_INDICES and head != sorted(head):
-            by_dataset[epoch.dataset_id].append(epoch)
+        if _is_shuffled(epoch):
+            by_dataset[epoch.dataset_id, rank.trial_of(epoch.first_step)].append(epoch)
     for first, *later in by_dataset.values():
         if later and later[0].first_step > first.first_step:
             repeated = all(a == b for other in later for a, b in zip(first.indices, other.indices, strict=False))
@@ -180,15 +210,15 @@ def _find_dataloader_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, 
 
 def _find_manual_shuffles(rank: RankRecording) -> Iterator[tuple[bool, int, SourceLocation | None]]:
     """For each line that shuffles data without a `DataLoader`, yield (order repeats, second epoch's step, line)."""
-    by_line: dict[SourceLocation | None, dict[int, ShuffleRecord]] = defaultdict(dict)
+    by_line: dict[object, dict[int, ShuffleRecord]] = defaultdict(dict)
     for permutation in rank.records_of_type(ShuffleRecord):
         if permutation.step < len(rank.steps) and rank.steps[permutation.step].train_inputs:
-            by_line[permutation.location][permutation.step] = permutation
-    for location, by_step in by_line.items():
+            by_line[permutation.location, rank.trial_of(permutation.step)][permutation.step] = permutation
+    for by_step in by_line.values():
         drawn = list(by_step.values())
         if len(drawn) > 1 and drawn[1].step > drawn[0].step + 1:
             orders = {(p.digest, rank.steps[p.step].train_inputs[0].samples) for p in drawn}
-            yield len(orders) == 1, drawn[1].step, location
+            yield len(orders) == 1, drawn[1].step, drawn[1].location
 
 
 def check_data_against_one_rank(run: ScriptRecording, reference: ScriptRecording) -> Iterator[RuleOutcome]:

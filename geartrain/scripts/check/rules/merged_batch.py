@@ -10,12 +10,7 @@ from dataclasses import dataclass, replace
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.scripts.check.recording.records import DETAILED_STEPS, BackwardCall, ScriptStep
 from geartrain.scripts.check.recording.replay import Arrays, ReplayPlan, StepValues, ValuePosition
-from geartrain.scripts.check.rules.gradient_causes import (
-    LARGE_DIFFERENCE,
-    Cause,
-    find_mean_of_means,
-    sums_over_samples,
-)
+from geartrain.scripts.check.rules.gradient_causes import LARGE_DIFFERENCE, Cause, find_mean_of_means, sums_over_samples
 from geartrain.scripts.check.rules.one_rank import OneRankComparison
 from geartrain.scripts.check.runs import ScriptRuns
 

@@ -15,12 +15,7 @@ from geartrain.scripts.check.recording.records import ParameterSnapshot
 from geartrain.scripts.check.recording.tensor_summary import TensorSummary
 from geartrain.scripts.check.rules import gradient_causes
 from geartrain.scripts.check.rules.gradient_causes import Cause
-from geartrain.scripts.check.rules.replica_groups import (
-    LocalParameter,
-    ReplicaGroups,
-    ReplicaSet,
-    have_equal_gradients,
-)
+from geartrain.scripts.check.rules.replica_groups import LocalParameter, ReplicaGroups, ReplicaSet, have_equal_gradients
 from geartrain.scripts.check.runs import ScriptRuns
 from geartrain.scripts.check.verdict import NotChecked, RuleOutcome
 

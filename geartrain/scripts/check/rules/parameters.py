@@ -244,12 +244,15 @@ def _check_unchanged_parameter(rank: RankRecording, name: str, others_updated: b
             location=record.layer_location or step.location,
         )
     elif has_gradient and not in_optimizer:
+        # A teacher or a perceptual loss is in eval mode, but so is a pretrained backbone that was forgotten.
+        may_be_fixed = record.in_eval_mode and others_updated and not rank.trains_in_eval_mode
         yield finding(
             message="Trainable parameters get gradients, but no optimizer updates them.",
             fix="Create the optimizer after sharding, moving or extending the model. To freeze a parameter, call "
             "requires_grad_(False).",
             modules=_describe_module(record),
             location=step.optimizer_location or step.location,
+            severity="warning" if may_be_fixed else "error",
         )
     elif in_optimizer and not has_gradient and any(state.affects_loss for state in states):
         cut = step.discard.location if step.discard else record.cut_location

@@ -307,6 +307,11 @@ class _ResumeComparison:
             if names := _different_keys(_weight_norms(expected), _weight_norms(step), max(1e-4, expected.epsilon)):
                 text = f"Batches and optimizer are restored, but by step {expected.index} the weights differ."
                 fix = self._fix("the remaining state, such as buffers or counters,")
+                trained = {name for earlier in rank.steps for name in earlier.gradient_norms}
+                if frozen := [name for name in names if name in expected.gradient_norms and name not in trained]:
+                    text = "These parameters are no longer trained."
+                    fix = "Load into the model that the optimizer holds, and unfreeze what earlier epochs unfroze."
+                    names = frozen
                 yield replace(self._finding(text, fix, tuple(names)), ranks=(rank.rank,))
                 return
 

@@ -9,12 +9,7 @@ from itertools import combinations
 
 from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
-from geartrain.scripts.check.recording.records import (
-    EvaluationProbe,
-    RandomDraw,
-    ScriptStep,
-    WorkerRandomState,
-)
+from geartrain.scripts.check.recording.records import EvaluationProbe, RandomDraw, ScriptStep, WorkerRandomState
 from geartrain.scripts.check.rules.outputs import find_printed_metrics
 from geartrain.scripts.check.runs import ScriptRuns
 from geartrain.scripts.check.verdict import Evidence, NotChecked, RuleOutcome
@@ -66,6 +61,8 @@ def check_evaluation_samples(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     yield Evidence(("evaluation-samples",), "padding and drop_last, but not how batches are weighted or augmented")
     for rank in run.ranks:
         yield from _check_dropped_samples(rank)
+        if evaluations:
+            yield from _check_split_is_held_out(rank)
     for index in evaluations:
         if copies := _find_repeated_sample(_evaluating_steps(run, index), index):
             yield from _check_repeated_sample(runs, copies)
@@ -95,6 +92,26 @@ def _check_dropped_samples(rank: RankRecording) -> Iterator[Finding]:
                 location=epoch.created_at or epoch.location,
             )
             return
+
+
+def _check_split_is_held_out(rank: RankRecording) -> Iterator[Finding]:
+    whole = {epoch.dataset_id: epoch for epoch in rank.training_epochs if not rank.trial_of(epoch.first_step)}
+    evaluations = [epoch for epoch in rank.epochs if epoch.first_step == epoch.last_step > 0]
+    parents = {epoch.subset.dataset_id if epoch.subset else -1 for epoch in evaluations}
+    if len(parents) != 1 or (training := whole.get(parents.pop())) is None:
+        return
+    # A sampler may keep training away from the subset.
+    evaluated = {index for epoch in evaluations if epoch.subset for index in epoch.subset.indices}
+    if not evaluated.isdisjoint(training.indices) and training.first_step < evaluations[-1].first_step:
+        yield Finding(
+            rule="evaluation-samples",
+            message="The only evaluation is on a split of the dataset, but this loader trains on that split too.",
+            fix="Give this loader the training split.",
+            ranks=(rank.rank,),
+            step=evaluations[0].first_step,
+            location=training.created_at,
+            severity="warning",  # the script may want the training error
+        )
 
 
 def _find_repeated_sample(steps: dict[int, ScriptStep], index: int) -> list[EvaluationProbe]:
@@ -192,11 +209,11 @@ def _sample_draws(rank: RankRecording, step: ScriptStep) -> list[RandomDraw]:
 
 
 def _check_draws_across_steps(rank: RankRecording) -> Iterator[Finding]:
-    first_steps: dict[RandomDraw, ScriptStep] = {}
+    first_steps: dict[tuple[RandomDraw, int], ScriptStep] = {}
     repeated = []
     for step in rank.steps:
         for draw in _sample_draws(rank, step):
-            first = first_steps.setdefault(draw, step)
+            first = first_steps.setdefault((draw, rank.trial_of(step.index)), step)
             # Among many steps, small draws repeat by chance.
             if first is not step and first.train_samples != step.train_samples and draw.bits >= 2 * _MIN_REPEATED_BITS:
                 repeated.append((step, draw))
@@ -232,14 +249,15 @@ def _report_draws(
 
 
 def _check_loader_generators(run: ScriptRecording) -> Iterator[Finding]:
-    first_uses: dict[tuple[str, int], tuple[int, WorkerRandomState]] = {}
+    first_uses: dict[tuple[str, int, int], tuple[int, WorkerRandomState]] = {}
     for rank in run.ranks:
         training_starts = {epoch.first_step: epoch for epoch in rank.training_epochs}
         for state in rank.records_of_type(WorkerRandomState):
             epoch = training_starts.get(state.step)
             if epoch is None or epoch.dataset_id != state.dataset_id:
                 continue
-            first_rank, first = first_uses.setdefault((state.generator, state.digest), (rank.rank, state))
+            key = state.generator, state.digest, rank.trial_of(state.step)
+            first_rank, first = first_uses.setdefault(key, (rank.rank, state))
             if first.indices == state.indices:
                 continue  # it is the first use, or each sample has its own seed
             if first_rank != rank.rank:

@@ -13,6 +13,8 @@ from geartrain.scripts.check.recording.records import SchedulePosition
 from geartrain.scripts.check.verdict import Evidence, RuleOutcome
 
 _MIN_STEPS = 4
+_VANISHED_RATE = 1e-6
+"""Share of the peak learning rate at which training has stopped. One-cycle schedules end at 4e-6 of theirs."""
 _EARLY_END = 0.75
 """A schedule in the wrong unit is off by a factor of at least 2. Rounding costs it less than a quarter of the run."""
 
@@ -36,10 +38,13 @@ def check_schedules(run: ScriptRecording) -> Iterator[RuleOutcome]:
                 by_line[update.location].append(advance)
     if len(rank.steps) < _MIN_STEPS:
         return
+    if run.ran_to_completion:
+        yield from _check_unused_scheduler(rank)
     if by_line and not run.ran_to_completion:
         yield Evidence(("optimizer-settings",), "the run was too short to show where its schedule ends")
     for advances in by_line.values():
         message = _describe_early_end(run, rank, advances) or _describe_late_end(run, rank, advances)
+        message = message or _describe_vanished_rate(rank, advances)
         if message:
             yield Finding(
                 rule="optimizer-settings",
@@ -51,6 +56,32 @@ def check_schedules(run: ScriptRecording) -> Iterator[RuleOutcome]:
                 tensors=("lr",),
                 location=advances[-1].schedule.location,
             )
+
+
+def _check_unused_scheduler(rank: RankRecording) -> Iterator[Finding]:
+    has_advanced = any(update.kind == "scheduler" for step in rank.steps_and_tail for update in step.periodic_updates)
+    rates = {step.learning_rate for step in rank.steps}
+    if rank.steps[0].new_scheduler and not has_advanced and len(rates) == 1 and len(rank.training_epochs) > 1:
+        yield Finding(
+            rule="optimizer-settings",
+            message="This scheduler never advances, so the learning rate stays the same.",
+            fix="Call its step() after each epoch or optimizer step.",
+            ranks=(rank.rank,),
+            step=0,
+            tensors=("lr",),
+            location=rank.steps[0].new_scheduler,
+            severity="warning",  # it may start later in a longer run
+        )
+
+
+def _describe_vanished_rate(rank: RankRecording, advances: list[_Advance]) -> str:
+    """Step and exponential decay state no length, and never reach 0."""
+    rates = [step.learning_rate for step in rank.steps]
+    end = int(_EARLY_END * len(rates))
+    has_vanished = rates[-1] > 0 and max(rates[end:]) < _VANISHED_RATE * max(rates)
+    if not has_vanished or advances[-1].schedule.length is not None or len(advances) < len(rates) - 1:
+        return ""
+    return f"The scheduler advances in every step, and by step {end} the learning rate has fallen to {rates[end]:.2g}."
 
 
 def _describe_early_end(run: ScriptRecording, rank: RankRecording, advances: list[_Advance]) -> str:

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.scripts.check.recording.state_observer import BroadcastBuffer, HalfPrecisionCast, UsedWeights
-from geartrain.scripts.check.rules.replica_groups import ReplicaGroups
+from geartrain.scripts.check.rules.replica_groups import LocalParameter, ReplicaGroups
 from geartrain.scripts.check.verdict import Evidence, NotChecked, RuleOutcome
 
 _MIN_UPDATES = 3
@@ -139,7 +139,7 @@ def check_saved_models(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[
                 is_gathered_stage = len(parts) == 1 and saves[saver][0].num_values > _num_values(run.ranks[saver])
                 if not is_gathered_stage:
                     shards.append(name)
-            elif unsaved:
+            elif unsaved and _is_in_trial(unsaved[0][0], step - 1):
                 layers.append(name)
         if shards:
             yield Finding(
@@ -163,6 +163,13 @@ def check_saved_models(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[
                 location=saves[saver][0].location,
                 severity="warning",
             )
+
+
+def _is_in_trial(parameter: LocalParameter, step: int) -> bool:
+    """Return False for a parameter of a model that is trained before or after the one of `step`."""
+    rank = parameter.owner
+    trials = {rank.trial_of(index) for index, snapshot in parameter.snapshots.items() if snapshot.settings}
+    return not trials or rank.trial_of(step) in trials
 
 
 def _num_values(rank: RankRecording) -> int:

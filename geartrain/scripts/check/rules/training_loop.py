@@ -27,6 +27,7 @@ def check_training_loop(run: ScriptRecording) -> Iterator[Finding]:
             yield from _check_detached_terms(rank)
             yield from _check_leftover_gradients(rank)
             yield from _check_mode_in_training(rank)
+            yield from _check_steps_in_validation(rank)
             yield from _check_mode_in_evaluation(rank)
 
 
@@ -183,7 +184,9 @@ def _check_mode_in_training(rank: RankRecording) -> Iterator[Finding]:
                 step=step.index,
                 location=step.eval_call or model_call,
             )
-    if all(step.has_idle_dropout and step.training_modes == {False} for step in rank.steps):
+    if rank.trains_in_eval_mode and all(
+        step.has_idle_dropout and step.training_modes == {False} for step in rank.steps
+    ):
         yield Finding(
             rule="eval-mode",
             message="The model trains in eval mode from the start, so its dropout is never on.",
@@ -193,6 +196,26 @@ def _check_mode_in_training(rank: RankRecording) -> Iterator[Finding]:
             location=rank.steps[0].eval_call or rank.steps[0].location,
             severity="warning",
         )
+
+
+def _check_steps_in_validation(rank: RankRecording) -> Iterator[Finding]:
+    """Report a pass over other data, in eval mode and between two epochs, that updates the same parameters."""
+    epochs = rank.training_epochs
+    for before, epoch, after in zip(epochs, epochs[1:], epochs[2:], strict=False):
+        if not before.dataset_id == after.dataset_id != epoch.dataset_id or after.first_step >= len(rank.steps):
+            continue
+        step = rank.steps[epoch.first_step]
+        training = rank.steps[after.first_step]
+        is_validation = step.training_modes == {False} and True in training.training_modes
+        if is_validation and step.updated_parameters == training.updated_parameters:
+            yield Finding(
+                rule="eval-mode",
+                message="The optimizer also steps during validation, so the model trains on held-out data.",
+                fix="Call backward() and step() only for training batches.",
+                ranks=(rank.rank,),
+                step=step.index,
+                location=step.location,
+            )
 
 
 def _check_mode_in_evaluation(rank: RankRecording) -> Iterator[Finding]:
