@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from dataclasses import dataclass, is_dataclass, replace
 from functools import cached_property, partial
@@ -41,7 +41,37 @@ class RankRecording:
         self.steps = self.records_of_type(ScriptStep)
         self.parameters = {record.name: record for record in self.records_of_type(ParameterRecord)}
         self.exit = next(iter(self.records_of_type(RankExit)), None)
-        self.steps_and_tail = [*self.steps, *([self.exit.tail] if self.exit else [])]
+        self.epochs = self.records_of_type(LoaderEpochRecord)
+        self.steps_and_tail = list(self.steps)
+        if self.exit:
+            self.steps_and_tail.append(self.exit.tail)
+
+    @cached_property
+    def training_epochs(self) -> list[LoaderEpochRecord]:
+        """The passes over a `DataLoader` that fed training steps, as opposed to validation."""
+        epochs = sorted(self.epochs, key=lambda epoch: epoch.first_step)
+        return [epoch for epoch in epochs if 0 < epoch.last_step - epoch.first_step <= 2 * epoch.num_batches]
+
+    @cached_property
+    def trains_in_eval_mode(self) -> bool:
+        """Whether training changes a layer that started in eval mode."""
+        return any(record.in_eval_mode and self.is_parameter_updated(name) for name, record in self.parameters.items())
+
+    @cached_property
+    def _trial_starts(self) -> list[int]:
+        last_updates = {name: step.index for step in self.steps for name in step.updated_parameters}
+        starts = []
+        end = 0
+        for step in self.steps:
+            names = step.updated_parameters
+            if names and step.index > end:
+                starts.append(step.index)
+            end = max([end, *(last_updates[name] for name in names)])
+        return starts
+
+    def trial_of(self, step: int) -> int:
+        """Return how many other models had finished training before `step`, as in cross-validation or a sweep."""
+        return bisect_right(self._trial_starts, step)
 
     def records_of_type(self, record_type: type[RecordT]) -> list[RecordT]:
         """Return the records of one type, in order."""
@@ -65,7 +95,8 @@ class RankRecording:
         records: list[object] = []
         for record in self._records:
             if isinstance(record, ScriptStep):
-                records += [] if record.index in dropped else [keep_others(record)]
+                if record.index not in dropped:
+                    records.append(keep_others(record))
             elif isinstance(record, RankExit):
                 records.append(replace(record, tail=keep_others(record.tail)))
             elif is_dataclass(record) and not isinstance(record, type) and getattr(record, "name", None) not in names:
@@ -111,9 +142,7 @@ class ScriptRecording:
     @cached_property
     def has_truncated_epoch(self) -> bool:
         """Whether an epoch was ended early."""
-        return any(
-            loader_pass.shortened for rank in self.ranks for loader_pass in rank.records_of_type(LoaderEpochRecord)
-        )
+        return any(epoch.shortened for rank in self.ranks for epoch in rank.epochs)
 
     @property
     def is_distributed(self) -> bool:
@@ -178,13 +207,7 @@ def record_script(
 
         try:
             record: object = simulate_script(
-                main,
-                (),
-                cluster,
-                num_ranks,
-                seed=seed,
-                observer=observer,
-                on_restart=discard_first_attempt,
+                main, (), cluster, num_ranks, seed=seed, observer=observer, on_restart=discard_first_attempt
             )
         except RunError as failure:
             record = failure.record

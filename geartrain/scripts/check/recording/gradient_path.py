@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import functools
+import inspect
 import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR, LRScheduler, MultiplicativeLR, ReduceLROnPlateau
 
 from geartrain.common.torch_compat import current_graph_task_id
@@ -20,6 +21,8 @@ from geartrain.common.usercode.stack_frames import (
     is_called_from_file,
     user_stack,
 )
+from geartrain.scripts.check.recording import faults
+from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import (
     DETAILED_STEPS,
     BackwardCall,
@@ -46,7 +49,8 @@ class GradientPathObserver:
         on_backward: Called before each backward pass.
     """
 
-    def __init__(self, tracker: TensorDependencyTracker) -> None:
+    def __init__(self, tracker: TensorDependencyTracker, reporter: faults.FaultReporter) -> None:
+        self._reporter = reporter
         self._tracker = tracker
         self.on_backward: Callable[[], None] = lambda: None
         self._weight_factors = (0.0, 0.0)
@@ -55,39 +59,45 @@ class GradientPathObserver:
         self._backward_stack: Sequence[SourceLocation] = ()
 
     def install(self) -> None:
-        """Observe backward passes and learning rate schedulers."""
+        """Observe backward passes, clipping and learning rate schedulers."""
+        self._observe_clipping("clip_grad_norm_")
+        self._observe_clipping("clip_grad_value_")
         backward = torch.autograd.backward
         scheduler_step = LRScheduler.step
         plateau_init = ReduceLROnPlateau.__init__
         plateau_step = ReduceLROnPlateau.step
 
-        @functools.wraps(backward)
+        @replaces(torch.autograd, "backward")
         def record_and_backward(tensors: Any, *args: Any, **kwargs: Any) -> None:
             if current_graph_task_id() == -1:  # reentrant checkpoints nest their passes
                 self._record_backward_pass(tensors)
             backward(tensors, *args, **kwargs)
 
-        @functools.wraps(scheduler_step)
+        @replaces(LRScheduler, "step")
         def step_and_record(scheduler: LRScheduler, *args: Any, **kwargs: Any) -> None:
             scheduler_step(scheduler, *args, **kwargs)
             self._add_scheduler(scheduler)
             if scheduler.last_epoch > 0:
                 self._record_periodic_update("scheduler", _is_past_its_end(scheduler), self._position_of(scheduler))
 
-        @functools.wraps(plateau_step)
+        @replaces(ReduceLROnPlateau, "step")
         def step_plateau_and_record(scheduler: ReduceLROnPlateau, *args: Any, **kwargs: Any) -> None:
             plateau_step(scheduler, *args, **kwargs)
             self._record_periodic_update("scheduler", False)
 
-        @functools.wraps(plateau_init)
+        @replaces(ReduceLROnPlateau, "__init__")
         def init_and_record(scheduler: ReduceLROnPlateau, *args: Any, **kwargs: Any) -> None:
             plateau_init(scheduler, *args, **kwargs)
             self._add_scheduler(scheduler)  # unlike the others, it takes no first step
 
-        setattr(ReduceLROnPlateau, "__init__", init_and_record)  # noqa: B010  (as below)
-        setattr(ReduceLROnPlateau, "step", step_plateau_and_record)  # noqa: B010  (as below)
-        vars(torch.autograd)["backward"] = record_and_backward
-        setattr(LRScheduler, "step", step_and_record)  # noqa: B010  (mypy rejects assigning to a method)
+    def _observe_clipping(self, name: str) -> None:
+        clip = getattr(torch.nn.utils, name)
+
+        @replaces(torch.nn.utils, name)
+        def check_and_clip(parameters: Any, *args: Any, **kwargs: Any) -> Any:
+            if inspect.isgenerator(parameters) and inspect.getgeneratorstate(parameters) == inspect.GEN_CLOSED:
+                self._reporter.report(faults.EXHAUSTED_PARAMETERS, (), current_script_location())
+            return clip(parameters, *args, **kwargs)
 
     def record_operator(
         self, name: str, arguments: Mapping[str, Any], inputs: Sequence[Tensor], outputs: Sequence[Tensor], bits: int
@@ -123,6 +133,7 @@ class GradientPathObserver:
     def _add_scheduler(self, scheduler: LRScheduler) -> None:
         if id(scheduler) not in self._scheduler_locations:
             self._scheduler_locations[id(scheduler)] = current_script_location()
+            self._tracker.step.new_scheduler = current_script_location()
         # These may be right at any position: their function can add an offset, or does not depend on it.
         has_position = not isinstance(scheduler, LambdaLR | MultiplicativeLR | ExponentialLR)
         if has_position and scheduler not in self._schedulers:
@@ -243,6 +254,17 @@ class GradientPathObserver:
         if in_forward:
             return in_forward[-1]
         return own[0] if own else current_script_location()
+
+
+def set_initial_loss_scale(scale: float) -> None:
+    """Make each `GradScaler` start at `scale`."""
+    original_init = GradScaler.__init__
+
+    @replaces(GradScaler, "__init__")
+    def init_with_scale(*args: Any, **kwargs: Any) -> None:
+        call = inspect.signature(original_init).bind(*args, **kwargs)
+        call.arguments["init_scale"] = scale
+        original_init(*call.args, **call.kwargs)
 
 
 def _default_reduction(operation: str) -> int | None:
