@@ -66,6 +66,12 @@ def default_lm_batch_size(workload: Workload, ranks: int, total_tokens: float | 
     return ranks << round(math.log2(local_batch))  # a power of two leaves many ways to form micro-batches
 
 
+def allowed_local_batch_sizes(ranks: int, total_samples: float) -> tuple[int, ...]:
+    """Return the batch sizes per worker with which a job makes enough optimizer steps, or else only 1."""
+    largest = max(1.0, total_samples / _MIN_OPTIMIZER_STEPS / ranks)
+    return tuple(size for size in candidate_batch_sizes() if size <= largest)
+
+
 def strategy_for_batch_search(ranks: int) -> Strategy:
     """Return the strategy used to evaluate batch sizes: synchronous data parallelism, or `single` for one rank."""
     return parse("single" if ranks == 1 else "ddp")
@@ -90,8 +96,10 @@ def feasible_batch_plans(predict: Predictor, ranks: int) -> tuple[BatchPlan, ...
 
 
 def _batch_plans_for_strategy(predict: Predictor, strategy: Strategy, ranks: int) -> tuple[BatchPlan, ...]:
+    request = predict.request
+    batches = [request.batch] if request.batch else [ranks * size for size in request.local_batch_sizes]
     plans = []
-    for batch in _global_batch_sizes(predict.request.batch, ranks):
+    for batch in batches:
         plan = _plan_batch_if_fits(predict, strategy, ranks, batch)
         if plan is None:
             break
@@ -135,8 +143,3 @@ def shortlist_batch_plans(plans: Sequence[BatchPlan]) -> list[BatchPlan]:
                 shortlist.append(plan)
                 break
     return shortlist
-
-
-def _global_batch_sizes(fixed_batch: int | None, ranks: int) -> list[int]:
-    """Return the global batch sizes to try in increasing order, or only `fixed_batch` if it is given."""
-    return [ranks * samples for samples in candidate_batch_sizes()] if fixed_batch is None else [fixed_batch]

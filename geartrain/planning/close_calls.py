@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -28,21 +28,28 @@ class CloseCall:
 
 def find_close_calls(chosen: JobEstimate, jobs: Sequence[JobEstimate], by_time: bool = False) -> list[CloseCall]:
     """Return the best other of `jobs`, and the chosen job's second-best layout, if they are within the error."""
-    calls = [_compare_with_other_hardware(chosen, jobs, by_time), _compare_with_second_layout(chosen)]
+    # Another type of GPU is the real alternative. Other counts of the same type nearly always cost about the same.
+    others = [job for job in jobs if job.plan.request.gpu != chosen.plan.request.gpu]
+    if not others:
+        others = [job for job in jobs if job is not chosen]
+    hardware = _within_margin(_compare_with_hardware(chosen, job, by_time) for job in others)
+    hardware.sort(key=lambda call: call.gap)
+    return hardware[:1] + _within_margin([_compare_with_second_layout(chosen)])
+
+
+def _within_margin(calls: Iterable[CloseCall | None]) -> list[CloseCall]:
     return [call for call in calls if call is not None and abs(call.gap) < call.margin]
 
 
-def _compare_with_other_hardware(chosen: JobEstimate, jobs: Sequence[JobEstimate], by_time: bool) -> CloseCall | None:
-    calls = []
-    for job in jobs:
-        margin = chosen.plan.best.analytical.margin_to(job.plan.best.analytical)
-        if job is chosen or margin is None:
-            continue
-        if by_time or chosen.cost is None:
-            calls.append(CloseCall(job.hardware, "time", job.seconds / chosen.seconds - 1, margin))
-        elif job.cost is not None:
-            calls.append(CloseCall(job.hardware, "cost", job.cost / chosen.cost - 1, margin))
-    return min(calls, key=lambda call: call.gap, default=None)
+def _compare_with_hardware(chosen: JobEstimate, other: JobEstimate, by_time: bool) -> CloseCall | None:
+    margin = chosen.plan.best.analytical.margin_to(other.plan.best.analytical)
+    if margin is None:
+        return None
+    if by_time or chosen.cost is None:
+        return CloseCall(other.hardware, "time", other.seconds / chosen.seconds - 1, margin)
+    if other.cost is None:
+        return None
+    return CloseCall(other.hardware, "cost", other.cost / chosen.cost - 1, margin)
 
 
 def _compare_with_second_layout(chosen: JobEstimate) -> CloseCall | None:

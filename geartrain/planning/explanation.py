@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from geartrain.common.errors import PlacementError
 from geartrain.common.options import Option
 from geartrain.common.units import format_bandwidth, format_memory, format_size
-from geartrain.perf.cluster.batch_split import candidate_batch_sizes
 from geartrain.perf.cluster.placement import Placement
 from geartrain.planning import scaling_bounds
 from geartrain.planning.batch_size import (
@@ -88,7 +87,7 @@ def _explain_batch_size(predict: Predictor, best: PlanCandidate, tried: Sequence
         how = " with activation checkpointing" if larger[0].recomputes else ""
         yield f"{prefix}; {larger[0].local_batch_size}{how} fit too, with little or no gain in throughput"
         return
-    sizes = [size for size in candidate_batch_sizes() if size * best.ranks > best.batch]
+    sizes = [size for size in predict.request.local_batch_sizes if size * best.ranks > best.batch]
     oversized = predict(best.strategy, best.ranks, sizes[0] * best.ranks) if sizes else None
     if oversized:
         yield f"{prefix}; {sizes[0]} do not fit ({format_memory(oversized.peak_memory.required)})"

@@ -27,7 +27,8 @@ class ExplorerPoint:
         step_time: Seconds per step.
         startup_time: Seconds that are paid for before the first step.
         work_per_step: Tokens or examples per step.
-        error: The multiples of the predicted time and cost between which they likely are, or None if unknown.
+        error: The multiples of the predicted time between which it likely is, or None if unknown.
+        mean_error: The mean of that multiple.
         command: The `plan` command for these devices, without the options that the controls set.
     """
 
@@ -38,6 +39,7 @@ class ExplorerPoint:
     startup_time: float
     work_per_step: float
     error: tuple[float, float] | None
+    mean_error: float
     is_memory_tight: bool
     layout: str
     batch: str
@@ -133,6 +135,7 @@ def _point(job: JobEstimate, unit: str, names: export.ModelAndClusterNames) -> E
         startup_time=job.startup_seconds,
         work_per_step=best.batch * job.seq_len if unit == "tokens" else best.batch,
         error=(errors.low, errors.high) if errors else None,
+        mean_error=job.expected_seconds / job.seconds,
         is_memory_tight=job.is_memory_tight,
         layout=expand_plural_markers(summary.describe_layout(best)),
         batch=expand_plural_markers(summary.describe_batch(job)),

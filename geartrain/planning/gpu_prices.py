@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import math
-import re
 import statistics
 import tomllib
 from collections.abc import Collection, Mapping
@@ -17,9 +15,12 @@ from geartrain.common.option_strings import parse_key_values
 from geartrain.common.options import Option
 from geartrain.perf.cluster import resolve_gpu_name
 from geartrain.perf.cluster.device import Device, load_device
+from geartrain.planning.quantities import parse_dollars
 
 PricesLike = float | str | Mapping[str, float]
 """USD per GPU-hour: one number, a dict by GPU name, or a string such as "h100=2.5,a100=1.3". Or a kind of provider."""
+
+SECONDS_PER_HOUR = 3600
 
 PROVIDER_KINDS = ("cloud", "marketplace")
 """The kinds of provider that have list prices, the default first."""
@@ -31,6 +32,10 @@ class GpuPrice:
 
     usd_per_hour: float
     source: str
+
+    def cost(self, gpu_seconds: float) -> float:
+        """Return the USD for this much time, summed over the GPUs."""
+        return self.usd_per_hour * gpu_seconds / SECONDS_PER_HOUR
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,18 +108,6 @@ def _parse_user_prices(prices: PricesLike, device_names: set[str]) -> dict[str, 
             "{} names {}, which is not being planned for; add it to {}", Option("price"), min(unused), Option("gpu")
         )
     return parsed
-
-
-def parse_dollars(value: float | str) -> float | None:
-    """Return a positive amount such as 2.5 or "$1,000" as a number, or None if it is none."""
-    text = str(value).removeprefix("$")
-    if re.fullmatch(r"[1-9]\d{0,2}(,\d{3})+(\.\d*)?", text):
-        text = text.replace(",", "")
-    try:
-        usd = float(text)
-    except ValueError:
-        return None
-    return usd if 0 < usd < math.inf else None
 
 
 def _parse_price(value: float | str) -> GpuPrice:

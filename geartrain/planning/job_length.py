@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import math
-import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.perf.workload.spec import Workload
+from geartrain.planning.quantities import parse_count
 from geartrain.report.number_format import format_count
 
 if TYPE_CHECKING:
     from geartrain.training.task.definition import Task
 
-_COUNT_PATTERN = re.compile(r"(\d+(?:\.\d*)?(?:e\+?\d{1,2})?) ?([kmbt]?)")
-_GROUPED_DIGITS_PATTERN = re.compile(r"[1-9]\d{0,2}(,\d{3})+")  # "1,5M" may have a decimal comma
-_FACTOR_BY_SUFFIX = {"": 1, "k": 1e3, "m": 1e6, "b": 1e9, "t": 1e12}
 _MAX_EPOCHS = 1e6
 
 
@@ -52,20 +49,6 @@ class JobLength:
 
     def __str__(self) -> str:
         return self.description if self.epochs == 1 else f"{self.epochs:g} epochs of {self.description}"
-
-
-def parse_count(option: str, value: float | str) -> float:
-    """Parse a number of tokens or examples such as 2e9, "50k" or "1.5T". Raises `ConfigurationError` if invalid."""
-    text = str(value).strip().lower().replace("_", "")
-    if _GROUPED_DIGITS_PATTERN.fullmatch(text):
-        text = text.replace(",", "")
-    match = _COUNT_PATTERN.fullmatch(text)
-    count = float(match[1]) * _FACTOR_BY_SUFFIX[match[2]] if match else 0
-    if not 1 <= count <= 1e18:
-        raise ConfigurationError(
-            "{} is not a number of {}; write it like 50k, 100M or 1.5T", Option(option, value), option
-        )
-    return count
 
 
 def parse_epochs(epochs: float | None) -> float:

@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import partial
-from itertools import chain
 from typing import Literal
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.planning.predictor import ProgressFn
-from geartrain.planning.rental_cost import SAME_COST_RATIO, GpuCounts, JobEstimate
+from geartrain.planning.rental_cost import SAME_COST_RATIO, JobEstimate
 from geartrain.planning.types import TIGHT_FIT_PENALTY
 from geartrain.report.number_format import format_dollars, format_duration
 from geartrain.run.predict.assumptions import format_prediction_interval
 
 Outcome = Literal["within", "not checked", "may exceed", "exceeds"]
 _OUTCOMES_BEST_FIRST: tuple[Outcome, ...] = ("within", "not checked", "may exceed", "exceeds")
+WIDE_RANGE_REASON = "no better on average, since the range is wider"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,16 +56,22 @@ class LimitVerdict:
     def option(self) -> Option:
         return Option("max_time" if self.name == "deadline" else "budget")
 
-    @property
-    def format_value(self) -> Callable[[float], str]:
-        return format_duration if self.name == "deadline" else format_dollars
+    def _format(self, value: float, digits: int = 2) -> str:
+        return format_duration(value, digits) if self.name == "deadline" else format_dollars(value, digits)
+
+    def describe_prediction(self) -> str:
+        """Return a phrase such as "takes 5 hours (likely 4.5 to 6.2 hours)"."""
+        assert self.predicted is not None
+        verb = "takes" if self.name == "deadline" else "costs"
+        return f"{verb} {format_prediction_interval(self.predicted, self.likely_range, self._format)}"
 
     def __str__(self) -> str:
-        limit = f"the {self.name} of {self.format_value(self.limit)}"
+        # Two digits would turn a budget of $125 into $120.
+        limit = f"the {self.name} of {self._format(self.limit, digits=3)}"
         if self.likely_range is None:
             unknown = "price" if self.predicted is None else "error of the prediction"
             return f"Not checked against {limit}: the {unknown} is unknown"
-        high = self.format_value(self.likely_range[1])
+        high = self._format(self.likely_range[1], digits=3)
         return f"{self.outcome.capitalize()} {limit}: likely up to {high} without pauses"
 
 
@@ -124,115 +128,44 @@ def choose_job(jobs: Sequence[JobEstimate], limits: Limits) -> JobEstimate:
     return best
 
 
-def best_job(jobs: Sequence[JobEstimate], limits: Limits, by_gpu_time: bool = False) -> JobEstimate:
+def best_job(jobs: Sequence[JobEstimate], limits: Limits) -> JobEstimate:
     """Return the fastest of the cheapest jobs within the limits. With only a budget, or no prices, return the fastest.
 
-    With `by_gpu_time`, the jobs are on one type of GPU, and the cheapest one is that with the least GPU time.
-
-    If none is within them, return the one that comes closest. A job whose memory is tight must lead by
-    `TIGHT_FIT_PENALTY`, as a layout must in the search.
+    Jobs are compared by the means of their ranges. If none is within the limits, return the one that comes closest.
     """
     best_outcome = min((limits.outcome(job) for job in jobs), key=_OUTCOMES_BEST_FIRST.index)
     eligible = [job for job in jobs if limits.outcome(job) == best_outcome]
     if best_outcome in ("may exceed", "exceeds"):
-        return min(eligible, key=lambda job: _penalized(job, limits.overrun(job)))
+        return min(eligible, key=lambda job: penalized(job, limits.overrun(job)))
     if not limits.prefers_speed:
-        if by_gpu_time:
-            return min(eligible, key=lambda job: _penalized(job, job.gpu_seconds))
-        highest_cost = SAME_COST_RATIO * min(_penalized(job, job.cost) for job in eligible)
-        eligible = [job for job in eligible if _penalized(job, job.cost) <= highest_cost]
-    return min(eligible, key=lambda job: _penalized(job, job.seconds))
+        highest_cost = SAME_COST_RATIO * min(penalized(job, job.expected_cost) for job in eligible)
+        eligible = [job for job in eligible if penalized(job, job.expected_cost) <= highest_cost]
+    return min(eligible, key=lambda job: penalized(job, job.expected_seconds))
 
 
-def _penalized(job: JobEstimate, value: float | None) -> float:
-    return (value or math.inf) * (TIGHT_FIT_PENALTY if job.is_memory_tight else 1)
-
-
-def compare_gpu_counts(rentals: Sequence[GpuCounts], limits: Limits, progress: ProgressFn) -> list[JobEstimate]:
-    """Plan all other GPU counts that may beat the best job so far, and return the best count of each GPU type.
-
-    A faster count that wins a tie is returned too.
-    With only a budget, return all that were planned, since they show what more money would buy.
-    """
-    jobs_by_type = {counts: [counts.first] for counts in rentals}
-
-    def best_of_type(counts: GpuCounts) -> JobEstimate:
-        return best_job(jobs_by_type[counts], limits, by_gpu_time=True)
-
-    def planned_jobs() -> list[JobEstimate]:
-        return list(chain.from_iterable(jobs_by_type.values()))
-
-    def is_wanted(counts: GpuCounts, count: int) -> bool:
-        own = best_of_type(counts)
-        own_count = own.plan.best.ranks
-        if not limits.prefers_speed and limits.outcome(own) in ("within", "not checked"):
-            if count == 2 * own_count and own.plan.best.activation_checkpoint == "full":
-                return True  # even if it cannot win, since the type would otherwise look needlessly expensive
-            largest = max(jobs_by_type[counts], key=lambda job: job.plan.best.ranks)
-            more_cost_more = largest.gpu_seconds > SAME_COST_RATIO * own.gpu_seconds
-            if count > own_count and more_cost_more and own.is_plain_data_parallel:
-                return False  # more GPUs would only communicate more
-        best = best_job(planned_jobs(), limits)
-        if best.cost is None and limits.budget is None:  # then each type gets the count with the least GPU time
-            best = own
-        return _may_beat(best, counts, count, limits)
-
-    # The best type goes first, so that it rules out as many of the others as possible.
-    for counts in sorted(rentals, key=lambda item: item.first.cost or math.inf):
-        for job in counts.others(partial(is_wanted, counts), progress):
-            jobs_by_type[counts].append(job)
-    if limits.prefers_speed:
-        return planned_jobs()
-    jobs = [best_of_type(counts) for counts in rentals]
-    winner = best_job(planned_jobs(), limits)
-    if winner.cost is not None and not any(job is winner for job in jobs):
-        jobs.append(winner)
-    return jobs
-
-
-def _may_beat(best: JobEstimate, counts: GpuCounts, count: int, limits: Limits) -> bool:
-    """Return whether `count` GPUs of a type would be chosen over `best` if they needed the least possible GPU time."""
-    first = counts.first
-    seconds = counts.least_gpu_seconds(count) / count
-    gpu_seconds = count * (first.startup_seconds + seconds)
-    cost = first.cost * gpu_seconds / first.gpu_seconds if first.cost else math.inf
-    overrun = seconds / (limits.max_time or math.inf)
-    if limits.budget is not None:
-        overrun = max(overrun, cost / limits.budget)
-    if limits.outcome(best) in ("may exceed", "exceeds"):
-        return overrun < _penalized(best, limits.overrun(best))
-    if overrun > 1:
-        return False
-    if limits.prefers_speed:
-        return seconds < _penalized(best, best.seconds)
-    if best.cost is None:
-        return gpu_seconds * SAME_COST_RATIO < _penalized(best, best.gpu_seconds)
-    if seconds < _penalized(best, best.seconds):  # a tie would be enough
-        return cost <= SAME_COST_RATIO * _penalized(best, best.cost)
-    return cost * SAME_COST_RATIO < _penalized(best, best.cost)
+def penalized(job: JobEstimate, value: float | None) -> float:
+    """Return a time or cost of `job` for ranking. If memory is tight it must lead clearly, as a layout must."""
+    if value is None:
+        return math.inf
+    return value * TIGHT_FIT_PENALTY if job.is_memory_tight else value
 
 
 def _nothing_qualifies_error(closest: JobEstimate, limits: Limits) -> ConfigurationError:
-    verdict = max(limits.judge(closest), key=lambda verdict: verdict.overrun)
-    assert verdict.predicted is not None
-    needed = format_prediction_interval(closest.error_range, verdict.predicted, verdict.format_value)
+    missed = [verdict for verdict in limits.judge(closest) if verdict.outcome != "within"]
+    needed = " and ".join(verdict.describe_prediction() for verdict in missed)
     if closest.length_assumption:
         needed += f" if {closest.length_assumption}"
-    if verdict.name == "deadline":
-        return ConfigurationError(
-            "no plan is within the limits: the closest, {}, takes {}\n  raise {}, or give more {}",
-            closest.hardware,
-            needed,
-            verdict.option,
-            Option("workers"),
-        )
-    return ConfigurationError(
-        "no plan is within the limits: the closest, {}, costs {}\n  raise {}, or give a lower {}",
-        closest.hardware,
-        needed,
-        verdict.option,
-        Option("price"),
-    )
+    if limits.budget is None:
+        advice = "raise {}, or give more {}"
+        options = ("max_time", "workers")
+    elif limits.max_time is None:
+        advice = "raise {}, or give a lower {}"
+        options = ("budget", "price")
+    else:  # more GPUs would meet the deadline only at a higher cost
+        advice = "raise {}, {} or both"
+        options = ("max_time", "budget")
+    message = "no plan is within the limits: the closest, {}, {}\n  " + advice
+    return ConfigurationError(message, closest.hardware, needed, *map(Option, options))
 
 
 def explain_rejected_hardware(jobs: Sequence[JobEstimate], chosen: JobEstimate, limits: Limits) -> dict[str, list[str]]:
@@ -243,15 +176,22 @@ def explain_rejected_hardware(jobs: Sequence[JobEstimate], chosen: JobEstimate, 
             leads = job.seconds < chosen.seconds
         else:
             leads = job.cost is None or job.cost * SAME_COST_RATIO < chosen.cost
-        if not leads:
-            continue
-        missed = [verdict for verdict in limits.judge(job) if verdict.outcome != "within"]
-        if missed and missed[0].predicted is not None:
-            verdict = max(missed, key=lambda verdict: _OUTCOMES_BEST_FIRST.index(verdict.outcome))
-            reason = f"{verdict.outcome.replace('checked', 'checked against')} {verdict.option}"
-        elif job.cost is None and chosen.cost is not None:
-            reason = f"no list price; give {Option('price')}"
-        else:
-            reason = "memory is tight, for little gain"
-        skipped.setdefault(reason, []).append(job.hardware)
+        if leads:
+            skipped.setdefault(_reason_to_skip(job, chosen, limits), []).append(job.hardware)
     return skipped
+
+
+def _reason_to_skip(job: JobEstimate, chosen: JobEstimate, limits: Limits) -> str:
+    missed = [verdict for verdict in limits.judge(job) if verdict.outcome != "within"]
+    if missed and missed[0].predicted is not None:
+        verdict = max(missed, key=lambda verdict: (_OUTCOMES_BEST_FIRST.index(verdict.outcome), verdict.overrun))
+        reason = f"{verdict.outcome.replace('checked', 'checked against')} {verdict.option}"
+        if verdict.outcome != limits.outcome(chosen):
+            return reason
+        if verdict.outcome == "may exceed" and verdict.overrun > limits.overrun(chosen):
+            return f"{reason} by more"
+    if job.cost is None and chosen.cost is not None:
+        return f"no list price; give {Option('price')}"
+    if job.is_memory_tight:
+        return "memory is tight, for little gain"
+    return WIDE_RANGE_REASON

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -13,24 +14,26 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from geartrain.common.aliases import accepts_ranks
-from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, PlacementError, UnitError
+from geartrain.common.errors import ConfigurationError, InsufficientMemoryError, PlacementError
 from geartrain.common.garbage_collection import collect_garbage_less_often
 from geartrain.common.options import Option
-from geartrain.common.units import format_memory, parse_time
+from geartrain.common.units import format_memory
 from geartrain.perf.cluster import Cluster, Placement, typical_cluster
 from geartrain.perf.cluster.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.workload.spec import Workload
-from geartrain.planning.batch_size import default_lm_batch_size
+from geartrain.planning.batch_size import allowed_local_batch_sizes, default_lm_batch_size
 from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target
 from geartrain.planning.export import ModelAndClusterNames
-from geartrain.planning.gpu_prices import PricesLike, list_priced_gpus, parse_dollars, resolve_prices
+from geartrain.planning.gpu_counts import GpuCounts, compare_gpu_counts, plan_fewest_gpus
+from geartrain.planning.gpu_prices import PricesLike, list_priced_gpus, resolve_prices
 from geartrain.planning.job_length import JobLength, length_in_examples, length_in_tokens, length_of_task, parse_epochs
-from geartrain.planning.limits import Limits, choose_job, compare_gpu_counts, explain_rejected_hardware
+from geartrain.planning.limits import Limits, choose_job, explain_rejected_hardware
 from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.predictor import Predictor, ProgressFn
-from geartrain.planning.rental_cost import GpuCounts, JobEstimate, plan_fewest_gpus
+from geartrain.planning.quantities import parse_deadline, parse_dollars
+from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.result import PlanResult
 from geartrain.planning.scope import find_scope
 from geartrain.planning.search import plan as find_plan
@@ -84,13 +87,13 @@ def plan(
         workers: Numbers of GPUs; by default the cheapest count. With `cluster`, upper limits; by default all
             its devices, rounded down to a multiple of 8, or 8 if it has no fixed size.
         batch: Global batch size. Default: a customary number of tokens for a language model, 32 per worker for a task,
-            otherwise chosen by memory and throughput.
+            otherwise chosen by memory and throughput. A short job gets a smaller one, to make about 500 steps.
         tokens: Size of the dataset in tokens, such as 2e9 or "100B".
         examples: Its size in images, clips or sequences, such as "1.28M". Each text example counts as a full sequence.
         data: A text, JSONL or Parquet file, or a pattern. It is tokenized and packed as by the task `causal-lm`, and
             sets the workload's `seq_len` unless that is given. Without a tokenizer, the tokens are estimated.
         epochs: Passes over the dataset; by default 1. For a task, this alone gives the length of the job.
-        max_time: Choose the cheapest plan whose whole time range is within this, in seconds or like "24 h".
+        max_time: Choose the cheapest plan whose whole time range is within this, in seconds or like "1h30m".
         budget: USD that the whole cost range must stay within. Without `max_time`, the fastest such plan is chosen.
         price: USD per GPU-hour, a dict of them by GPU type, or the dated list prices of "cloud" or "marketplace"
             providers. Default: "cloud", unless only marketplaces offer some of the GPUs.
@@ -217,12 +220,14 @@ class PlanOptions:
         layout_space = _framework_layouts(spec.framework_profile.name, spec.workload, self.emit)
         if "activation_checkpoint=" in spec.workload.name:  # the user has chosen, and the search must not add to it
             layout_space = replace(layout_space, checkpoints=("none",))
+        total_samples = self.length.total(seq_len=0) if self.length else math.inf
         return PlanRequest(
             workload=spec.workload,
             cluster=cluster,
             gpu=gpu,
             ranks=workers,
             batch=self._choose_batch(spec.workload, workers),
+            local_batch_sizes=allowed_local_batch_sizes(workers, total_samples),
             compute_model=spec.compute_model,
             framework=self.framework,
             min_efficiency=self.min_efficiency,
@@ -263,10 +268,7 @@ def _read_statistics(folder: str | Path | None) -> ConvergenceStats | None:
 
 
 def _parse_limits(max_time: float | str | None, budget: float | str | None) -> Limits:
-    try:
-        seconds = parse_time(max_time) if isinstance(max_time, str) else max_time
-    except UnitError:
-        raise UnitError("{} is not a time; write it like 90min, 1.5h or 7d", Option("max_time", max_time)) from None
+    seconds = parse_deadline(max_time) if isinstance(max_time, str) else max_time
     if seconds is not None and not seconds > 0:
         raise ConfigurationError("{} is not a positive time; write it like 24h", Option("max_time", max_time))
     usd = None if budget is None else parse_dollars(budget)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
+from operator import attrgetter
 from typing import Any
 
 from geartrain.common.options import Option
@@ -13,7 +14,7 @@ from geartrain.perf.trace.run_files import pretty_json
 from geartrain.planning import export, summary
 from geartrain.planning.close_calls import CloseCall, find_close_calls
 from geartrain.planning.job_length import describe_samples
-from geartrain.planning.limits import Limits, LimitVerdict
+from geartrain.planning.limits import WIDE_RANGE_REASON, Limits, LimitVerdict
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.scope import PlanScope
 from geartrain.planning.types import Plan
@@ -76,7 +77,10 @@ class PlanResult(Result):
 
     @property
     def _eligible_jobs(self) -> list[JobEstimate]:
-        skipped = set[str]().union(*self.skipped.values())
+        skipped = set[str]()
+        for reason, hardware in self.skipped.items():
+            if reason != WIDE_RANGE_REASON:
+                skipped.update(hardware)
         eligible = [job for job in self.compared if job.hardware not in skipped]
         return [job for job in eligible if self.limits.outcome(job) == self.limits.outcome(self.job)]
 
@@ -116,14 +120,17 @@ class PlanResult(Result):
             yield from self._explanation_paragraphs()
 
     def _headline(self) -> str:
+        priced = [job for job in self._eligible_jobs if job.cost is not None]
         if self.limits.outcome(self.job) == "may exceed":
             prefix = "No plan is safely within the limits. Closest is"
         elif len(self.compared) == 1:
             prefix = f"{self.names.model_name} on"
         elif self.job.cost is None or self.limits.prefers_speed:
             prefix = "Fastest of these is"
-        elif any(job.cost and job.cost < self.job.cost for job in self._eligible_jobs):
+        elif min(priced, key=attrgetter("expected_cost")) is not self.job:
             prefix = "Fastest of the cheapest is"  # costs within `SAME_COST_RATIO` are a tie
+        elif min(priced, key=attrgetter("cost")) is not self.job:
+            prefix = "Cheapest on average is"
         else:
             prefix = "Cheapest is"
         return f"{prefix} {summary.format_plan_headline(self.job)}"

@@ -73,10 +73,10 @@ def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
     yield Paragraph(describe_memory(step), "yellow" if step.verdict == "tight" else "", label="Memory")
     speed = f"{format_number(job.throughput)} {job.work_unit}/s, {format_duration(best.step_time)} per step{mfu}"
     yield Paragraph(speed, label="Speed")
-    duration = format_prediction_interval(job.error_range, job.seconds, format_duration)
-    yield Paragraph(f"{duration} for {job.num_steps:,} steps without pauses", label="Time")
+    duration = format_prediction_interval(job.seconds, job.time_range, format_duration)
+    yield Paragraph(f"{duration} for {job.num_steps:,} step(s) without pauses", label="Time")
     if job.cost is not None and job.hourly_gpu_price:
-        cost = format_prediction_interval(job.error_range, job.cost, format_dollars)
+        cost = format_prediction_interval(job.cost, job.cost_range, format_dollars)
         cost += f" at ${job.hourly_gpu_price.usd_per_hour:.2f} per GPU-hour ({job.hourly_gpu_price.source})"
         if job.startup_seconds > _MIN_REPORTED_STARTUP_SHARE * job.seconds:
             cost += f", with {format_duration(job.startup_seconds)} to start"
@@ -103,7 +103,7 @@ def describe_layout(best: PlanCandidate) -> str:
 def describe_batch(job: JobEstimate) -> str:
     """Return a job's global batch, and its micro-batches if it has any."""
     best = job.plan.best
-    size = f"sequences ({format_count(best.batch * job.seq_len)} tokens)" if job.seq_len else "samples"
+    size = f"sequence(s) ({format_count(best.batch * job.seq_len)} tokens)" if job.seq_len else "sample(s)"
     if best.layout is None:
         return f"{best.batch:,} {size} per step"
     microbatches = f"{best.layout.num_microbatches} micro-batch(es) of {best.layout.microbatch_size}"
@@ -117,7 +117,7 @@ def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate], ab
         label = _abbreviate_label(candidate.label) if abbreviate else candidate.label
         throughput = candidate.batch * (job.seq_len or 1) / candidate.step_time
         slowdown = candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1
-        rows.append((label, format_number(throughput), f"{slowdown:+.0%}", _format_required_memory(candidate)))
+        rows.append((label, format_number(throughput), f"{slowdown:+z.0%}", _format_required_memory(candidate)))
     return _compact_table(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
 
 

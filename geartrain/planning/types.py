@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from geartrain.perf.cluster.batch_split import candidate_batch_sizes
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.graph.framework_profiles import load_framework
@@ -32,6 +33,7 @@ class PlanRequest:
         cluster: Cluster to train on.
         ranks: Maximum number of workers, excluding service ranks.
         batch: Global batch size; None lets the planner choose.
+        local_batch_sizes: The batch sizes per worker from which it then chooses, in increasing order.
         compute_model: Estimates device compute times.
         min_efficiency: Minimum scaling efficiency. Fewer workers are used if necessary.
         num_simulated: Number of top candidates to check by simulation.
@@ -51,6 +53,7 @@ class PlanRequest:
     cluster: Cluster
     ranks: int
     batch: int | None = None
+    local_batch_sizes: tuple[int, ...] = tuple(candidate_batch_sizes())
     compute_model: ComputeModel = DEFAULT_COMPUTE
     min_efficiency: float = 0.0
     num_simulated: int = 3

@@ -61,15 +61,17 @@ def format_count(value: float) -> str:
     return format_number(value / size) + suffix
 
 
-def format_duration(seconds: float) -> str:
-    """Format a step time with three digits, or the time of a whole run with two, such as "4.5 hours"."""
+def format_duration(seconds: float, digits: int = 2) -> str:
+    """Format a step time with three digits, or the time of a whole run with `digits`, such as "4.5 hours"."""
     for shortest, size, unit in _LONG_TIME_UNITS:
         if seconds >= shortest:
-            return f"{format_number(seconds / size, 2)} {unit}"
+            return f"{format_number(seconds / size, digits)} {unit}"
     return format_time(round_to_digits(seconds))
 
 
-def format_dollars(value: float) -> str:
-    """Format an estimated cost with two digits, such as "$17,000" or "$4.20"."""
-    rounded = round_to_digits(value, 2)
-    return f"${rounded:,.0f}" if rounded >= 10 else f"${rounded:.2f}" if rounded >= 0.01 else "<$0.01"
+def format_dollars(value: float, digits: int = 2) -> str:
+    """Format an estimated cost with significant `digits`, such as "$17,000" or "$4.20"."""
+    rounded = round_to_digits(value, digits)
+    if rounded >= 10 and not rounded % 1:
+        return f"${rounded:,.0f}"
+    return f"${rounded:.2f}" if rounded >= 0.01 else "<$0.01"

@@ -57,7 +57,7 @@ def test_task_knows_its_number_of_examples():
         ({"tokens": "1B", "examples": 5}, "examples"),
         ({"epochs": 3}, "examples"),
         ({"examples": "1,5M"}, "examples"),
-        ({"examples": 5, "max_time": "1h30m"}, "max_time"),
+        ({"examples": 5, "max_time": "1:30"}, "max_time"),
         ({"budget": 10}, "examples"),
         ({"workload": "alexnet", "tokens": "1B"}, "examples"),
         ({"workload": "alexnet", "data": "a.jsonl"}, "examples"),

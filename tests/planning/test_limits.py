@@ -9,8 +9,9 @@ from hypothesis import strategies as st
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.planning.gpu_prices import load_list_prices, parse_dollars
-from geartrain.planning.limits import Limits, choose_job
+from geartrain.planning.gpu_prices import load_list_prices
+from geartrain.planning.limits import WIDE_RANGE_REASON, Limits, choose_job, explain_rejected_hardware
+from geartrain.planning.quantities import parse_deadline, parse_dollars
 from geartrain.planning.rental_cost import SAME_COST_RATIO
 from geartrain.run.predict.error_range import ErrorRange
 
@@ -19,11 +20,13 @@ JOB = {"workload": "gpt2:num_layers=2", "workers": 1, "batch": 8, "tokens": "1B"
 
 
 def job(seconds, cost, *, tight=False, errors=ERRORS):
+    mean = errors.mean if errors else 1
     return SimpleNamespace(
         hardware="1 x gpu",
         seconds=seconds,
         cost=cost,
-        error_range=errors,
+        expected_seconds=seconds * mean,
+        expected_cost=cost and cost * mean,
         time_range=errors and errors.around(seconds),
         cost_range=errors and cost and errors.around(cost),
         is_memory_tight=tight,
@@ -63,9 +66,9 @@ def test_choice_is_the_best_job_whose_upper_end_is_within_the_limits(sizes, max_
     if not safe:
         assert limits.outcome(chosen) == "may exceed"
     elif budget and not max_time:
-        assert chosen in safe and chosen.seconds == min(item.seconds for item in safe)
+        assert chosen in safe and chosen.expected_seconds == min(item.expected_seconds for item in safe)
     else:
-        assert chosen in safe and chosen.cost <= 1.02 * min(item.cost for item in safe)
+        assert chosen in safe and chosen.expected_cost <= 1.02 * min(item.expected_cost for item in safe)
 
 
 @pytest.mark.parametrize(("tight_cost", "is_chosen"), [(50, True), (95, False)])
@@ -99,7 +102,7 @@ def test_no_count_on_the_page_is_cheaper_than_the_cheapest(question):
     result = gt.plan(**question)
     assert result.plan.best.ranks > 1, "the fewest GPUs that fit are not the cheapest here"
     for other in result.plan_other_counts():
-        assert result.job.cost <= SAME_COST_RATIO * other.cost, other.hardware
+        assert result.job.expected_cost <= SAME_COST_RATIO * other.expected_cost, other.hardware
     assert choose_job([*result.compared, *result.plan_other_counts()], Limits()) is result.job
 
 
@@ -115,6 +118,7 @@ def test_budget_pays_for_startup():
     result = gt.plan(**{**JOB, "workers": [1, 2, 8], "batch": 64, "tokens": "1M"}, gpu="h100", price=12, budget=4)
     assert result.plan.best.ranks == 2
     assert result.job.cost == pytest.approx(2, rel=0.01)
+    assert result.job.cost_range == pytest.approx((2, 2), rel=0.01)
 
 
 def test_budget_buys_more_gpus_than_the_cheapest_count():
@@ -140,6 +144,54 @@ def test_all_list_prices_are_of_one_kind_of_provider(gpus, price, kind):
         assert item.hourly_gpu_price == load_list_prices(kind).get(item.plan.request.gpu)
 
 
-@pytest.mark.parametrize(("text", "usd"), [("$1,000", 1000), ("2.5", 2.5), ("2,5", None), ("0", None), ("inf", None)])
+@pytest.mark.parametrize(
+    ("text", "usd"),
+    [("$1,000", 1000), ("2.5", 2.5), ("1k", 1000), ("20 USD", 20), ("2,5", None), ("0", None), ("inf", None)],
+)
 def test_dollars_are_parsed(text, usd):
     assert parse_dollars(text) == usd
+
+
+@pytest.mark.parametrize(
+    ("text", "hours"),
+    [("1h30m", 1.5), ("90 min", 1.5), ("2 hours", 2), ("1week", 168), ("04:30:00", 4.5), ("1-12:00:00", 36)],
+)
+def test_deadlines_are_parsed(text, hours):
+    assert parse_deadline(text) == hours * 3600
+
+
+@pytest.mark.parametrize("text", ["2", "1h30", "1 month", "5ms", "-1h"])
+def test_unclear_deadline_is_rejected(text):
+    with pytest.raises(ConfigurationError):
+        parse_deadline(text)
+
+
+def test_limits_are_repeated_as_given():
+    deadline, budget = Limits(max_time=7 * 86_400, budget=12.5).judge(job(1, 1))
+    assert "168 hours" in str(deadline) and "$12.50" in str(budget)
+
+
+@pytest.mark.parametrize(("cost", "is_chosen"), [(12, False), (5, True)])
+def test_wide_range_wins_only_if_its_mean_is_lower(cost, is_chosen):
+    uncertain = job(9, cost, errors=ErrorRange(low=0.8, high=2.7, causes=()))
+    jobs = [uncertain, job(10, 13)]
+    chosen = choose_job(jobs, Limits())
+    assert (chosen is uncertain) == is_chosen
+    assert (WIDE_RANGE_REASON in explain_rejected_hardware(jobs, chosen, Limits())) != is_chosen
+
+
+def test_conflicting_limits_are_both_named():
+    with pytest.raises(ConfigurationError) as caught:
+        choose_job([job(20, 12)], Limits(max_time=10, budget=10))
+    assert caught.value.options == (Option("max_time"), Option("budget"))
+
+
+def test_short_image_job_makes_enough_steps_on_any_count():
+    result = gt.plan(workload="alexnet", gpu="h100", workers=[1, 2], examples="8k")
+    assert [item.num_steps for item in result.compared] == [500, 500]
+
+
+def test_close_call_names_another_type_of_gpu():
+    result = gt.plan(**{**JOB, "workers": [1, 2], "batch": 256}, gpu="h100,h200", price="h100=2,h200=2.6")
+    assert result.plan.request.gpu not in result.close_calls[0].choice
+    assert result.close_calls[0].quantity == "cost"

@@ -201,7 +201,7 @@ def plan(
         if not as_json:
             if out is None and not details:
                 print_notes("\n--details says why, --out DIR writes a page, --emit NAME a config file")
-            if result.plan.request.gpu and result.job.length and not (workers or max_time):
+            if result.plan.request.gpu and result.job.length and not (workers or max_time or budget):
                 print_notes("to finish sooner on more GPUs, give --max-time or --workers")
             if workload and data is None:
                 _suggest_shorter_sequences(result, workload[0])

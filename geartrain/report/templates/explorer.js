@@ -43,23 +43,29 @@
     return value;
   }
 
-  function judgeLimit(value, error, limit) {
+  function judgeLimit(value, range, limit) {
     if (value === null) return "not checked";
-    if (!error) return value <= limit ? "not checked" : "exceeds";
-    if (value * error[1] <= limit) return "within";
-    return value * error[0] <= limit ? "may exceed" : "exceeds";
+    if (!range) return value <= limit ? "not checked" : "exceeds";
+    if (range[1] <= limit) return "within";
+    return range[0] <= limit ? "may exceed" : "exceeds";
   }
 
   function estimate(point, index, question) {
     const seconds = Math.ceil((question.epochs * question.amount) / point.work_per_step) * point.step_time;
     const price = question.prices[point.series];
-    const cost = price === null ? null : (price * point.workers * (point.startup_time + seconds)) / 3600;
+    const costOf = (time) => (price === null ? null : (price * point.workers * (point.startup_time + time)) / 3600);
+    const cost = costOf(seconds);
     const job = { ...point, index, seconds, price, cost, rank: 0, overrun: 0, verdicts: [] };
-    for (const [name, value, limit] of [["deadline", seconds, question.deadline], ["budget", cost, question.budget]]) {
+    job.timeRange = point.error?.map((factor) => factor * seconds);
+    job.costRange = job.timeRange?.map(costOf);
+    job.expectedSeconds = seconds * point.mean_error;
+    job.expectedCost = costOf(job.expectedSeconds);
+    for (const [name, value, range] of [["deadline", seconds, job.timeRange], ["budget", cost, job.costRange]]) {
+      const limit = question[name];
       if (limit === null) continue;
-      const outcome = judgeLimit(value, point.error, limit);
+      const outcome = judgeLimit(value, range, limit);
       job.rank = Math.max(job.rank, OUTCOMES_BEST_FIRST.indexOf(outcome));
-      job.overrun = Math.max(job.overrun, ((value ?? Infinity) * (point.error?.[1] ?? 1)) / limit);
+      job.overrun = Math.max(job.overrun, (range?.[1] ?? value ?? Infinity) / limit);
       job.verdicts.push(`${outcome.replace("checked", "checked against")} the ${name}`);
     }
     return job;
@@ -75,10 +81,10 @@
     if (OUTCOMES_BEST_FIRST[bestRank] === "exceeds") return minBy(eligible, (job) => job.overrun);
     if (OUTCOMES_BEST_FIRST[bestRank] === "may exceed") return minBy(eligible, (job) => penalized(job, job.overrun));
     if (!prefersSpeed(question)) {
-      const highestCost = data.same_cost_ratio * Math.min(...eligible.map((job) => penalized(job, job.cost)));
-      eligible = eligible.filter((job) => penalized(job, job.cost) <= highestCost);
+      const highestCost = data.same_cost_ratio * Math.min(...eligible.map((job) => penalized(job, job.expectedCost)));
+      eligible = eligible.filter((job) => penalized(job, job.expectedCost) <= highestCost);
     }
-    return minBy(eligible, (job) => penalized(job, job.seconds));
+    return minBy(eligible, (job) => penalized(job, job.expectedSeconds));
   }
 
   const prefersSpeed = (question) => question.budget !== null && question.deadline === null;
@@ -86,7 +92,7 @@
   function describeChoice(job, question) {
     if (!job) return "A budget needs a price.";
     const outcome = OUTCOMES_BEST_FIRST[job.rank];
-    let prefix = job.cost === null || prefersSpeed(question) ? "Fastest of these is" : "Cheapest of these is";
+    let prefix = job.cost === null || prefersSpeed(question) ? "Fastest of these is" : "Cheapest on average is";
     if (outcome === "may exceed") prefix = "None of these is safely within the limits. Closest is";
     if (outcome === "exceeds") prefix = "None of these is within the limits. Closest is";
     let text = `${prefix} ${job.hardware}: ${formatDuration(job.seconds)}`;
@@ -96,9 +102,9 @@
     return text;
   }
 
-  function describeRange(value, error, format) {
-    if (value === null || !error) return format(value);
-    return `${format(value)} (likely ${format(value * error[0])} to ${format(value * error[1])})`;
+  function describeRange(value, range, format) {
+    if (value === null || !range) return format(value);
+    return `${format(value)} (likely ${format(range[0])} to ${format(range[1])})`;
   }
 
   // Return the domain of a log axis with a margin around `values`, and round ticks within it.
@@ -119,6 +125,7 @@
   function drawChart(view, jobs, selected, question) {
     const points = jobs.filter((job) => job.cost !== null).map((job) => {
       const [low, high] = (job.index === selected && job.error) || [1, 1];
+      const [costLow, costHigh] = (job.index === selected && job.costRange) || [job.cost, job.cost];
       const hours = job.seconds / 3600;
       return {
         index: job.index,
@@ -128,8 +135,8 @@
         hours_low: hours * low,
         hours_high: hours * high,
         cost: job.cost,
-        cost_low: job.cost * low,
-        cost_high: job.cost * high,
+        cost_low: costLow,
+        cost_high: costHigh,
         selected: job.index === selected,
         label: job.series === jobs[selected].series ? job.workers : "",
         opacity: job.rank ? 0.3 : 1,
@@ -180,8 +187,8 @@
       panel.querySelector("h3").textContent = job.hardware;
       const fields = {
         ...job,
-        time: describeRange(job.seconds, job.error, formatDuration),
-        cost: describeRange(job.cost, job.error, formatDollars),
+        time: describeRange(job.seconds, job.timeRange, formatDuration),
+        cost: describeRange(job.cost, job.costRange, formatDollars),
         limits: job.verdicts.join(", ") || "none",
       };
       for (const node of panel.querySelectorAll("[data-field]")) node.textContent = fields[node.dataset.field];

@@ -6,10 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from geartrain.perf.graph.kernel_fusion import contains_op
 from geartrain.perf.workload.spec import LoRASettings, Workload
 from geartrain.report.result import Paragraph
-from geartrain.run.predict.error_range import ErrorRange
+from geartrain.run.predict.error_range import ErrorRange, has_experts
 from geartrain.run.predict.metrics import compute_estimate_caveats
 from geartrain.run.predict.run_spec import RunSpec
 
@@ -58,21 +57,15 @@ def _effective_precision(workload: Workload) -> str:
     return traced
 
 
-def prediction_interval(errors: ErrorRange | None, value: float | None) -> tuple[float, float] | None:
-    """Return the 10th and 90th percentile of a predicted time or cost, or None if the error is unknown."""
-    if errors is None or value is None:
-        return None
-    return errors.around(value)
-
-
 def describe_close_call(other: str, gap: float, margin: float, quantity: str) -> str:
     """Say that a second choice is within the error of the comparison. `gap` and `margin` are fractions."""
-    return f"cannot be told apart from {other} ({quantity} {gap:+.0%}, error {margin:.0%}); time both"
+    return f"cannot be told apart from {other} ({quantity} {gap:+z.0%}, error {margin:.0%}); time both"
 
 
-def format_prediction_interval(errors: ErrorRange | None, value: float, format_value: Callable[[float], str]) -> str:
+def format_prediction_interval(
+    value: float, bounds: tuple[float, float] | None, format_value: Callable[[float], str]
+) -> str:
     """Format a predicted time or cost with its error range, such as "5 hours (likely 4.5 to 6.2 hours)"."""
-    bounds = prediction_interval(errors, value)
     if bounds is None:
         return format_value(value)
     low = format_value(bounds[0])
@@ -104,11 +97,11 @@ def has_unquantized_experts(workload: Workload) -> bool:
     lora = workload.recipe.lora
     if lora is None or not lora.quantizer or lora.quantize_experts:
         return False
-    return contains_op(workload.layers, "_grouped_mm")
+    return has_experts(workload)
 
 
 def _list_moe_caveats(workload: Workload) -> list[str]:
-    if not contains_op(workload.layers, "_grouped_mm"):
+    if not has_experts(workload):
         return []
     caveats = ["routing is assumed to be balanced; frameworks with fused kernels for experts can be twice as fast"]
     if has_unquantized_experts(workload):

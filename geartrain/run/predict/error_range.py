@@ -79,6 +79,11 @@ class ErrorRange:
     high: float
     causes: tuple[ErrorCause, ...]
 
+    @property
+    def mean(self) -> float:
+        """The mean multiple of the predicted time, by Swanson's rule for the 10th, 50th and 90th percentile."""
+        return 0.3 * self.low + 0.4 + 0.3 * self.high
+
     def around(self, value: float) -> tuple[float, float]:
         """Return the range of a predicted time or cost."""
         return value * self.low, value * self.high

@@ -187,7 +187,8 @@ class Prediction(Result):
     @property
     def step_time_range(self) -> tuple[float, float] | None:
         """The 80 % prediction interval of the step time in seconds, or None if the prediction error is unknown."""
-        return assumptions.prediction_interval(self.error_range, self.step_time)
+        errors = self.error_range
+        return errors.around(self.step_time) if errors else None
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the predicted step time, whether the run fits in memory, its bottleneck and the assumptions."""
@@ -365,7 +366,9 @@ def _describe_memory_shortage(prediction: Prediction) -> str:
 
 def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
     spec = prediction.spec
-    step_time = assumptions.format_prediction_interval(prediction.error_range, prediction.step_time, format_duration)
+    step_time = assumptions.format_prediction_interval(
+        prediction.step_time, prediction.step_time_range, format_duration
+    )
     if prediction.fits:
         headline = f"A step takes {step_time}; memory: {prediction.verdict}"
         if unchecked := describe_unchecked_host_memory(prediction):

@@ -1,0 +1,220 @@
+"""The search for the number of GPUs to rent. More can be cheaper, since sharding leaves room for a faster layout."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
+from geartrain.planning.job_length import JobLength
+from geartrain.planning.layout_bounds import LayoutBounds
+from geartrain.planning.limits import Limits, best_job, penalized
+from geartrain.planning.out_of_memory import any_layout_fits
+from geartrain.planning.predictor import ProgressFn
+from geartrain.planning.rental_cost import SAME_COST_RATIO, JobEstimate
+from geartrain.planning.search import plan as find_plan
+from geartrain.planning.types import Plan, PlanRequest
+from geartrain.run.predict.error_range import error_range, load_error_widths
+from geartrain.run.predict.memory_remedy import larger_world_sizes
+from geartrain.strategies.model_parallel.search_space import CandidateLayout, divisors
+
+_MAX_DOUBLINGS = 3
+_MIN_SPEEDUP_PER_DOUBLING = 1.2
+
+
+def plan_fewest_gpus(
+    request_for: Callable[[int], PlanRequest],
+    length: JobLength | None,
+    max_time: float | None,
+    progress: ProgressFn,
+    max_gpus: int | None = None,
+) -> Plan:
+    """Return the plan for the fewest GPUs of one type, in powers of two, that hold the model and meet the deadline.
+
+    `request_for` returns the plan request for a GPU count. The count stops growing at `max_gpus`, and when more GPUs
+    are no faster.
+    """
+    counts = [count for count in (1, *larger_world_sizes(1)) if count <= (max_gpus or count)]
+    ranks = next((count for count in counts if any_layout_fits(request_for(count))), 0)
+    if max_gpus and not ranks:
+        raise ConfigurationError("more than one server is needed; to plan that, name it with {}", Option("gpu"))
+    ranks = ranks or 1  # the search explains why nothing fits
+    job = JobEstimate(find_plan(request_for(ranks), progress), length)
+    while ranks < counts[-1]:
+        longest = job.time_range[1] if job.time_range else job.seconds
+        if not max_time or longest <= max_time:
+            break
+        ranks = min(counts[-1], ranks << math.ceil(math.log2(longest / max_time)))
+        try:
+            larger = JobEstimate(find_plan(request_for(ranks), progress), length)
+        except ConfigurationError:  # the batch cannot be split further
+            break
+        if job.seconds < SAME_COST_RATIO * larger.seconds:
+            break
+        job = larger
+    return job.plan
+
+
+class GpuCounts:
+    """One job on fewer and on more GPUs of a type than `first` has, in powers of two. Each count is planned once.
+
+    Args:
+        first: The job on the count that `plan_fewest_gpus` has found.
+        request_for, max_gpus: As for that function.
+    """
+
+    def __init__(self, first: JobEstimate, request_for: Callable[[int], PlanRequest], max_gpus: int | None) -> None:
+        self.first = first
+        self._request_for = request_for
+        self._max_gpus = max_gpus
+        self._jobs: dict[int, JobEstimate] = {}
+
+    def select(self, jobs: Sequence[JobEstimate]) -> list[JobEstimate]:
+        """Return those of `jobs` that are on this type of GPU."""
+        return [job for job in jobs if job.plan.request.gpu == self.first.plan.request.gpu]
+
+    def others(self, is_wanted: Callable[[int], bool], progress: ProgressFn) -> Iterator[JobEstimate]:
+        """Yield the job on each other count that `is_wanted` accepts.
+
+        The count halves while the model fits. While that makes training clearly faster, it doubles a few times, and
+        further as long as that saves GPU time.
+        """
+        first_count = self.first.plan.best.ranks
+        with suppress(ConfigurationError):  # nothing fits
+            for shift in range(1, first_count.bit_length()):
+                if is_wanted(first_count >> shift):
+                    yield self._job(first_count >> shift, progress)
+        previous = self.first
+        last_count = first_count << _MAX_DOUBLINGS
+        with suppress(ConfigurationError):  # the batch cannot be split further
+            for count in larger_world_sizes(first_count):
+                if count > min(last_count, self._max_gpus or count) or not is_wanted(count):
+                    continue
+                larger = self._job(count, progress)
+                if larger.throughput < _MIN_SPEEDUP_PER_DOUBLING * previous.throughput:
+                    break
+                yield larger
+                if _expected_gpu_seconds(larger) * SAME_COST_RATIO < _expected_gpu_seconds(previous):
+                    last_count = max(last_count, 2 * count)
+                previous = larger
+
+    def _job(self, count: int, progress: ProgressFn) -> JobEstimate:
+        if count not in self._jobs:
+            request = self._request_for(count)
+            first = self.first.plan.best
+            if count > first.ranks:  # more communication never calls for a much smaller batch per GPU
+                sizes = [size for size in request.local_batch_sizes if 2 * size > first.batch / first.ranks]
+                request = replace(request, local_batch_sizes=tuple(sizes) or request.local_batch_sizes[-1:])
+            self._jobs[count] = replace(self.first, plan=find_plan(request, progress))
+        return self._jobs[count]
+
+    def least_gpu_seconds(self, count: int) -> float:
+        """Return the GPU time of the steps on `count` GPUs if memory were unlimited and communication free."""
+        first = self.first
+        try:
+            batch = self._request_for(count).batch or count * first.plan.best.batch
+            by_size = self._kernel_seconds_by_microbatch_size
+        except ConfigurationError:  # the search says why
+            return 0.0
+        per_sample = min(seconds / size for size, seconds in by_size.items() if size <= max(1, batch // count))
+        # Strategies other than layouts may have faster kernels, such as sparse ones for embeddings.
+        step = first.plan.best.analytical
+        in_kernels = first.plan.best.ranks * first.seconds * step.compute / step.step_time
+        return min(per_sample * first.total_tokens_or_samples / (first.seq_len or 1), in_kernels)
+
+    @cached_property
+    def _kernel_seconds_by_microbatch_size(self) -> dict[int, float]:
+        local_batch = self.first.plan.best.batch
+        ranks = max(2, self.first.plan.best.ranks)  # sharded weights need fewer casts
+        request = self._request_for(ranks)
+        sharding = request.layout_space.shardings[0]
+        layout = CandidateLayout(ranks=ranks, batch=ranks * local_batch, dp_shard=ranks, sharding=sharding)
+        bounds = LayoutBounds(request, layout)
+        by_size = {}
+        for count in divisors(local_batch):
+            by_size[local_batch // count] = bounds.rough_step_time(replace(layout, num_microbatches=count)) / count
+        return by_size
+
+
+def compare_gpu_counts(rentals: Sequence[GpuCounts], limits: Limits, progress: ProgressFn) -> list[JobEstimate]:
+    """Plan all other GPU counts that may beat the best job so far, and return the best count of each GPU type.
+
+    A faster count that wins a tie is returned too.
+    With only a budget, return all that were planned, since they show what more money would buy.
+    """
+    planned = [counts.first for counts in rentals]
+    # The best type goes first, so that it rules out as many of the others as possible.
+    for counts in sorted(rentals, key=lambda item: item.first.expected_cost or math.inf):
+        for job in counts.others(partial(_is_worth_planning, counts, planned, limits), progress):
+            planned.append(job)
+    if limits.prefers_speed:
+        return planned
+    jobs = [_cheapest_count(counts.select(planned), limits) for counts in rentals]
+    winner = best_job(planned, limits)
+    if winner.cost is not None and not any(job is winner for job in jobs):
+        jobs.append(winner)
+    return jobs
+
+
+def _expected_gpu_seconds(job: JobEstimate) -> float:
+    return job.gpu_seconds(job.expected_seconds)
+
+
+def _cheapest_count(jobs: Sequence[JobEstimate], limits: Limits) -> JobEstimate:
+    """Return the best of several counts of one GPU type, which needs no price."""
+    eligible = [job for job in jobs if limits.outcome(job) in ("within", "not checked")]
+    if not eligible:
+        return best_job(jobs, limits)
+    return min(eligible, key=lambda job: penalized(job, _expected_gpu_seconds(job)))
+
+
+def _is_worth_planning(counts: GpuCounts, planned: Sequence[JobEstimate], limits: Limits, count: int) -> bool:
+    same_type = counts.select(planned)
+    own = _cheapest_count(same_type, limits)
+    own_count = own.plan.best.ranks
+    if not limits.prefers_speed and limits.outcome(own) in ("within", "not checked"):
+        if count == 2 * own_count and own.plan.best.activation_checkpoint == "full":
+            return True  # even if it cannot win, since the type would otherwise look needlessly expensive
+        largest = max(same_type, key=lambda job: job.plan.best.ranks)
+        more_cost_more = _expected_gpu_seconds(largest) > SAME_COST_RATIO * _expected_gpu_seconds(own)
+        if count > own_count and more_cost_more and own.is_plain_data_parallel:
+            return False  # more GPUs would only communicate more
+    best = best_job(planned, limits)
+    if best.cost is None and limits.budget is None:  # then each type gets the count with the least GPU time
+        best = own
+    return _may_beat(best, counts, count, limits)
+
+
+def _may_beat(best: JobEstimate, counts: GpuCounts, count: int, limits: Limits) -> bool:
+    """Return whether `count` GPUs of a type would be chosen over `best` if they needed the least possible GPU time."""
+    price = counts.first.hourly_gpu_price
+    seconds = counts.least_gpu_seconds(count) / count * _least_mean_error(counts.first)
+    gpu_seconds = count * (counts.first.startup_seconds + seconds)
+    cost = price.cost(gpu_seconds) if price else math.inf
+    overrun = seconds / (limits.max_time or math.inf)
+    if limits.budget is not None:
+        overrun = max(overrun, cost / limits.budget)
+    if limits.outcome(best) in ("may exceed", "exceeds"):
+        return overrun < penalized(best, limits.overrun(best))
+    if overrun > 1:
+        return False
+    is_faster = seconds < penalized(best, best.expected_seconds)
+    if limits.prefers_speed:
+        return is_faster
+    if best.cost is None:
+        return gpu_seconds * SAME_COST_RATIO < penalized(best, _expected_gpu_seconds(best))
+    if is_faster:  # a tie would be enough
+        return cost <= SAME_COST_RATIO * penalized(best, best.expected_cost)
+    return cost * SAME_COST_RATIO < penalized(best, best.expected_cost)
+
+
+def _least_mean_error(job: JobEstimate) -> float:
+    """Return the job's mean multiple of its predicted time, without the risks that another GPU count may avoid."""
+    causes = job.plan.best.analytical.error_causes
+    if causes is None:
+        return 1.0
+    return error_range({**causes, "pcie": 0.0, "offload": 0.0}, load_error_widths(), floor=0.0).mean
