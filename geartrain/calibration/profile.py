@@ -22,6 +22,7 @@ from geartrain.common.units import format_bandwidth, format_flops, format_time
 from geartrain.models.tasks.registry import get_task
 from geartrain.perf.cluster.device import load_device
 from geartrain.perf.compute.device_profile import DeviceProfile
+from geartrain.perf.trace.table_format import table_from_rows
 from geartrain.report.progress import ProgressOption
 from geartrain.report.result import DisplayItem, Paragraph, Result, render_result_page
 
@@ -158,9 +159,7 @@ def _summary_lines(profile: DeviceProfile) -> Iterator[str]:
 
 
 def _profile_accuracy_table(profile: DeviceProfile) -> Table:
-    table = Table()
-    for index, column in enumerate(("class", "kernels held out", "mean error", "worst")):
-        table.add_column(column, justify="left" if index == 0 else "right")
+    table = table_from_rows(("class", "kernels held out", "mean error", "worst"))
     for kind, (count, mean, worst) in profile.errors.items():
         table.add_row(kind, str(count), f"{mean:.0%}", f"{worst:.0%}")
     return table

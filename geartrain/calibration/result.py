@@ -14,7 +14,7 @@ from geartrain.common.units import format_bandwidth, format_flops, format_size, 
 from geartrain.perf.cluster import Cluster, Placement, dump_cluster
 from geartrain.perf.cluster.measurements import CollectiveTime
 from geartrain.perf.compute.op_table import TimingTable
-from geartrain.perf.trace.table_format import format_table_time
+from geartrain.perf.trace.table_format import format_table_time, table_from_rows
 from geartrain.report.result import DisplayItem, Paragraph, Result, render_result_page
 
 OP_TIMINGS_SUFFIX = ".compute.json"
@@ -140,7 +140,7 @@ def _describe_measured_devices(cluster: Cluster) -> Iterator[str]:
 def _pairwise_link_table(cluster: Cluster) -> Table:
     """Return a table of measured and fitted latency and bandwidth for each pair of ranks."""
     assert cluster.measured is not None
-    table = _make_table("from", "to", "latency", "fitted", "bandwidth", "fitted")
+    table = table_from_rows(("from", "to", "latency", "fitted", "bandwidth", "fitted"), num_labels=2)
     placement = Placement(cluster, cluster.measured.ranks)
     for pair in cluster.measured.pairs:
         route = placement.route(pair.source, pair.target)
@@ -158,8 +158,9 @@ def _pairwise_link_table(cluster: Cluster) -> Table:
 def _collective_timings_table(calibration: Calibration) -> Table:
     assert calibration.cluster.measured is not None
     ranks = calibration.cluster.measured.ranks
-    table = _make_table(
-        "collective", "size", "median", "fastest", "size / time", "bus bandwidth", "simulated", "error", "to fastest"
+    table = table_from_rows(
+        ("collective", "size", "median", "fastest", "size / time", "bus bandwidth", "simulated", "error", "to fastest"),
+        num_labels=2,
     )
     previous_kind = ""
     for prediction in calibration.predictions:
@@ -196,10 +197,3 @@ def _summarize_calibration_error(calibration: Calibration) -> str:
 
 def _format_relative_error(value: float) -> str:
     return f"{value:+.0%}" if abs(value) >= 0.005 else "0%"
-
-
-def _make_table(*columns: str) -> Table:
-    table = Table()
-    for index, column in enumerate(columns):
-        table.add_column(column, justify="left" if index < 2 else "right")
-    return table

@@ -212,7 +212,8 @@ def _estimate_overheads(operations: Sequence[ProfiledOp], all_starts: Sequence[f
     after: dict[str, list[float]] = defaultdict(list)
     inside: dict[str, list[float]] = defaultdict(list)
     launches: list[float] = []
-    for op in operations if queued else ():
+    launching_ops = operations if queued else ()  # on a CPU, an operator's time is that of its kernel
+    for op in launching_ops:
         if not op.kernel_launches:
             inside[op.op_name].append(corrected_duration(op.begin, op.end))
             continue

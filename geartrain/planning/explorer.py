@@ -140,7 +140,7 @@ def _point(job: JobEstimate, unit: str, names: export.ModelAndClusterNames) -> E
         layout=expand_plural_markers(summary.describe_layout(best)),
         batch=expand_plural_markers(summary.describe_batch(job)),
         memory=describe_memory(best.analytical),
-        command=export.as_plan_command(job.plan, names),
+        command=export.format_command("plan", job.plan, names),
     )
 
 

@@ -36,27 +36,22 @@ class ModelAndClusterNames:
 
 def as_command(plan: Plan, names: ModelAndClusterNames) -> str:
     """Return the command that simulates the plan or, for rented GPUs and other frameworks, repeats its prediction."""
-    best = plan.best
     request = plan.request
+    options = ["--strategies", str(plan.best.strategy)]
+    if request.framework:
+        options += ["--framework", request.framework]
+    if names.batch_split:
+        options += ["--batch-split", names.batch_split]
     command = "predict" if request.gpu or request.framework else "compare"
+    return format_command(command, plan, names, *options)
+
+
+def format_command(command: str, plan: Plan, names: ModelAndClusterNames, *options: str) -> str:
+    """Return a command line for the plan's model and batch on exactly its devices, with further `options`."""
+    request = plan.request
     argv = ["geartrain", command, f"--{names.kind}", names.model_name]
     argv += ["--gpu", request.gpu] if request.gpu else ["--cluster", names.cluster]
-    argv += ["--workers", str(best.ranks), "--batch", str(best.batch), "--strategies", str(best.strategy)]
-    if request.framework:
-        argv += ["--framework", request.framework]
-    if names.batch_split:
-        argv += ["--batch-split", names.batch_split]
-    if str(plan.request.compute_model) != "fitted":
-        argv += ["--compute", str(plan.request.compute_model)]
-    return shlex.join(argv)
-
-
-def as_plan_command(plan: Plan, names: ModelAndClusterNames) -> str:
-    """Return the command that plans the same model and batch again, on exactly these devices."""
-    request = plan.request
-    argv = ["geartrain", "plan", f"--{names.kind}", names.model_name]
-    argv += ["--gpu", request.gpu] if request.gpu else ["--cluster", names.cluster]
-    argv += ["--workers", str(plan.best.ranks), "--batch", str(plan.best.batch)]
+    argv += ["--workers", str(plan.best.ranks), "--batch", str(plan.best.batch), *options]
     if str(request.compute_model) != "fitted":
         argv += ["--compute", str(request.compute_model)]
     return shlex.join(argv)

@@ -177,8 +177,6 @@ def _is_worth_planning(counts: GpuCounts, planned: Sequence[JobEstimate], limits
     own = _cheapest_count(same_type, limits)
     own_count = own.plan.best.ranks
     if not limits.prefers_speed and limits.outcome(own) in ("within", "not checked"):
-        if count == 2 * own_count and own.plan.best.activation_checkpoint == "full":
-            return True  # even if it cannot win, since the type would otherwise look needlessly expensive
         largest = max(same_type, key=lambda job: job.plan.best.ranks)
         more_cost_more = _expected_gpu_seconds(largest) > SAME_COST_RATIO * _expected_gpu_seconds(own)
         if count > own_count and more_cost_more and own.is_plain_data_parallel:

@@ -17,7 +17,6 @@ from heapq import heapify, heappop, heappush
 from itertools import permutations, product
 from typing import Any
 
-from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.layout import schedule_accepts_microbatches
 from geartrain.planning.layout_bounds import LayoutBounds
@@ -326,7 +325,7 @@ class MeshSearch:
             layouts = [replace(start, num_microbatches=count) for count in counts]
             layouts = [layout for layout in layouts if self._is_supported(layout)]
             smallest = layouts[-1]
-            if load_framework(self._predict.request.framework or "eager").keeps_receive_buffers:
+            if self._predict.request.framework_profile.keeps_receive_buffers:
                 for rounds in candidate_accumulation_rounds(smallest.num_microbatches, smallest.pp):
                     in_rounds = replace(smallest, pipeline_rounds=rounds)
                     if self._is_supported(in_rounds):

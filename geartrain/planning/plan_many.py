@@ -60,9 +60,8 @@ class PlanManyResult(Result):
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         lengths = " or ".join(dict.fromkeys(job.job_size_text for job in self.jobs))
-        duration = (
-            f"{format_duration(self.total_time)} {'left' if any(self.completed_steps) else 'in all'}, {lengths} each"
-        )
+        extent = "left" if any(self.completed_steps) else "in all"
+        duration = f"{format_duration(self.total_time)} {extent}, {lengths} each"
         yield Paragraph(wrap_text(f"{len(self.jobs)} trials on {self.hardware}: {duration}"), "bold")
         for row in sorted(self.records(), key=lambda row: (row["start_time"], row["gpus"])):
             gpus = f"GPUs {row['gpus'][0]}-{row['gpus'][-1]}" if row["gpus"][1:] else f"GPU {row['gpus'][0]}"

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from geartrain.common.errors import GeartrainError
 from geartrain.planning import search_space
-from geartrain.planning.predictor import Predictor, ProgressFn
+from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanCandidate
 from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.simulated import simulate
@@ -29,9 +29,7 @@ NUM_SIMULATED_STEPS = 2
 """Number of simulated steps, including one warm-up step."""
 
 
-def rerank_by_simulation(
-    ranked: Sequence[PlanCandidate], predict: Predictor, progress: ProgressFn
-) -> list[PlanCandidate]:
+def rerank_by_simulation(ranked: Sequence[PlanCandidate], predict: Predictor) -> list[PlanCandidate]:
     """Refine the step times of the first few configurations in `ranked` by simulation, and sort them again.
 
     The others follow unchanged.
@@ -40,14 +38,14 @@ def rerank_by_simulation(
     for candidate in ranked:
         if sum(earlier.simulated is not None for earlier in top) == predict.request.num_simulated:
             break
-        top.append(_simulate_candidate(candidate, predict, progress))
+        top.append(_simulate_candidate(candidate, predict))
     return [*sorted(top, key=lambda candidate: candidate.ranking_score), *ranked[len(top) :]]
 
 
-def _simulate_candidate(candidate: PlanCandidate, predict: Predictor, progress: ProgressFn) -> PlanCandidate:
+def _simulate_candidate(candidate: PlanCandidate, predict: Predictor) -> PlanCandidate:
     analytical = _shrink_for_simulation(candidate, predict)
     spec = analytical.spec
-    progress(f"{candidate.strategy} with {spec.ranks} worker(s), simulated")
+    predict.progress(f"{candidate.strategy} with {spec.ranks} worker(s), simulated")
     try:
         simulated = simulate(spec, steps=NUM_SIMULATED_STEPS)
     except GeartrainError as error:

@@ -17,7 +17,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.planning import explanation, out_of_memory, ranking_explanation, reranking, scaling_bounds, search_space
 from geartrain.planning.auto_parallel import AutoParallelSearchRunner
 from geartrain.planning.batch_size import (
@@ -35,6 +34,7 @@ from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.strategies.model_parallel.search_space import list_hybrid_sharding_variants
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import with_options
 
 _MIN_SPEEDUP_FOR_MORE_WORKERS = 1.01
@@ -74,7 +74,7 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
     measured = [candidate for candidate in inexact if str(candidate.strategy) in _relative_steps_to_converge(request)]
     ranked = sorted([*candidates, *_best_per_strategy(measured)], key=lambda candidate: candidate.ranking_score)
     if not (ranked[0].layout or ranked[0].found_by):  # simulating a layout would only replay its step graph
-        ranked = reranking.rerank_by_simulation(ranked, predict, progress)
+        ranked = reranking.rerank_by_simulation(ranked, predict)
     best = ranked[0]
     faster, slower = _split_by_faster_than_best([candidate for candidate in inexact if candidate not in measured], best)
     return Plan(
@@ -110,17 +110,12 @@ def search(predict: Predictor, ranks: int, batches: Sequence[BatchPlan]) -> list
     sizes = [batch_plan.global_batch_size for batch_plan in batches]
     if not sizes:  # plain data parallelism runs out of memory, or the batch needed no search
         sizes = [predict.request.batch or ranks]
-    return _search_at_batch_sizes(predict, ranks, sizes)
-
-
-def _search_at_batch_sizes(predict: Predictor, ranks: int, batches: Sequence[int]) -> list[PlanCandidate]:
-    """Return each strategy's best configuration over the given global batch sizes."""
     candidates = []
     for start in _strategies_to_tune(predict, ranks):
-        best = _best_candidate(_tune_strategy_options(predict, start, ranks, batch) for batch in batches)
+        best = _best_candidate(_tune_strategy_options(predict, start, ranks, batch) for batch in sizes)
         if best is not None:
             candidates.append(best)
-    for batch in batches:
+    for batch in sizes:
         for mesh in MeshSearch(predict, ranks, batch).run(1 + predict.request.num_alternatives):
             candidates.append(_as_named_preset(mesh))
     distinct = dict[str, PlanCandidate]()
@@ -150,7 +145,7 @@ def _strategies_to_tune(predict: Predictor, ranks: int) -> Iterator[Strategy]:
                 yield start
             else:
                 predict.record_rejection(start, _REPLICA_TOO_LARGE_REASON)
-    if load_framework(request.framework or "eager").is_eager:
+    if request.framework_profile.is_eager:
         yield from search_space.embedding_sharding_strategies(ranks, request.workload)
 
 
@@ -174,7 +169,7 @@ def _retry_search_with_smaller_batch(
         if smaller is None or smaller.analytical.efficiency < min_efficiency:
             continue
         if smaller.analytical.throughput >= NEAR_BEST_THROUGHPUT_FRACTION * best.analytical.throughput:
-            return _search_at_batch_sizes(predict, best.ranks, [batch])
+            return search(predict, best.ranks, [batch_plan])
     return candidates
 
 
@@ -207,9 +202,13 @@ def _fit_by_checkpointing(predict: Predictor, strategy: Strategy, ranks: int, ba
 def _valid_strategy_variants(
     predict: Predictor, strategy: Strategy, option: str, values: Sequence[str]
 ) -> Iterator[Strategy]:
+    """Yield `strategy` with each other value of `option` that it accepts."""
+    current = format_options(strategy)[option]
     for value in values:
+        if value == current:
+            continue
         try:
-            yield from search_space.option_variants(strategy, option, [value])
+            yield with_options(strategy, {option: value})
         except ConfigurationError as error:
             predict.record_rejection(f"{strategy} with {option}={value}", str(error).splitlines()[0])
 

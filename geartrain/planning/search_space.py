@@ -19,7 +19,6 @@ from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.sparse.table_wise.cost import embedding_table_specs
 from geartrain.strategies.sparse.table_wise.strategy import TableWise
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import with_options
 
 _EXCLUSION_REASON_BY_REQUIREMENT: Mapping[str, str] = {
@@ -133,14 +132,6 @@ def options_to_tune(strategy: Strategy, workload: Workload) -> Iterator[tuple[st
         for option in ("bucket_size", "chunk_size"):
             if hasattr(strategy, option):
                 yield option, (f"{quarter_kib}KiB", f"{max(1, quarter_kib // 4)}KiB")
-
-
-def option_variants(strategy: Strategy, option: str, values: Sequence[str]) -> Iterator[Strategy]:
-    """Yield `strategy` with each other value of `option`. Invalid combinations raise during iteration."""
-    current = format_options(strategy)
-    for value in values:
-        if current[option] != value:
-            yield with_options(strategy, {option: value})
 
 
 def accumulation_steps(strategy: Strategy) -> int:

@@ -9,6 +9,7 @@ from rich.table import Table
 
 from geartrain.common.options import Option
 from geartrain.common.units import format_memory
+from geartrain.perf.trace.table_format import table_from_rows
 from geartrain.planning.auto_parallel_summary import (
     describe_auto_parallel_layout,
     describe_gain_over_uniform_layout,
@@ -118,7 +119,7 @@ def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate], ab
         throughput = candidate.batch * (job.seq_len or 1) / candidate.step_time
         slowdown = candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1
         rows.append((label, format_number(throughput), f"{slowdown:+z.0%}", _format_required_memory(candidate)))
-    return _compact_table(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
+    return table_from_rows(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
 
 
 def _abbreviate_label(label: str) -> str:
@@ -136,21 +137,12 @@ def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Tab
         price = f"{job.hourly_gpu_price.usd_per_hour:.2f}" if job.hourly_gpu_price else "-"
         memory = _format_required_memory(job.plan.best)
         rows.append((hardware, format_duration(job.seconds), cost, price, format_number(job.throughput), memory))
-    return _compact_table(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.work_unit}/s", "memory"), rows)
+    return table_from_rows(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.work_unit}/s", "memory"), rows)
 
 
 def _format_required_memory(candidate: PlanCandidate) -> str:
     memory = candidate.analytical.peak_memory
     return ("tight " if memory.verdict == "tight" else "") + format_memory(memory.required)
-
-
-def _compact_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
-    table = Table(headers[0])
-    for header in headers[1:]:
-        table.add_column(header, justify="right")
-    for row in rows:
-        table.add_row(*row)
-    return table
 
 
 def explanation_sections(plan: Plan) -> dict[str, Sequence[str]]:

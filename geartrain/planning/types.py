@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from geartrain.perf.cluster.batch_split import candidate_batch_sizes
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.graph.framework_profiles import load_framework
+from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework
 from geartrain.perf.workload.spec import Workload
 from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.run_spec import RunSpec
@@ -67,10 +67,15 @@ class PlanRequest:
     prunes: bool = True
 
     @property
+    def framework_profile(self) -> FrameworkProfile:
+        return load_framework(self.framework or "eager")
+
+    @property
     def optimizer_allows_tensor_sharding(self) -> bool:
         """False if geartrain's trainer would refuse to shard the workload's optimizer within a tensor."""
-        is_eager = load_framework(self.framework or "eager").is_eager
-        return not (is_eager and optimizer_needs_unsharded_tensors(self.workload.recipe.optimizer))
+        return not (
+            self.framework_profile.is_eager and optimizer_needs_unsharded_tensors(self.workload.recipe.optimizer)
+        )
 
     @property
     def optimizer_gathers_shards(self) -> bool:

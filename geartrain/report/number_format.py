@@ -71,6 +71,8 @@ def format_duration(seconds: float, digits: int = 2) -> str:
 
 def format_dollars(value: float, digits: int = 2) -> str:
     """Format an estimated cost with significant `digits`, such as "$17,000" or "$4.20"."""
+    if value < 1:  # a third digit would be rounded a second time, to cents
+        digits = min(digits, 2)
     rounded = round_to_digits(value, digits)
     if rounded >= 10 and not rounded % 1:
         return f"${rounded:,.0f}"

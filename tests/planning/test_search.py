@@ -98,9 +98,8 @@ def test_only_exact_strategies_are_ranked_by_time():
     assert everything == set(general_strategies())
     for name in search_space.sync_equivalent_strategies():
         for setting, values in parse(name).search_space.items():
-            assert list(search_space.option_variants(parse(name), setting, ())) == []
-            for strategy in search_space.option_variants(parse(name), setting, values[:1]):
-                assert isinstance(strategy, Strategy)
+            for value in values[:1]:
+                assert isinstance(with_options(parse(name), {setting: value}), Strategy)
 
 
 def test_very_slow_network_selects_single_worker():
@@ -139,7 +138,7 @@ def test_failed_simulation_does_not_use_up_a_slot(monkeypatch):
         return real(spec, steps=steps)
 
     monkeypatch.setattr(reranking, "simulate", simulate)
-    found = reranking.rerank_by_simulation([first, second], predictor, lambda what: None)
+    found = reranking.rerank_by_simulation([first, second], predictor)
     assert [candidate.strategy.name for candidate in found if candidate.simulated] == ["ddp"]
     assert predictor.rejected["simulation of mg_wfbp"] == "no shapes"
 
@@ -233,7 +232,7 @@ def test_large_job_is_corrected_by_smaller_simulation(monkeypatch):
     request = builders.plan_request(batch=8, num_simulated=1)
     predictor = Predictor(request)
     first = PlanCandidate(analytical=predictor(parse("ddp"), 4, 8))
-    (found,) = reranking.rerank_by_simulation([first], predictor, lambda what: None)
+    (found,) = reranking.rerank_by_simulation([first], predictor)
     assert (found.simulated.spec.ranks, found.simulated.spec.batch) == (2, 4)
     analytical = predict(request.run_spec(parse("ddp"), 2, 4))
     assert found.step_time == pytest.approx(first.step_time * found.simulated.step_time / analytical.step_time)

@@ -58,7 +58,11 @@ def lookup_seconds(
     lookups = samples * lookup.per_sample
     hits = cache_hit_rate(lookup, lookups, _USABLE_CACHE_FRACTION * cache / (_ELEMENT_BYTES * lookup.width))
     rows = lookups * _SECTOR_BYTES * math.ceil(_ELEMENT_BYTES * lookup.width / _SECTOR_BYTES)
-    narrow_row_penalty = 1.0 if lookup.width > 64 else 1.1 if lookup.width > 32 else 1.55
+    narrow_row_penalty = 1.0
+    if lookup.width <= 32:
+        narrow_row_penalty = 1.55
+    elif lookup.width <= 64:
+        narrow_row_penalty = 1.1
     return narrow_row_penalty * max((rest + (1.0 - hits) * rows) / memory_rate, hits * rows / cache_rate)
 
 

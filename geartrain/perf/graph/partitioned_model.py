@@ -225,7 +225,10 @@ class PartitionedModel:
             for _, run in groupby(originals[start:stop]):
                 length = len(list(run))
                 inner = length - 2 * len(ends)
-                for copies in [*ends, inner, *ends] if self.is_folded and inner > 1 else [1] * length:
+                counts = [1] * length
+                if self.is_folded and inner > 1:
+                    counts = [*ends, inner, *ends]
+                for copies in counts:
                     yield index, copies
                     index += copies
 

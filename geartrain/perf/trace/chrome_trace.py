@@ -152,7 +152,9 @@ def _main_thread_timeline_slices(log: RankLog, rank: RankBreakdown) -> Iterator[
 
 
 def _host_activity_timeline_slices(log: RankLog) -> Iterator[_TimelineSlice]:
-    for interval in log.activity.host_intervals if log.activity else ():
+    if not log.activity:
+        return
+    for interval in log.activity.host_intervals:
         args = {"source": f"{interval.line[0]}:{interval.line[1]}"} if interval.line else {}
         yield interval.begin, interval.end, "host", interval.category.value, args
 

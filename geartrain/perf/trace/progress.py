@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Protocol
 
 
@@ -29,9 +27,3 @@ class NullProgress:
 
     def extend(self, count: int) -> None:
         return
-
-
-@contextmanager
-def no_progress() -> Iterator[ProgressReporter]:
-    """Yield a progress reporter that shows nothing."""
-    yield NullProgress()

@@ -86,8 +86,9 @@ def _render_deepspeed_files(job: JobEstimate, names: ModelAndClusterNames) -> di
     if stage == 3:
         zero["stage3_gather_16bit_weights_on_model_save"] = True
     if layout.cpu_offload:
-        for key in ("offload_optimizer", "offload_param") if stage == 3 else ("offload_optimizer",):
-            zero[key] = {"device": "cpu", "pin_memory": True}
+        zero["offload_optimizer"] = {"device": "cpu", "pin_memory": True}
+        if stage == 3:
+            zero["offload_param"] = {"device": "cpu", "pin_memory": True}
     config = {
         "train_batch_size": layout.batch,
         "train_micro_batch_size_per_gpu": layout.microbatch_size,

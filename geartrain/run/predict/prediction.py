@@ -373,12 +373,11 @@ def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Par
         headline = f"A step takes {step_time}; memory: {prediction.verdict}"
         if unchecked := describe_unchecked_host_memory(prediction):
             headline += f"\n{unchecked}"
-        yield Paragraph(f"{headline}\n", "bold")
     else:
         headline = f"Does not fit in memory: a rank {_describe_memory_shortage(prediction)}"
         if assumptions.has_unquantized_experts(spec.workload):
             headline += "\nIts experts stay in 16 bits; quantize_experts=true stores them in 4"
-        yield Paragraph(f"{headline}\n", "bold")
+    yield Paragraph(f"{headline}\n", "bold")
     yield from _describe_memory_remedy(prediction)
     yield Paragraph(_table_title([prediction]), label="Model")
     yield Paragraph(f"{spec.strategy} with {spec.ranks} worker(s), global batch {spec.batch}", label="Run")
