@@ -25,6 +25,8 @@ _SEQ_LEN_WITHOUT_CONTEXT_LIMIT = 512  # as T5 was trained
 
 _TRANSCRIPT_TOKENS = 128  # 30 seconds of speech have about 75 words
 _SPEECH_TO_TEXT_TYPES = ("whisper",)
+_SAMPLING_RATE = 16_000  # of wav2vec 2.0 and its descendants; their configurations do not state it
+_CLIP_SECONDS = 10
 
 CONTRASTIVE_TYPES = ("clip", "siglip")
 """The model types whose image and text encoders are both traced."""
@@ -92,6 +94,8 @@ def auto_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset:
         return _speech_to_text_preset(values, source, config)
     if config.model_type in CONTRASTIVE_TYPES:
         return _contrastive_preset(values, source, config)
+    if _reads_waveform(config):
+        return _waveform_preset(values, source)
     if text_config is not None:
         if type(config) in transformers.MODEL_FOR_ZERO_SHOT_IMAGE_CLASSIFICATION_MAPPING:
             raise TaskError(f"{source} needs both text and images; supply them in a function, as path/file.py:function")
@@ -116,6 +120,27 @@ def _speech_to_text_preset(values: Mapping[str, Any], source: str, config: Any) 
 
     text_len = min(_TRANSCRIPT_TOKENS, config.max_target_positions)
     return _paired_input_preset(values, source, example, text_len, config.max_target_positions)
+
+
+def _reads_waveform(config: Any) -> bool:
+    """Return whether a model is an encoder of raw audio, such as wav2vec 2.0, HuBERT or WavLM."""
+    return hasattr(config, "num_feat_extract_layers") and not config.is_encoder_decoder
+
+
+def _waveform_preset(values: Mapping[str, Any], source: str) -> ModelPreset:
+    """Return a preset whose sample is `clip_seconds` of raw audio."""
+    # LayerDrop and SpecAugment would make the trace random. Memory must suffice for the steps that drop no layer.
+    preset = language_model_preset({**values, "layerdrop": 0.0, "apply_spec_augment": False}, source)
+    options = {**preset.options, "clip_seconds": _CLIP_SECONDS}
+    del options["seq_len"]
+
+    def model(clip_seconds: int, **overrides: Any) -> nn.Module:
+        return preset.model(**overrides)
+
+    def example(clip_seconds: int, **unused_options: Any) -> Tensor:
+        return torch.empty(1, clip_seconds * _SAMPLING_RATE)
+
+    return replace(preset, model=model, example_input=example, options=options, repeat_blocks=False)
 
 
 def _contrastive_preset(values: Mapping[str, Any], source: str, config: Any) -> ModelPreset:
@@ -190,9 +215,14 @@ def _build_model(values: Mapping[str, Any], source: str, attention: str) -> nn.M
         return _PairedInputWrapper(module, ("input_features", "decoder_input_ids"), "logits")
     if config.model_type in CONTRASTIVE_TYPES:
         return _PairedInputWrapper(module, ("pixel_values", "input_ids"), "logits_per_image")
+    if auto_class is transformers.AutoModelForSemanticSegmentation:
+        return _SegmentationWrapper(module)
+    if _reads_waveform(config):
+        return _TensorOutputWrapper(module)
     if module.main_input_name not in ("input_ids", "pixel_values"):
         raise TaskError(
-            f"the model's input is {module.main_input_name!r}, but only text, images and Whisper are supported; "
+            f"the model's input is {module.main_input_name!r}, but only text, images, Whisper and encoders like "
+            "wav2vec 2.0 are supported; "
             "write a function that returns the model with its inputs, and give path/file.py:function"
         )
     head = module.get_output_embeddings()
@@ -206,11 +236,13 @@ def _build_model(values: Mapping[str, Any], source: str, attention: str) -> nn.M
 
 
 def _auto_model_class(transformers: Any, config: Any) -> Any:
-    """Return the `AutoModel` class with the language-modeling head that the configuration implies, if any."""
+    """Return the `AutoModel` class with the language-modeling or segmentation head that the configuration implies."""
     if type(config) in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING and hasattr(config, "text_config"):
         return transformers.AutoModelForImageTextToText
     if config.model_type in _SPEECH_TO_TEXT_TYPES:
         return transformers.AutoModelForSpeechSeq2Seq
+    if any(name.endswith("ForSemanticSegmentation") for name in config.architectures or ()):
+        return transformers.AutoModelForSemanticSegmentation
     if config.is_encoder_decoder:
         has_lm_head = type(config) in transformers.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING
         return transformers.AutoModelForSeq2SeqLM if has_lm_head else transformers.AutoModel
@@ -250,3 +282,11 @@ class _TensorOutputWrapper(nn.Module):
         logits = getattr(output, "logits", None)
         result: Tensor = output.last_hidden_state if logits is None else logits
         return result
+
+
+class _SegmentationWrapper(_TensorOutputWrapper):
+    """Returns logits for each pixel of the input, as Transformers computes them for its loss."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        logits: Tensor = nn.functional.interpolate(super().forward(inputs), inputs.shape[-2:], mode="bilinear")
+        return logits

@@ -1,7 +1,7 @@
 """Built-in Hugging Face configurations, usable offline.
 
 They hold only the keys of the public `config.json` files that determine shapes. Parameter counts are those of the
-released models (for BERT, without task heads).
+released models (for encoders, without task heads).
 """
 
 from __future__ import annotations
@@ -84,6 +84,16 @@ def _llama_config(
     return HFConfig(config={**config, "max_position_embeddings": 4096, **overrides}, num_parameters=num_parameters)
 
 
+def _whisper_config(hidden_size: int, num_layers: int, num_parameters: int, **overrides: int) -> HFConfig:
+    config = {"model_type": "whisper", "d_model": hidden_size, "num_mel_bins": 80, "vocab_size": 51_865}
+    config |= {"max_source_positions": 1500, "max_target_positions": 448}
+    for part in ("encoder", "decoder"):
+        config[f"{part}_layers"] = num_layers
+        config[f"{part}_attention_heads"] = hidden_size // 64
+        config[f"{part}_ffn_dim"] = 4 * hidden_size
+    return HFConfig(config={**config, **overrides}, num_parameters=num_parameters)
+
+
 KNOWN_CONFIGS: Mapping[str, HFConfig] = {
     "gpt2": _gpt2_config(768, 12, 12, 124_439_808),
     "gpt2-medium": _gpt2_config(1024, 24, 16, 354_823_168),
@@ -94,6 +104,18 @@ KNOWN_CONFIGS: Mapping[str, HFConfig] = {
     "t5-small": _t5_config(512, 6, 8, 2048, 60_506_624),
     "t5-base": _t5_config(768, 12, 12, 3072, 222_903_552),
     "t5-large": _t5_config(1024, 24, 16, 4096, 737_668_096),
+    "whisper-tiny": _whisper_config(384, 4, 37_760_640),
+    "whisper-base": _whisper_config(512, 6, 72_593_920),
+    "whisper-small": _whisper_config(768, 12, 241_734_912),
+    "whisper-medium": _whisper_config(1024, 24, 763_857_920),
+    "whisper-large-v2": _whisper_config(1280, 32, 1_543_304_960),
+    "whisper-large-v3": _whisper_config(1280, 32, 1_543_490_560, num_mel_bins=128, vocab_size=51_866),
+    "whisper-large-v3-turbo": _whisper_config(
+        1280, 32, 808_878_080, num_mel_bins=128, vocab_size=51_866, decoder_layers=4
+    ),
+    # These two have the default dimensions of their types.
+    "wav2vec2-base": HFConfig(config={"model_type": "wav2vec2"}, num_parameters=94_371_712),
+    "vit-base": HFConfig(config={"model_type": "vit"}, num_parameters=86_389_248),
     "TinyLlama/TinyLlama-1.1B-Chat-v1.0": _llama_config(
         2048, 22, (32, 4), 5632, 1_100_048_384, max_position_embeddings=2048
     ),
@@ -114,16 +136,18 @@ KNOWN_CONFIGS: Mapping[str, HFConfig] = {
 }
 """Built-in configurations by Hub name."""
 
-_OPTIONAL_ORG_PREFIXES = ("openai-community", "google-bert", "google-t5")
+_OPTIONAL_ORG_PREFIXES = ("openai", "openai-community", "google-bert", "google-t5")
 """Hugging Face organizations that may be omitted from model names, as in "gpt2" for "openai-community/gpt2"."""
 
 
 def find_builtin_hf_config(hub_name: str) -> HFConfig | None:
     """Return the built-in Hugging Face configuration for a Hub name, or None. Instruct variants use the base's."""
     owner, _, short = hub_name.rpartition("/")
-    base_name = strip_finetune_suffix(short if owner in _OPTIONAL_ORG_PREFIXES else hub_name)
+    base_names = {strip_finetune_suffix(hub_name)}
+    if owner in _OPTIONAL_ORG_PREFIXES:
+        base_names.add(strip_finetune_suffix(short))
     for name, known in KNOWN_CONFIGS.items():
-        if strip_finetune_suffix(name) == base_name:
+        if strip_finetune_suffix(name) in base_names:
             return known
     return None
 

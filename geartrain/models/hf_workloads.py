@@ -64,6 +64,8 @@ def _describe_untraced_component(config: Config) -> str:
     for class_name in config.get("architectures") or ():
         if class_name.endswith(("ForMaskedLM", "ForPreTraining")):
             return "the pretraining head and its logits"
+        if class_name.endswith(("ForDepthEstimation", "ForInstanceSegmentation", "ForUniversalSegmentation")):
+            return "the head that predicts each pixel, and its loss"
     if config.get("num_nextn_predict_layers"):
         return "multi-token prediction"
     return ""

@@ -7,7 +7,12 @@ from functools import cache, partial
 from pathlib import Path
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config, strip_finetune_suffix
+from geartrain.models.hf_builtin_configs import (
+    KNOWN_CONFIGS,
+    NAMED_CONFIGS,
+    find_builtin_hf_config,
+    strip_finetune_suffix,
+)
 from geartrain.models.hf_config_file import read_hf_config
 from geartrain.models.hf_download import find_config_file
 from geartrain.models.shipped_traces import load_shipped_trace, preset_metadata
@@ -79,7 +84,8 @@ def check_workload_name(text: str) -> None:
     if find_preset(name) or _is_unprefixed_hf_name(name):
         return
     if not name.startswith((HF_PREFIX, TIMM_PREFIX)) and not name.rpartition(":")[0].endswith(".py"):
-        raise UnknownNameError("workload", name, [*preset_metadata(), "hf:ID", "timm:NAME", "FILE.py:FUNCTION"])
+        known = {*preset_metadata(), *(hub_name for hub_name in KNOWN_CONFIGS if "/" not in hub_name)}
+        raise UnknownNameError("workload", name, [*known, "hf:ID", "timm:NAME", "FILE.py:FUNCTION"])
 
 
 def _is_unprefixed_hf_name(name: str) -> bool:

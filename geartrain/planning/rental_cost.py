@@ -72,8 +72,12 @@ class JobEstimate:
 
     @property
     def length_assumption(self) -> str | None:
-        """How a number of text examples was converted to tokens, or None if the length was not given that way."""
-        if self.length is None or self.length.samples is None or not self.seq_len:
+        """How long each text or clip was assumed to be, or None if the job's length does not depend on that."""
+        if self.length is None or self.length.samples is None:
+            return None
+        if clip_seconds := self.plan.request.workload.recipe.model_options.get("clip_seconds"):
+            return f"each clip lasts {clip_seconds} s with padding (workload option clip_seconds)"
+        if not self.seq_len:
             return None
         if self.length.is_packed:
             return f"the examples are packed into sequences of {self.seq_len:,} tokens"

@@ -16,7 +16,7 @@ class PlanScope:
     """The conditions and bounds of "cheapest", "fastest" and "within".
 
     Attributes:
-        length_assumption: How text examples were converted to tokens, if they were.
+        length_assumption: How long each text or clip was assumed to be, if that matters.
         loader_throughput: Samples per second that each worker's data loader must supply. None for text.
         unpriced: The GPU types that could not win because they have no price.
         largest_count: The chosen GPU count, if the fastest plan was wanted and no larger one is listed.

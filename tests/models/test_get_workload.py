@@ -169,6 +169,8 @@ def test_compare_simulates_workload_string(workdir, capsys):
 def test_known_org_prefix_is_optional():
     assert find_builtin_hf_config("openai-community/gpt2") is find_builtin_hf_config("gpt2") is KNOWN_CONFIGS["gpt2"]
     assert find_builtin_hf_config("somebody/gpt2") is None
+    assert find_builtin_hf_config("openai/whisper-large-v3") is KNOWN_CONFIGS["whisper-large-v3"]
+    assert find_builtin_hf_config("openai/gpt-oss-20b") is KNOWN_CONFIGS["openai/gpt-oss-20b"]
 
 
 @pytest.mark.matrix
@@ -176,7 +178,7 @@ def test_known_org_prefix_is_optional():
 def test_builtin_configs_match_released_parameter_counts(name):
     """Build each model on the meta device, without tracing it."""
     preset = auto_model_preset(KNOWN_CONFIGS[name].config, name)
-    own = resolve_model_options(name, {"seq_len": 8}, preset.options)
+    own = resolve_model_options(name, {}, preset.options)
     with torch.device("meta"):
         assert sum(p.numel() for p in preset.model(**own).parameters()) == KNOWN_CONFIGS[name].num_parameters
 

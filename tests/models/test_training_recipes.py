@@ -78,7 +78,7 @@ def test_multimodal_config_is_traced_as_its_language_model(write_config):
 
 def test_other_speech_model_is_rejected_rather_than_traced_without_its_encoder(write_config):
     with pytest.raises(TaskError, match="'input_values'"):
-        get_workload(write_config("wav2vec2"))
+        get_workload(write_config("audio-spectrogram-transformer"))
 
 
 @pytest.mark.parametrize("options", ["", ":dtype=fp32"])

@@ -132,6 +132,13 @@ def traced_forward_flop(workload):
     ("model_type", "values", "class_name", "shapes"),
     [
         ("vit", LAYERS, "ViTModel", {"pixel_values": (3, 224, 224)}),
+        ("wav2vec2", {**LAYERS, "conv_dim": [8] * 7, "layerdrop": 0.0}, "Wav2Vec2Model", {"input_values": (160_000,)}),
+        (
+            "segformer",
+            {"depths": [1] * 4, "architectures": ["SegformerForSemanticSegmentation"]},
+            "SegformerForSemanticSegmentation",
+            {"pixel_values": (3, 224, 224)},
+        ),
         (
             "clip",
             {"text_config": LAYERS, "vision_config": LAYERS},

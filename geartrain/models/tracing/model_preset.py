@@ -78,7 +78,7 @@ class ModelPreset:
             workload = replace(workload, recipe=replace(workload.recipe, attention="padded"))
         if self.num_parameters is not None and not given.model_options and options.tuning == "full":
             # A mismatch is a bug in the model definition, not a user error.
-            count = workload.num_parameters
+            count = workload.num_parameters + sum(p.numel() for p in module.parameters() if not p.requires_grad)
             assert count == self.num_parameters, f"{name}: {count} != {self.num_parameters}"
         return with_zipf_embedding_lookups(workload, skew) if skew else workload
 

@@ -330,11 +330,6 @@ def is_checkpointing_mode(text: str) -> bool:
     return text in CHECKPOINTING_MODES or re.fullmatch(r"\d+(-\d+)?(\+\d+(-\d+)?)*", text) is not None
 
 
-def checkpointable_blocks(workload: Workload) -> list[range]:
-    """Return the layer range of each block that can be checkpointed, in forward order."""
-    return _find_recompute_segments(workload.layers, everything=False)
-
-
 def _select_recompute_segments(segments: Sequence[range], mode: str, name: str) -> list[range]:
     indices: set[int] = set()
     for run in mode.split("+"):
