@@ -9,6 +9,7 @@ from rich.table import Table
 
 from geartrain.common.options import Option
 from geartrain.common.units import format_memory
+from geartrain.perf.trace.table_format import table_from_rows
 from geartrain.planning.auto_parallel_summary import (
     describe_auto_parallel_layout,
     describe_gain_over_uniform_layout,
@@ -73,10 +74,10 @@ def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
     yield Paragraph(describe_memory(step), "yellow" if step.verdict == "tight" else "", label="Memory")
     speed = f"{format_number(job.throughput)} {job.work_unit}/s, {format_duration(best.step_time)} per step{mfu}"
     yield Paragraph(speed, label="Speed")
-    duration = format_prediction_interval(job.error_range, job.seconds, format_duration)
-    yield Paragraph(f"{duration} for {job.num_steps:,} steps without pauses", label="Time")
+    duration = format_prediction_interval(job.seconds, job.time_range, format_duration)
+    yield Paragraph(f"{duration} for {job.num_steps:,} step(s) without pauses", label="Time")
     if job.cost is not None and job.hourly_gpu_price:
-        cost = format_prediction_interval(job.error_range, job.cost, format_dollars)
+        cost = format_prediction_interval(job.cost, job.cost_range, format_dollars)
         cost += f" at ${job.hourly_gpu_price.usd_per_hour:.2f} per GPU-hour ({job.hourly_gpu_price.source})"
         if job.startup_seconds > _MIN_REPORTED_STARTUP_SHARE * job.seconds:
             cost += f", with {format_duration(job.startup_seconds)} to start"
@@ -103,7 +104,7 @@ def describe_layout(best: PlanCandidate) -> str:
 def describe_batch(job: JobEstimate) -> str:
     """Return a job's global batch, and its micro-batches if it has any."""
     best = job.plan.best
-    size = f"sequences ({format_count(best.batch * job.seq_len)} tokens)" if job.seq_len else "samples"
+    size = f"sequence(s) ({format_count(best.batch * job.seq_len)} tokens)" if job.seq_len else "sample(s)"
     if best.layout is None:
         return f"{best.batch:,} {size} per step"
     microbatches = f"{best.layout.num_microbatches} micro-batch(es) of {best.layout.microbatch_size}"
@@ -117,8 +118,8 @@ def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate], ab
         label = _abbreviate_label(candidate.label) if abbreviate else candidate.label
         throughput = candidate.batch * (job.seq_len or 1) / candidate.step_time
         slowdown = candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1
-        rows.append((label, format_number(throughput), f"{slowdown:+.0%}", _format_required_memory(candidate)))
-    return _compact_table(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
+        rows.append((label, format_number(throughput), f"{slowdown:+z.0%}", _format_required_memory(candidate)))
+    return table_from_rows(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
 
 
 def _abbreviate_label(label: str) -> str:
@@ -136,21 +137,12 @@ def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Tab
         price = f"{job.hourly_gpu_price.usd_per_hour:.2f}" if job.hourly_gpu_price else "-"
         memory = _format_required_memory(job.plan.best)
         rows.append((hardware, format_duration(job.seconds), cost, price, format_number(job.throughput), memory))
-    return _compact_table(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.work_unit}/s", "memory"), rows)
+    return table_from_rows(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.work_unit}/s", "memory"), rows)
 
 
 def _format_required_memory(candidate: PlanCandidate) -> str:
     memory = candidate.analytical.peak_memory
     return ("tight " if memory.verdict == "tight" else "") + format_memory(memory.required)
-
-
-def _compact_table(headers: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
-    table = Table(headers[0])
-    for header in headers[1:]:
-        table.add_column(header, justify="right")
-    for row in rows:
-        table.add_row(*row)
-    return table
 
 
 def explanation_sections(plan: Plan) -> dict[str, Sequence[str]]:

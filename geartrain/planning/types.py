@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from geartrain.perf.cluster.batch_split import candidate_batch_sizes
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
-from geartrain.perf.graph.framework_profiles import load_framework
+from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework
 from geartrain.perf.workload.spec import Workload
 from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.run_spec import RunSpec
@@ -32,6 +33,7 @@ class PlanRequest:
         cluster: Cluster to train on.
         ranks: Maximum number of workers, excluding service ranks.
         batch: Global batch size; None lets the planner choose.
+        local_batch_sizes: The batch sizes per worker from which it then chooses, in increasing order.
         compute_model: Estimates device compute times.
         min_efficiency: Minimum scaling efficiency. Fewer workers are used if necessary.
         num_simulated: Number of top candidates to check by simulation.
@@ -51,6 +53,7 @@ class PlanRequest:
     cluster: Cluster
     ranks: int
     batch: int | None = None
+    local_batch_sizes: tuple[int, ...] = tuple(candidate_batch_sizes())
     compute_model: ComputeModel = DEFAULT_COMPUTE
     min_efficiency: float = 0.0
     num_simulated: int = 3
@@ -64,10 +67,15 @@ class PlanRequest:
     prunes: bool = True
 
     @property
+    def framework_profile(self) -> FrameworkProfile:
+        return load_framework(self.framework or "eager")
+
+    @property
     def optimizer_allows_tensor_sharding(self) -> bool:
         """False if geartrain's trainer would refuse to shard the workload's optimizer within a tensor."""
-        is_eager = load_framework(self.framework or "eager").is_eager
-        return not (is_eager and optimizer_needs_unsharded_tensors(self.workload.recipe.optimizer))
+        return not (
+            self.framework_profile.is_eager and optimizer_needs_unsharded_tensors(self.workload.recipe.optimizer)
+        )
 
     @property
     def optimizer_gathers_shards(self) -> bool:

@@ -187,7 +187,8 @@ class Prediction(Result):
     @property
     def step_time_range(self) -> tuple[float, float] | None:
         """The 80 % prediction interval of the step time in seconds, or None if the prediction error is unknown."""
-        return assumptions.prediction_interval(self.error_range, self.step_time)
+        errors = self.error_range
+        return errors.around(self.step_time) if errors else None
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the predicted step time, whether the run fits in memory, its bottleneck and the assumptions."""
@@ -365,17 +366,18 @@ def _describe_memory_shortage(prediction: Prediction) -> str:
 
 def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
     spec = prediction.spec
-    step_time = assumptions.format_prediction_interval(prediction.error_range, prediction.step_time, format_duration)
+    step_time = assumptions.format_prediction_interval(
+        prediction.step_time, prediction.step_time_range, format_duration
+    )
     if prediction.fits:
         headline = f"A step takes {step_time}; memory: {prediction.verdict}"
         if unchecked := describe_unchecked_host_memory(prediction):
             headline += f"\n{unchecked}"
-        yield Paragraph(f"{headline}\n", "bold")
     else:
         headline = f"Does not fit in memory: a rank {_describe_memory_shortage(prediction)}"
         if assumptions.has_unquantized_experts(spec.workload):
             headline += "\nIts experts stay in 16 bits; quantize_experts=true stores them in 4"
-        yield Paragraph(f"{headline}\n", "bold")
+    yield Paragraph(f"{headline}\n", "bold")
     yield from _describe_memory_remedy(prediction)
     yield Paragraph(_table_title([prediction]), label="Model")
     yield Paragraph(f"{spec.strategy} with {spec.ranks} worker(s), global batch {spec.batch}", label="Run")
