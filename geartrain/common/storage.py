@@ -18,7 +18,7 @@ from typing import Any, cast
 from geartrain.common.errors import GeartrainError, OutputError, TaskError
 
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.:-]+:")  # two letters or more, unlike a drive on Windows
-_DRIVERS = {"s3": "'geartrain[s3]'", "s3a": "'geartrain[s3]'", "gs": "gcsfs", "gcs": "gcsfs", "az": "adlfs"}
+_DRIVERS = {"s3": "s3fs", "s3a": "s3fs", "gs": "gcsfs", "gcs": "gcsfs", "az": "adlfs"}
 
 
 def parse_location(location: str | Path) -> Path:

@@ -65,7 +65,7 @@ def measure_dataset(data: str, workload: str | Workload, epochs: float) -> tuple
         )
     for library in ("transformers", "datasets"):
         if importlib.util.find_spec(library) is None:
-            raise ConfigurationError("{} needs {}: pip install 'geartrain[transformers]'", Option("data"), library)
+            raise ConfigurationError("{} needs {}: pip install transformers datasets", Option("data"), library)
     find_files(data)  # report a wrong path before any download
     tokenizer = _find_tokenizer(workload) if isinstance(workload, str) else None
     is_estimate = tokenizer is None

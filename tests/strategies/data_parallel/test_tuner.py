@@ -99,5 +99,5 @@ def test_tuner_finishes_on_constant_times():
 
 def test_missing_scikit_learn_raises_with_install_hint(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn", None)
-    with pytest.raises(ConfigurationError, match=r"geartrain\[tuning\]"):
+    with pytest.raises(ConfigurationError, match="pip install scikit-learn"):
         BayesianTuner(1.0, 100.0, 25.0)

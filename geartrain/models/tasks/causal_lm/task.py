@@ -118,7 +118,7 @@ class CausalLM(Task):
             libraries.append("peft")
         for library in libraries:
             if importlib.util.find_spec(library) is None:
-                raise TaskError(f"causal-lm needs {library}: pip install 'geartrain[transformers]'")
+                raise TaskError(f"causal-lm needs {library}: pip install {' '.join(libraries)}")
 
     def _resolve_seq_len(self) -> int:
         limit = getattr(self._load_config(), "max_position_embeddings", None)

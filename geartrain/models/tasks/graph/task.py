@@ -36,7 +36,7 @@ def _accuracy_per_node(logits: Tensor, labels: Tensor) -> dict[str, Tensor]:
 
 
 class GraphTask(Task):
-    """Predict labels of the nodes of one graph. Needs `pip install 'geartrain[graphs]'`.
+    """Predict labels of the nodes of one graph. Needs the extra `graphs`.
 
         task = gt.GraphTask(data, model="sage")
 

@@ -157,7 +157,7 @@ class FixedOrderRowBatches(Batches):
 
 
 class SparseLinearTask(Task):
-    """Fit a linear model to sparse features with SGD. Needs `pip install 'geartrain[linear]'`.
+    """Fit a linear model to sparse features with SGD. Needs the extra `linear`.
 
         task = gt.SparseLinearTask((X, y), eval_data=(X_test, y_test), loss="hinge")
 

@@ -57,7 +57,7 @@ class BayesianTuner:
         if find_spec("sklearn") is None:
             raise ConfigurationError(
                 "tuning needs scikit-learn, which is not installed: "
-                "pip install 'geartrain[tuning]', or set bucket_size without tune"
+                "pip install scikit-learn, or set bucket_size without tune"
             )
         self._low = low
         self._high = high
