@@ -1,87 +1,13 @@
-"""Runs every command of the guide "My model does not fit", and checks what the guide says about the techniques."""
+"""Checks what the guide "My model does not fit" says about the techniques. tests/docs/ runs its commands."""
 
-import json
 import runpy
-import shlex
-import subprocess
-import sys
 
 import pytest
 import torch
 from torch import nn
 
 import geartrain as gt
-from tests.test_docs import BLOCK, PAGES, ROOT, run_and_capture
-
-BLOCKS = BLOCK.findall(PAGES["how-to/does-not-fit.md"])
-SCRIPTS = [body.replace("\\\n", " ").splitlines() for language, _, body in BLOCKS if language == "bash"]
-INSTALL = "pip install bitsandbytes"  # tests/test_memory_saving_examples.py trains the task that needs it
-SIMULATED = "--engine simulated --cluster ethernet-10g"
-
-
-def run_command(line, capsys, *flags):
-    command = " ".join([shlex.join(shlex.split(line, comments=True)[1:]), "--json", *flags])
-    output = run_and_capture(command, capsys)
-    assert output.startswith(("{", "[")), output
-    return json.JSONDecoder().raw_decode(output)[0]
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("line", [line for script in SCRIPTS for line in script if " predict " in line])
-def test_predicted_run_fits_as_the_comment_says(line, capsys):
-    expected = {"fits": True, "does not fit": False}[line.partition("# ")[2]]
-    assert {prediction["fits"] for prediction in run_command(line, capsys)["predictions"]} == {expected}
-
-
-@pytest.mark.slow
-def test_plan_schedules_several_trials(capsys):
-    line, replan = (line for script in SCRIPTS for line in script if line.count("--workload") > 1)
-    assert [trial["completed_steps"] for trial in run_command(replan, capsys)["trials"]] == [25000, 0]
-    schedule = run_command(line, capsys)
-    assert len(schedule["trials"]) == 4 and schedule["total_time"] < schedule["job_queue_time"]
-
-
-@pytest.mark.extended
-def test_plan_finds_a_run(capsys):
-    (line,) = SCRIPTS[0]
-    assert "fits" in run_and_capture(line.removeprefix("geartrain "), capsys)
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize(
-    "engine",
-    [pytest.param(SIMULATED, id="simulated"), pytest.param("", marks=[pytest.mark.slow, pytest.mark.multi], id="real")],
-)
-@pytest.mark.parametrize("script", [script for script in SCRIPTS if " train " in script[-1] and INSTALL not in script])
-def test_training_command_lowers_the_loss(script, engine, workdir, capsys):
-    (workdir / "examples").symlink_to(ROOT / "examples")
-    for line in (line for line in script if " train " in line):
-        output = run_command(line, capsys, engine)
-        for result in output["results"].values() if "results" in output else [output]:
-            losses = list(result["losses"].values())
-            assert sum(losses[-5:]) < sum(losses[:5]), line
-
-
-@pytest.mark.slow
-@pytest.mark.multi
-def test_hyperparameter_search_saves_a_model(workdir):
-    (source,) = (body for language, _, body in BLOCKS if language == "python")
-    exec(source, {})
-    assert (workdir / "best" / "model.safetensors").is_file()
-
-
-@pytest.mark.slow
-@pytest.mark.multi
-@pytest.mark.parametrize(
-    "line", [line for script in SCRIPTS for line in script if line.startswith(("python", "torchrun"))]
-)
-def test_plain_pytorch_script_runs(line, tmp_path):
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    program, *arguments = line.split()
-    launcher = (
-        ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"] if program == "torchrun" else []
-    )
-    subprocess.run([sys.executable, *launcher, *arguments], cwd=tmp_path, check=True, timeout=300)
+from tests.docs.pages import ROOT
 
 
 def test_reversible_example_has_the_gradients_of_autograd():

@@ -1,0 +1,129 @@
+"""Checks what the text of a page says about its examples, after they have run."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+import geartrain as gt
+from tests.docs.pages import Example
+from tests.docs.runner import DOES_NOT_FIT
+
+
+def assert_written(*names):
+    for name in names:
+        assert Path(name).stat().st_size, name
+
+
+def read_json(path):
+    return json.loads(Path(path).read_text())
+
+
+def printed_values(runner, script, label):
+    """Return the number after `label` in the output of each command that runs `script`."""
+    return [float(re.findall(rf"^{label} (\S+)$", output, re.MULTILINE)[-1]) for output in runner.outputs_of(script)]
+
+
+def repeat_as_json(runner, part):
+    """Run the command that contains `part` again with `--json`, and return the result."""
+    (source,) = (source for source in runner.outputs if part in source)
+    example = Example("command", f"{source} --json")
+    runner.run(example)
+    return json.JSONDecoder().raw_decode(runner.outputs[example.source])[0]
+
+
+def train_tutorial(runner):
+    assert_written("runs/rings/model/model.safetensors")
+    assert read_json("runs/rings/run.json")["metrics"]["accuracy"] > 0.9
+
+
+def compare_tutorial(runner):
+    assert_written("accuracy.pdf", "runs/compare/report.html")
+
+
+def plan_tutorial(runner):
+    assert_written("lora-plan/accelerate.yaml", "lora-plan/train.sh", "lora-plan/plan.html")
+
+
+def train_guide(runner):
+    assert runner.variables["history"][-1].step == runner.variables["result"].steps < 500
+    assert_written("merged.pt", "runs/digits-best/best-model/model.safetensors")
+
+
+def check_guide(runner):
+    runner.variables["test_training"]()
+
+
+def strategy_guide(runner):
+    assert_written("runs/slowmo/report.html")
+    mistakes = {"resume": '"anchor", ', "equivalence": " / self.ctx.num_workers"}
+    for check, removed in mistakes.items():
+        Path(f"broken_{check}.py").write_text(Path("slowmo.py").read_text().replace(removed, ""))
+        report = gt.check("digits", strategies=[f"broken_{check}.py:SlowMo"])
+        assert {outcome.check for outcome in report.outcomes if outcome.status == "differs"} == {check}
+
+
+def does_not_fit_guide(runner):
+    # The runner has checked the exit codes, but a prediction that fails also exits with 1.
+    for output in runner.outputs_of(DOES_NOT_FIT):
+        assert output.startswith("Does not fit"), output
+    assert "fits" in runner.outputs_of("geartrain plan")[0]
+
+    for folder in Path("runs").iterdir():
+        results = list(folder.rglob("run.json"))
+        assert results, folder
+        for path in results:
+            losses = list(read_json(path)["losses"].values())
+            assert sum(losses[-5:]) < sum(losses[:5]), path
+    assert_written("best/model.safetensors")
+
+    schedule = repeat_as_json(runner, "--gpu l40s --workers 8")
+    assert len(schedule["trials"]) == 4
+    assert schedule["total_time"] < schedule["job_queue_time"]
+    schedule = repeat_as_json(runner, "--completed-steps")
+    assert [trial["completed_steps"] for trial in schedule["trials"]] == [25000, 0]
+
+
+def specialized_task_guide(runner):
+    assert runner.variables["result"].metrics["accuracy"] > 0.6
+
+
+def lightning_guide(runner):
+    assert min(printed_values(runner, "lightning_rings.py", "accuracy")) > 0.9
+
+
+def hugging_face_guide(runner):
+    assert max(printed_values(runner, "hugging_face_count.py", "loss")) < 1
+
+
+def report_reference(runner):
+    assert "Predicted and measured" in Path("both.html").read_text(encoding="utf-8")
+
+
+def tasks_reference(runner):
+    from tumours import task
+
+    result = gt.train(task, batch=32, steps=50, engine="simulated", cluster="ethernet-1g")
+    # A patient is 0.009, and other processors add up in another order.
+    assert result.metrics["accuracy"] == pytest.approx(0.982, abs=0.02)
+    assert task.evaluate(result.model.to("meta")) == {}
+    assert "tumours on ethernet-1g" in runner.outputs_of("tumours.py")[0]
+
+
+CLAIMS = {
+    "tutorials/train.md": train_tutorial,
+    "tutorials/compare.md": compare_tutorial,
+    "tutorials/plan.md": plan_tutorial,
+    "how-to/train.md": train_guide,
+    "how-to/check.md": check_guide,
+    "how-to/write-a-strategy.md": strategy_guide,
+    "how-to/does-not-fit.md": does_not_fit_guide,
+    "how-to/graphs.md": specialized_task_guide,
+    "how-to/sparse-linear.md": specialized_task_guide,
+    "how-to/spiking.md": specialized_task_guide,
+    "how-to/lightning.md": lightning_guide,
+    "how-to/hugging-face.md": hugging_face_guide,
+    "reference/report.md": report_reference,
+    "reference/tasks.md": tasks_reference,
+}

@@ -1,0 +1,78 @@
+"""Provides what a page expects its reader to have, such as a dataset or a script."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from geartrain.models.tasks.graph.networks import import_graph_library
+from tests.calibration.test_trace_import import GPU_EVENTS
+from tests.docs.pages import PAGES
+
+
+def models_texts_and_bucket(request):
+    """Tiny models in folders with the names of those on the Hub, so that nothing is downloaded."""
+    transformers = pytest.importorskip("transformers")
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    request.getfixturevalue("object_store")
+
+    words = ["end", "user", "assistant", "what", "turns", "gears"]
+    vocabulary = Tokenizer(models.WordLevel({word: index for index, word in enumerate(words)}))
+    vocabulary.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=vocabulary, eos_token="end")
+    tokenizer.chat_template = (
+        "{% for message in messages %}{{ message.role }} {{ message.content }} end {% endfor %}"
+        "{% if add_generation_prompt %}assistant {% endif %}"
+    )
+    config = transformers.LlamaConfig(
+        vocab_size=len(words),
+        max_position_embeddings=16,
+        hidden_size=16,
+        intermediate_size=16,
+        num_hidden_layers=1,
+        num_attention_heads=2,
+    )
+    for name in ("distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"):
+        tokenizer.save_pretrained(name)
+        transformers.LlamaForCausalLM(config).save_pretrained(name)
+
+    Path("book.txt").write_text("what turns gears " * 200)
+    messages = [{"role": "user", "content": "what turns"}, {"role": "assistant", "content": "gears"}]
+    Path("chats.jsonl").write_text(f"{json.dumps({'messages': messages})}\n" * 40)
+
+
+def training_script(request):
+    shutil.copy("examples/ddp.py", "train.py")
+
+
+def libsvm_files(request):
+    for name in ("train.svm", "test.svm"):
+        Path(name).write_text("1 1:1 3:0.5\n-1 2:1 4:0.5\n" * 8)
+
+
+def profiler_trace(request):
+    Path("trace.json").write_text(json.dumps({"traceEvents": GPU_EVENTS}))
+
+
+def wrong_cluster_file(request):
+    right = 'link = { bandwidth = "1 Gbit/s", latency = "50 us", mtu = "1500 B" }'
+    wrong = 'link = { bandwidth = 10, latencey = "50 us" }'
+    assert f"`{wrong}`" in PAGES["reference/clusters.md"]
+    Path("lab.toml").write_text(Path("examples/clusters/slow-device.toml").read_text().replace(right, wrong))
+
+
+def graph_library(request):
+    import_graph_library()  # a plain import warns, which fails a test
+
+
+INPUTS = {
+    "how-to/train.md": models_texts_and_bucket,
+    "how-to/check.md": training_script,
+    "how-to/find-why-a-script-is-slow.md": training_script,
+    "how-to/graphs.md": graph_library,
+    "how-to/sparse-linear.md": libsvm_files,
+    "explanation/device-time.md": profiler_trace,
+    "reference/clusters.md": wrong_cluster_file,
+}

@@ -1,0 +1,164 @@
+"""Runs every command and Python example of README.md and docs/, page by page.
+
+To replace the output that a page shows by what its examples print now, run
+
+    GEARTRAIN_REWRITE_DOCS=1 pytest tests/docs -k how-to/plan.md
+"""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import typer
+
+from geartrain.cli.app import app
+from tests.docs.claims import CLAIMS
+from tests.docs.inputs import INPUTS
+from tests.docs.pages import PAGES, ROOT, Example, find_examples
+from tests.docs.runner import PageRunner
+
+EXAMPLES = {page: list(find_examples(text)) for page, text in PAGES.items()}
+FILES = [example for examples in EXAMPLES.values() for example in examples if example.kind == "file"]
+
+# The page, how the command or the file's name begins, and why it does not run here.
+EXCEPTIONS = [
+    ("README.md", "make ", "installs packages, and runs these tests"),
+    ("how-to/install.md", ("python3 -m venv", ". .venv", "pip ", "uv "), "installs packages; see tests/test_wheel.py"),
+    ("how-to/train.md", "pip ", "installs packages"),
+    ("how-to/train.md", "tensorboard ", "serves a page until it is stopped"),
+    ("how-to/does-not-fit.md", "pip ", "installs packages"),
+    (
+        "how-to/does-not-fit.md",
+        "geartrain train --task examples/memory_saving.py:adamw_8bit",
+        "needs bitsandbytes; tests/test_memory_saving_examples.py trains this task",
+    ),
+    (
+        "how-to/on-a-cluster.md",
+        ("doctor.sh", "torchrun.sh", "compare.sbatch", "train.sbatch", "compare.yaml", "on_ray.py"),
+        "tests/engines/launch/test_cluster_page.py runs it on several hosts",
+    ),
+    ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),
+]
+
+QUICK_PAGES = ["how-to/predict.md", "reference/cli.md", "reference/tasks.md"]
+EXTENDED_PAGES = [
+    "README.md",
+    "tutorials/train.md",
+    "tutorials/compare.md",
+    "tutorials/plan.md",
+    "tutorials/notebook.md",
+    "how-to/write-a-strategy.md",
+    "reference/errors.md",
+    "simulate.md",
+]
+"""All other pages run in `make soak`."""
+
+
+def is_exception(page, example):
+    return any(page == listed and example.name.startswith(start) for listed, start, _ in EXCEPTIONS)
+
+
+def examples_to_run(page):
+    return [example for example in EXAMPLES[page] if example.kind != "file" and not is_exception(page, example)]
+
+
+def marks_of(page):
+    marks = []
+    if page in EXTENDED_PAGES:
+        marks.append(pytest.mark.extended)
+    elif page not in QUICK_PAGES:
+        marks.append(pytest.mark.slow)
+    if any("--engine emulated" in example.source for example in EXAMPLES[page]):
+        marks.append(pytest.mark.emu)
+    return marks
+
+
+@pytest.fixture
+def reader_folder(workdir, monkeypatch):
+    """A current folder with examples/ and the files of all pages, and PyTorch's default settings."""
+    shutil.copytree(ROOT / "examples", workdir / "examples")  # a copy, so that printed paths are relative
+    for file in FILES:
+        (workdir / file.title).write_text(file.source, encoding="utf-8")
+    monkeypatch.syspath_prepend(workdir)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    torch.manual_seed(0)
+    # Filling fresh memory, which the other tests ask for, is one more operation that the clock would charge.
+    torch.use_deterministic_algorithms(False)
+    yield
+    torch.use_deterministic_algorithms(True)
+    for file in FILES:
+        sys.modules.pop(file.title.removesuffix(".py"), None)
+
+
+@pytest.mark.multi
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("page", [pytest.param(page, marks=marks_of(page)) for page in PAGES if examples_to_run(page)])
+def test_page(page, reader_folder, request, capsys):
+    if page in INPUTS:
+        INPUTS[page](request)
+    runner = PageRunner(page, capsys)
+    failures = []
+    for example in examples_to_run(page):
+        try:
+            runner.run(example)
+        except Exception as error:
+            error.add_note(f"in the example: {example.source}")
+            failures.append(error)
+    if failures:
+        raise ExceptionGroup(f"examples of {page} failed", failures)
+    if page in CLAIMS:
+        CLAIMS[page](runner)
+
+
+def test_every_file_is_used_by_an_example_of_its_page():
+    assert len({file.title for file in FILES}) == len(FILES), "the pages share one folder"
+    for page, examples in EXAMPLES.items():
+        for file in examples:
+            if file.kind == "file" and not is_exception(page, file):
+                assert any(file.title in example.source for example in examples_to_run(page)), (page, file.title)
+
+
+def test_tables_name_only_pages_and_examples_that_exist():
+    for page in (*INPUTS, *CLAIMS, *QUICK_PAGES, *EXTENDED_PAGES):
+        assert examples_to_run(page), page
+    for page, start, _ in EXCEPTIONS:
+        assert any(example.name.startswith(start) for example in EXAMPLES[page]), (page, start)
+
+
+def test_commands_parse_and_python_compiles():
+    """Covers the exceptions, and the pages that only `make soak` runs."""
+    commands = typer.main.get_command(app).commands
+    for page, examples in EXAMPLES.items():
+        for example in examples:
+            if example.kind == "cell" or example.title.endswith(".py"):
+                compile(example.source, page, "exec")
+            elif example.source.startswith("geartrain "):
+                _, name, *arguments = example.words
+                if not name.startswith("-"):
+                    commands[name].make_context(name, arguments)
+
+
+def test_examples_are_found_in_order():
+    text = "```console\n$ a \\\n  b\n1\n$ c\n```\n- ok\n  ```bash\n  d\n  ```\n```python\n2\n```\n\n```\n2\n```\n"
+    assert list(find_examples(text)) == [
+        Example("command", "a b", "1\n"),
+        Example("command", "c"),
+        Example("command", "d"),
+        Example("cell", "2\n", "2\n"),
+    ]
+
+
+@pytest.mark.parametrize("block", ["\nx = 1", "sh\nls", "text\ngeartrain list", 'python linenums="1"\nx = 1'])
+def test_block_that_may_hide_an_example_is_an_error(block):
+    with pytest.raises(ValueError, match=r"block|fence"):
+        list(find_examples(f"```{block}\n```\n"))
+
+
+@pytest.mark.parametrize("example", [Example("command", "geartrain nothing"), Example("cell", "1 + 1", "3\n")])
+def test_wrong_example_fails(example, capsys, monkeypatch):
+    monkeypatch.delenv("GEARTRAIN_REWRITE_DOCS", raising=False)
+    with pytest.raises(AssertionError):
+        PageRunner("README.md", capsys).run(example)
