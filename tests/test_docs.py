@@ -68,7 +68,10 @@ def test_links_resolve_and_images_are_small(page):
         assert path.suffix != ".png" or path.stat().st_size < 200_000, target
 
 
-def test_commands_and_their_flags_exist():
+def test_commands_and_their_flags_exist(workdir):
+    for _, title, body in BLOCK.findall(PAGES["how-to/write-a-strategy.md"]):
+        if title:
+            (workdir / title).write_text(body)
     group = typer.main.get_command(app)
     clusters = {*presets(), "lab.toml"}
     for page, words in [(page, words) for page, text in PAGES.items() for words in commands(text)]:

@@ -6,6 +6,7 @@ To replace the output that a page shows by what its examples print now, run
 """
 
 import os
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -43,7 +44,7 @@ EXCEPTIONS = [
     ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),
 ]
 
-QUICK_PAGES = ["how-to/predict.md", "reference/cli.md", "reference/tasks.md"]
+QUICK_PAGES = ["how-to/predict.md", "reference/cli.md"]
 EXTENDED_PAGES = [
     "README.md",
     "tutorials/train.md",
@@ -52,6 +53,7 @@ EXTENDED_PAGES = [
     "tutorials/notebook.md",
     "how-to/write-a-strategy.md",
     "reference/errors.md",
+    "reference/tasks.md",
     "simulate.md",
 ]
 """All other pages run in `make soak`."""
@@ -128,17 +130,16 @@ def test_tables_name_only_pages_and_examples_that_exist():
         assert any(example.name.startswith(start) for example in EXAMPLES[page]), (page, start)
 
 
-def test_commands_parse_and_python_compiles():
+def test_commands_parse_and_python_compiles(reader_folder):
     """Covers the exceptions, and the pages that only `make soak` runs."""
-    commands = typer.main.get_command(app).commands
+    group = typer.main.get_command(app)
     for page, examples in EXAMPLES.items():
         for example in examples:
             if example.kind == "cell" or example.title.endswith(".py"):
                 compile(example.source, page, "exec")
-            elif example.source.startswith("geartrain "):
-                _, name, *arguments = example.words
-                if not name.startswith("-"):
-                    commands[name].make_context(name, arguments)
+            elif re.match(r"geartrain \w", example.source):
+                name, command, arguments = group.resolve_command(typer.Context(group), example.words[1:])
+                command.make_context(name, arguments)
 
 
 def test_examples_are_found_in_order():
