@@ -198,7 +198,7 @@ def test_missing_transformers_gives_install_hint(name, workdir, monkeypatch):
     config_file(workdir, "llama")
     monkeypatch.setenv("XDG_CACHE_HOME", str(workdir))
     monkeypatch.setitem(sys.modules, "transformers", None)
-    with pytest.raises(ConfigurationError, match=r"pip install geartrain\[transformers\]") as caught:
+    with pytest.raises(ConfigurationError, match="pip install transformers") as caught:
         get_workload(f"{name}:seq_len=7")
     assert name.removeprefix("hf:") in str(caught.value)
     assert get_workload("llama3-8b:num_layers=1,seq_len=8").tp_pairs
