@@ -114,12 +114,14 @@ def case(name, strategy):
     return pytest.param(name, strategy, marks=pytest.mark.slow if is_slow else pytest.mark.matrix)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "strategy"), [case(name, text) for name in ARCHITECTURES for text in STRATEGIES])
 def test_outcome_is_the_documented_one(name, strategy):
     pytest.importorskip("timm" if name.startswith("timm/") else "transformers")
     assert outcome(name, strategy) == read_table()[name][strategy]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "strategy"), [case(name, "gear:speeds=1-1") for name in ARCHITECTURES])
 def test_gears_of_equal_speed_equal_plain_loop(name, strategy):
     """Clipping is off, because each gear clips its own gradient."""

@@ -44,6 +44,7 @@ def site(tmp_path_factory):
     return folder
 
 
+@pytest.mark.extended
 def test_site_builds_without_warnings(site):
     assert (site / "index.html").is_file()
 

@@ -95,10 +95,12 @@ def violations(trees, find, exempt=()):
     return {name: items for name, items in found.items() if items}
 
 
+@pytest.mark.extended
 def test_only_the_command_line_spells_flags(trees):
     assert violations(trees, spelled_flags, ("cli/", *WRITERS_OF_COMMAND_LINES)) == {}
 
 
+@pytest.mark.extended
 def test_templates_of_errors_are_not_f_strings(trees):
     error_names = {"GeartrainError"}
     classes = [node for tree in trees.values() for node in tree.body if isinstance(node, ast.ClassDef)]
@@ -115,10 +117,12 @@ def test_templates_of_errors_are_not_f_strings(trees):
     assert violations(trees, lambda tree: f_string_templates(tree, error_names)) == {}
 
 
+@pytest.mark.extended
 def test_options_are_not_spelled_on_import(trees):
     assert violations(trees, options_formatted_on_import) == {}
 
 
+@pytest.mark.extended
 def test_every_option_is_an_argument_and_a_flag(trees):
     arguments = {*RESULT_METHODS, "trust"}  # only the command line resumes a task that a saved file names
     for name in geartrain.__all__:
@@ -134,6 +138,7 @@ def test_every_option_is_an_argument_and_a_flag(trees):
     assert violations(trees, unknown_options, ("cli/",)) == {}
 
 
+@pytest.mark.extended
 def test_only_the_command_line_prints(trees):
     def prints(tree):
         return [call.lineno for call in calls(tree, {"print"}) if isinstance(call.func, ast.Name)]

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from geartrain.models.tasks.registry import get_task
 from geartrain.models.tasks.workload_cache import cached_task_workload
 
@@ -55,6 +57,7 @@ assert not {"numpy", "pydantic", "torch"} & set(sys.modules), [*sys.modules]
     )
 
 
+@pytest.mark.extended
 def test_commands_and_simulated_ranks_avoid_slow_imports(tmp_path):
     cached_task_workload(get_task("digits"))  # as after the first run on a machine
     (tmp_path / "train.py").write_text(f"import helper\n{SCRIPT.replace('SLOW', repr(SLOW))}")

@@ -120,6 +120,7 @@ def test_task_setup_error_reports_source_line(method, capsys, workdir):
     assert (code, out) == (2, "") and 'return {}["no such key"]' in err and "own.py:8" in err and "KeyError" in err
 
 
+@pytest.mark.extended
 def test_failing_metric_keeps_other_results(capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    evaluate = fails\n")
     code, out, err = run_cli(capsys, *ONE, "--task", "own.py:Mine", "--json")
@@ -158,6 +159,7 @@ def test_failing_strategy_does_not_affect_other_runs(method, capsys, workdir):
     assert "own.py:10" in err and "ValueError: not like this" in err
 
 
+@pytest.mark.extended
 def test_resume_with_modified_task_file_is_rejected(capsys, workdir):
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    pass\n")
     assert run_cli(capsys, *ONE, "--task", "own.py:Mine", "--out", "runs")[0] == 0
@@ -170,6 +172,7 @@ def test_resume_with_modified_task_file_is_rejected(capsys, workdir):
     ) and "was started with other versions of the files own.py restore them" in err
 
 
+@pytest.mark.extended
 def test_report_names_corrupt_run_and_shows_the_rest(capsys, workdir):
     assert run_cli(capsys, *DIGITS, "--strategies", "ddp,dear", "--out", "runs")[0] == 0
     path = next(workdir.glob("runs/dear*/run.json"))
@@ -204,6 +207,7 @@ def test_unencodable_character_is_escaped(workdir, monkeypatch):
     assert not system_exit.value.code and b"source: \\xe9" in out.buffer.getvalue()
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_results_that_cannot_be_written_are_an_error():
     command = [sys.executable, "-m", "geartrain", "list", "clusters"]
@@ -212,6 +216,7 @@ def test_results_that_cannot_be_written_are_an_error():
     assert done.returncode == 1 and "No space left on device" in done.stderr and "Traceback" not in done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize("flags", [[], ["--json"]], ids=["text", "json"])
 def test_files_are_written_after_the_reader_closes_the_pipe(flags, tmp_path):

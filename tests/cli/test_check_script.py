@@ -45,6 +45,7 @@ def check_text(tmp_path, monkeypatch, capfd):
     return run
 
 
+@pytest.mark.extended
 def test_endless_module_is_bounded_and_findings_are_suppressed_by_tensor_or_comment(check_text):
     text = f"""{TRAINING}
 assert sys.argv[1:] == ["--workers", "7"]
@@ -58,6 +59,7 @@ train(model.module, itertools.count())
     assert [finding["tensors"] for finding in report["suppressed"]] == [["bias"], ["shared.txt"]]
 
 
+@pytest.mark.extended
 def test_each_run_sees_the_original_files_and_leaves_them_unchanged(check_text, tmp_path):
     original = {name: name for name in ("model.pt", "log.txt", "moved.txt", "old/nested/state")}
     (tmp_path / "old/nested").mkdir(parents=True)
@@ -87,6 +89,7 @@ def test_output_starts_by_saying_that_no_training_step_was_seen(tmp_path, capfd)
     assert capfd.readouterr().out.startswith("No training step was seen, so training was not checked.")
 
 
+@pytest.mark.extended
 def test_only_for_loops_are_cut_short_and_iterable_workers_may_share_a_seed(check_text):
     text = f"""{TRAINING}
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -118,6 +121,7 @@ def test_one_rank_finds_its_bugs_and_github_gets_the_line(tmp_path, monkeypatch,
     assert "::error title=stale-gradient,file=a%2Cb.py,line=12::" in log
 
 
+@pytest.mark.extended
 def test_failed_run_reports_its_error_and_output(check_text):
     code, report = check_text("open('out', 'a').close()\nprint('loading data')\n1 / 0", "train.py")
     assert (code, report["status"], report["findings"]) == (1, "crashed", [])
@@ -139,6 +143,7 @@ def test_invalid_request_exits_with_2(arguments, message, capsys):
     assert message in " ".join(capsys.readouterr().err.split())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("backend", "status"), [("gloo", "passed"), ("nccl", "crashed")])
 def test_only_a_cpu_script_is_checked_again_without_gpus(check_text, backend, status):
     text = TRAINING.replace('"gloo"', f'"{backend}" if torch.cuda.is_available() else "gloo"')

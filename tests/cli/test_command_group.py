@@ -62,6 +62,7 @@ def test_exit_in_simulated_rank_is_reported(leave, workdir, capsys):
     assert "(worker) exited early, with exit status 0; a rank must return from its program" in out
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize("seconds", [0.3, 1.5])
 def test_ctrl_c_while_modules_are_loaded(seconds):

@@ -21,6 +21,7 @@ def run_compare_json(capsys, *args):
     return json.loads(out)["runs"]
 
 
+@pytest.mark.extended
 def test_simulated_task_matches_analytical_model_and_writes_files(capsys, tmp_path):
     flags = ["--task", "digits", "--cluster", "ethernet-10g", "--workers", "2", "--steps", "3", "--out", str(tmp_path)]
     found = run_compare_json(capsys, *flags, "--strategies", STRATEGIES)
@@ -39,6 +40,7 @@ def test_workload_has_times_and_no_losses(capsys):
     assert found[0]["bytes_sent_per_rank"] == 4 * 25_557_032
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_and_simulated_results_match(capsys):
     flags = ["--task", "digits", "--workers", "2", "--strategies", "ddp", "--steps", "3"]
@@ -48,6 +50,7 @@ def test_real_and_simulated_results_match(capsys):
     assert {key: real[key] for key in same} == {key: simulated[key] for key in same}
 
 
+@pytest.mark.extended
 def test_terminal_and_pages_give_the_same_verdict(capsys, tmp_path):
     """DiLoCo sends nothing in these four steps, so it has the shortest step without being the fastest."""
     command = "compare --workload resnet50 --cluster ethernet-1g --workers 2 --strategies ddp,parameter_server,diloco"

@@ -96,6 +96,7 @@ def test_parallel_jobs_give_same_results(capsys, tmp_path):
     assert one == two and len(one) == 2
 
 
+@pytest.mark.extended
 def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
     few = ["--strategies", "ddp", "--steps", "2", "--out", str(tmp_path)]
     run_cli_json(capsys, *GRID, *few)
@@ -111,6 +112,7 @@ def test_resume_with_conflicting_options_is_rejected(capsys, tmp_path):
     )
 
 
+@pytest.mark.extended
 def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp_path):
     start = "compare --task digits --cluster ethernet-1g --workers 1 --strategies single --lr-scales 1e-9,2 --jobs 1"
     command = [*start.split(), "--target-metric", "0.3", "--out", str(tmp_path), "--json"]
@@ -131,6 +133,7 @@ def test_resume_is_suggested_only_if_it_works_and_accepts_more_steps(capsys, tmp
     assert "give --steps 33 or more" in error_of("compare", "--resume", str(tmp_path), "--steps", "32")
 
 
+@pytest.mark.extended
 def test_resume_reuses_measured_op_timings(capsys, tmp_path):
     local = ["compare", "--task", "digits", "--workers", "2", "--steps", "2", "--strategies", "single,ddp"]
     flags = [*local, "--workers", "1", "--out", str(tmp_path), "--json"]

@@ -49,6 +49,7 @@ def recording_task(data, seen):
     )
 
 
+@pytest.mark.extended
 def test_config_file_trains_like_flags_and_the_saved_one_repeats_it(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.py").write_text(TASK_FILE)
@@ -71,6 +72,7 @@ def test_config_file_trains_like_flags_and_the_saved_one_repeats_it(tmp_path, mo
     assert (tmp_path / "a" / "run.toml").read_text() == saved
 
 
+@pytest.mark.extended
 def test_run_from_python_writes_a_config_for_the_command(tmp_path, capsys):
     result = gt.train("digits", strategy=gt.DiLoCo(period=2), workers=2, steps=2, out=tmp_path / "a", **SIMULATED)
     repeated = train(capsys, "--config", tmp_path / "a" / "run.toml", "--out", tmp_path / "b")
@@ -134,6 +136,7 @@ def test_epochs_are_passes_over_the_data(epochs, batch, steps, is_noted):
         assert sorted(seen[-40:]) == sorted([*range(20)] * 2)
 
 
+@pytest.mark.extended
 def test_each_of_several_tasks_has_its_own_epochs():
     tasks = {f"n{size}": recording_task(TensorDataset(torch.ones(size, 1)), []) for size in (4, 12)}
     results = gt.train_many(tasks, epochs=1, batch=4, **SIMULATED).results

@@ -55,6 +55,7 @@ def test_as_json(capsys):
     assert shown["lost worker"] == "restarts from checkpoint" and shown["resize"] == "resumes from a checkpoint"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["strategies", "clusters", "tasks", "workloads"])
 def test_lists_give_a_line_and_a_source_each(name, capsys):
     code, out, _ = run_cli(capsys, "list", name, "--json")

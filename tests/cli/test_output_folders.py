@@ -40,6 +40,7 @@ def out(finished, tmp_path, monkeypatch):
     return shutil.copytree(finished, tmp_path / "out")
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "command",
     [
@@ -158,6 +159,7 @@ def test_folder_deleted_while_saving_is_an_output_error():
         DistributedCheckpointWriter(Path("deleted"), 1, 2, {}).write([0, 1])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", [COMPARE, "train --task digits --engine simulated --cluster ethernet-1g"])
 def test_resume_takes_a_folder_or_uses_out(command):
     command += " --steps 2"

@@ -28,6 +28,7 @@ def run(words, capsys):
     return code, capsys.readouterr()
 
 
+@pytest.mark.extended
 def test_saved_plan_runs_unchanged(tmp_path, capsys):
     given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--workers", "2", "--batch", "1024"]
     code, output = run([*given, "--out", str(tmp_path / "plan"), "--json"], capsys)
@@ -65,6 +66,7 @@ def test_generated_python_script_trains(tmp_path, capsys):
     assert re.search(r"global\s+batch\s+1024", done.stdout) and "(real)" in done.stdout
 
 
+@pytest.mark.extended
 def test_explanation_ends_with_the_command(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")
     code, output = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--details"], capsys)

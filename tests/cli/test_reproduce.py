@@ -41,6 +41,7 @@ def test_prints_the_verdict_first_and_writes_a_figure_each_time(lengths, workdir
     assert (folder / "figure.pdf").read_bytes().startswith(b"%PDF")
 
 
+@pytest.mark.extended
 def test_a_used_folder_is_refused_before_the_experiment_runs(lengths, workdir, capsys):
     codes = [run_cli(capsys, "reproduce", "stanza", "--out", "mine", *flags)[0] for flags in ([], [], ["--overwrite"])]
     assert codes == [0, 2, 0] and len(lengths) == 2

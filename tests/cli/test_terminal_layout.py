@@ -91,6 +91,7 @@ def test_option_after_the_script_is_pointed_out(source, warns, capsys, workdir):
     assert ("--gpu is passed to train.py" in text) == warns
 
 
+@pytest.mark.extended
 def test_help_lists_each_command_and_option_once(capsys):
     assert {command.split()[0] for command in FIRST_LINES} == set(COMMANDS)
     listed = re.findall(r"^  (\w+) ", run_within_80_columns(capsys, "--help"), re.MULTILINE)

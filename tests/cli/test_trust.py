@@ -16,6 +16,7 @@ def run(*words):
     return ended.value.code
 
 
+@pytest.mark.extended
 def test_resume_requires_trust_for_saved_python_file(tmp_path, capfd):
     mine, folder = tmp_path / "mine.py", tmp_path / "runs"
     mine.write_text(

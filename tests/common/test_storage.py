@@ -67,6 +67,7 @@ def check_url_is_like_a_folder(url, workdir):
     assert [path.read_text() for path in theirs] == ["theirs", "theirs"]
 
 
+@pytest.mark.extended
 def test_a_url_is_like_a_folder(memory, workdir):
     check_url_is_like_a_folder(f"{memory}/run", workdir)
 
@@ -81,12 +82,14 @@ def test_a_file_url_is_a_local_folder(workdir):
     assert [path.name for path in workdir.iterdir()] == ["run"]
 
 
+@pytest.mark.extended
 def test_the_command_resumes_a_url(memory):
     command = "train --task digits --engine simulated --no-evaluate"
     run(f"{command} --steps 1 --out {memory}/run")
     assert "from step 1" in run(f"{command} --steps 2 --resume {memory}/run")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_url", [False, True])
 @pytest.mark.parametrize(("killed_at", "resumed_from"), [(2, None), (4, 2)])
 def test_a_run_that_is_killed_before_the_commit_resumes(killed_at, resumed_from, is_url, memory, monkeypatch):
@@ -118,6 +121,7 @@ def test_a_run_stops_when_another_takes_over_its_url(memory, monkeypatch):
     assert [path.name for path in list_checkpoints(folder)] == ["step-00000002"]
 
 
+@pytest.mark.extended
 def test_an_outage_does_not_pass_for_a_damaged_checkpoint(memory, monkeypatch):
     folder = train(memory, 4).out
     before = names(folder)

@@ -39,6 +39,7 @@ def run_command(folder, mode, text):
         publish_folder(unfinished, folder / "model")
 
 
+@pytest.mark.extended
 @settings(max_examples=150)
 @given(st.lists(st.sampled_from([*PATHS, "new", "resume", "overwrite"]), max_size=8))
 def test_files_of_the_user_survive_any_sequence_of_commands(actions):
@@ -91,6 +92,7 @@ def test_training_refuses_folders_of_the_user_without_advising_overwrite(tmp_pat
     assert visible_files(tmp_path) == {name: b"theirs"}
 
 
+@pytest.mark.extended
 def test_training_keeps_what_the_user_adds_to_its_results(tmp_path):
     train(tmp_path, 1)
     first = tmp_path / "checkpoints/step-00000001"

@@ -41,6 +41,7 @@ class Forgetful(Strategy):
         return [Equivalence(self, "close", gt.DDP())]
 
 
+@pytest.mark.extended
 def test_every_check_finds_its_planted_mistake():
     report = gt.check(make_task(), strategies=Forgetful())
     assert not report and {o.check: (o.status, o.step, o.parameter) for o in report.outcomes} == {
@@ -69,6 +70,7 @@ def test_workers_that_train_alone_are_found():
     assert [o.status for o in report.outcomes if o.check == "communication"] == ["differs", "passed"]
 
 
+@pytest.mark.extended
 def test_report_says_if_no_check_covers_the_update_rule():
     @dataclass(frozen=True, kw_only=True)
     class Unverified(gt.LocalSGD):
@@ -81,6 +83,7 @@ def test_report_says_if_no_check_covers_the_update_rule():
     assert report and report.as_json()["unverified"] == ["unverified:period=2"] and "NOT verified" in str(report)
 
 
+@pytest.mark.extended
 def test_dropout_random_data_autocast_and_amplified_rounding_are_not_differences():
     task = make_task(
         model=lambda: network(nn.BatchNorm1d(8), nn.Dropout()),  # the first bias has a gradient of rounding errors

@@ -293,6 +293,7 @@ def test_real_engine_matches_simulated_weights_and_traffic(text):
         assert sent_per_step(record, 3) == sent_per_step(simulated, 3) == list(predicted_traffic(strategy, task, 3))
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_nonfinite_loss_stops_real_processes():
     training = Trainer(

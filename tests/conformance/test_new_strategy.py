@@ -94,6 +94,7 @@ def run(capsys):
     return call
 
 
+@pytest.mark.extended
 def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
     command = "compare --task digits --strategies ddp,gathered --cluster ethernet-1g --workers 2 --steps 2 --json"
     plain, gathered = json.loads(run(command, "--out", tmp_path / "run"))["runs"]
@@ -103,6 +104,7 @@ def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
     assert "gathered" in (tmp_path / "run" / "report.html").read_text()
 
 
+@pytest.mark.extended
 def test_new_strategy_is_simulated_by_predict_and_plan(run):
     arguments = "--task digits --strategies ddp,gathered --cluster ethernet-1g --workers 4 --json"
     plain, gathered = json.loads(run("predict " + arguments))["predictions"]

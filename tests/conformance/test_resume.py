@@ -107,6 +107,7 @@ def test_resumed_run_matches_uninterrupted(text, tmp_path):
     assert len(mine) == len(other) and all(map(torch.equal, mine, other))
 
 
+@pytest.mark.extended
 def test_resuming_twice_keeps_last_two_checkpoints(tmp_path):
     text = "parameter_server:servers=2"
     whole = train(text, tmp_path / "whole", 9, workers=2)
@@ -125,6 +126,7 @@ EXACT_RESIZABLE_STRATEGIES = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", EXACT_RESIZABLE_STRATEGIES)
 def test_exact_strategy_keeps_losses_after_resize(name, tmp_path):
     """The global batches are the same, so only the summation order differs."""

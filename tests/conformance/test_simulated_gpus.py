@@ -143,6 +143,7 @@ def test_a_loss_that_counts_its_items_never_waits_for_the_gpu(tmp_path):
         assert [rank["synchronizations"] for rank in reports[text, "cuda"]] == [[], []], text
 
 
+@pytest.mark.extended
 def test_a_payload_staged_through_the_host_is_noticed(tmp_path):
     reports = simulate(tmp_path, "staged", ["ddp:exchange=ring"])
     assert leaves_the_device(reports["ddp:exchange=ring", "cuda"])

@@ -116,6 +116,7 @@ def assert_equals_plain_loop(strategy, recipe, **options):
     torch.testing.assert_close(train(strategy, recipe, **options), plain(recipe), rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("max_grad_norm", [0.1, pytest.param(None, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("strategy", EXACT)
 def test_exact_strategy_equals_plain_loop(strategy, max_grad_norm):
@@ -250,6 +251,7 @@ def test_resume_keeps_a_learning_rate_that_the_optimizer_changed(strategy, tmp_p
     assert torch.equal(*train_and_resume(strategy, with_optimizer(DecayingSGD), tmp_path))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("strategy", "optimizer"),
     [
@@ -314,6 +316,7 @@ def grad_scaler_weights():
     return flat_weights(model)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("strategy", [*EXACT, "spp:pp=2", "stanza"])
 def test_float16_equals_grad_scaler(strategy):
     torch.testing.assert_close(train(strategy, FLOAT16), grad_scaler_weights(), rtol=0, atol=1e-4)
@@ -329,6 +332,7 @@ def test_float16_overflow_leaves_weights_finite(strategy):
     assert train(strategy, FLOAT16, workers=2).isfinite().all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("max_grad_norm", [0.1, None])
 def test_lost_overlap_is_reported(max_grad_norm):
     task, strategies = gt.Task(**MLP | {"max_grad_norm": max_grad_norm}), ["ddp", "dear", "pbox:chunk_size=1KiB"]

@@ -35,6 +35,7 @@ def time_into_run(text, share=0.6, workers=3):
     return share * max(log.steps[-1].end for log in run(text, workers=workers).logs[:workers])
 
 
+@pytest.mark.extended
 def test_restart_resumes_from_checkpoint_with_identical_losses():
     """The node returns before the restart, so only the timing differs."""
     without_faults = run("ddp")
@@ -99,6 +100,7 @@ def test_fault_tolerant_strategy_continues_without_restart(text, node):
     assert all(len(result.losses) == STEPS and math.isfinite(result.final_loss) for result in left)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["async_sgd", "adpsgd"])
 def test_the_next_worker_evaluates_when_the_first_one_is_lost(text):
     event = InjectedFault(at=time_into_run(text, 0.3), node=0, action="dies")
@@ -106,6 +108,7 @@ def test_the_next_worker_evaluates_when_the_first_one_is_lost(text):
     assert record.results[1].metrics["accuracy"] > 0 and not record.results[2].metrics
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["async_sgd", "adpsgd", "local_sgd"])
 def test_returning_worker_receives_peer_state(text):
     when = time_into_run(text, 0.2)
@@ -118,6 +121,7 @@ def test_returning_worker_receives_peer_state(text):
     assert record.results[1] is not None
 
 
+@pytest.mark.extended
 def test_repeated_failures_before_checkpoint_raise():
     with pytest.raises(RankFailed, match="times from step 0"):
         run("ddp", InjectedFault(every=time_into_run("ddp", 0.05), node="all", action="dies for 1 us"))

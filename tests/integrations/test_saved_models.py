@@ -59,6 +59,7 @@ def lightning_losses(folder):
 LIBRARIES = {"transformers": trainer_losses, "lightning": lightning_losses}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_best_checkpoint_has_the_best_metric(library, tmp_path):
     if importlib.util.find_spec(library) is None:

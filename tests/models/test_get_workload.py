@@ -141,6 +141,7 @@ def test_preset_accepts_optimizer_and_dtype_options():
     )
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("kind", TINY)
 def test_hf_config_file_gives_expected_parameter_count(kind, workdir):
     workload = get_workload(f"hf:{config_file(workdir, kind).name}:seq_len=6")
@@ -148,6 +149,7 @@ def test_hf_config_file_gives_expected_parameter_count(kind, workdir):
     assert workload.source.startswith("config.json") and workload.optimizer_state == pytest.approx(2, abs=0.1)
 
 
+@pytest.mark.extended
 def test_a_changed_file_is_read_again(workdir):
     file = config_file(workdir, "gpt2")
     before = get_workload("hf:./config.json")

@@ -62,6 +62,7 @@ def test_fine_tuning_rejects_references_to_kernels(load, tmp_path, change):
         CausalLM(model=str(tmp_path), data=__file__)
 
 
+@pytest.mark.extended
 def test_known_model_uses_only_the_code_of_transformers(load):
     references = {"auto_map": {"AutoModelForCausalLM": "own.Model"}, "attn_implementation": "flash_attention_2"}
     assert load({**QWEN2, **references}).layers == load(QWEN2).layers
@@ -78,6 +79,7 @@ def test_cached_model_is_found_by_name(load, tmp_path, monkeypatch):
         hf_workload("somebody/tony")
 
 
+@pytest.mark.extended
 def test_only_the_user_can_cause_a_download_and_only_of_the_config(load, tmp_path, monkeypatch):
     (tmp_path / "config.json").write_text(json.dumps(QWEN2))
     download = Mock(return_value=tmp_path / "config.json")

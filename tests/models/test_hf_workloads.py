@@ -13,6 +13,7 @@ from geartrain.models.zoo import llama
 SIZES = {"hidden_size": 64, "intermediate_size": 256, "num_hidden_layers": 1, "num_attention_heads": 2}
 
 
+@pytest.mark.extended
 def test_release_names_resolve_offline():
     expected = get_workload("llama3-8b:num_layers=1,activation_checkpoint=blocks")
     assert get_workload("llama3.1-8b:num_layers=1,activation_checkpoint=full").layers == expected.layers
@@ -20,6 +21,7 @@ def test_release_names_resolve_offline():
     assert from_config.num_parameters == expected.num_parameters
 
 
+@pytest.mark.extended
 def test_alias_of_an_activation_changes_nothing(tmp_path):
     transformers = pytest.importorskip("transformers")
     predictions = []
@@ -35,6 +37,7 @@ def _block_activation_bytes(workload):
     return sum(layer.activation for layer in workload.layers if layer.name != "(loss)")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("preset", "hub_name", "config_changes"),
     [
@@ -80,6 +83,7 @@ def test_omitted_masked_lm_head_is_recorded(tmp_path):
     assert "pretraining head" in get_workload(str(tmp_path / "config.json")).recipe.omitted_part
 
 
+@pytest.mark.extended
 def test_model_that_checks_its_input_for_padding_is_traced(tmp_path):
     transformers = pytest.importorskip("transformers")
     config = transformers.DebertaV2Config(**SIZES, relative_attention=True, position_buckets=8, pos_att_type="p2c|c2p")

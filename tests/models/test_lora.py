@@ -49,6 +49,7 @@ def saved_bytes(run):
     return sum(storage.nbytes() for storage in storages.values())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("model_type", "targets"),
     [("llama", "all-linear"), ("llama", "q_proj+v_proj"), ("mixtral", "q_proj+o_proj"), ("mixtral", "all-linear")],
@@ -89,12 +90,14 @@ def test_qlora_stores_four_bits_per_weight_with_or_without_an_adapter(strategy, 
     assert workers * memory.kinds["parameters"] == pytest.approx(linear_weights * bits / 8 + 2 * embeddings, rel=0.002)
 
 
+@pytest.mark.extended
 def test_quantized_experts_take_four_bits(tmp_path):
     name = f"{hf_name(tmp_path, 'mixtral')}:tuning=qlora,seq_len=8"
     saved = get_workload(name).frozen_bytes - get_workload(f"{name},quantize_experts=true").frozen_bytes
     assert saved == pytest.approx(2 * 8 * 3 * 256 * 512 * (16 - 4.127) / 8, abs=1)
 
 
+@pytest.mark.extended
 def test_preparing_for_kbit_training_doubles_the_checkpoints():
     def bytes_per_layer(prepare):
         name = f"llama-7b:seq_len=512,tuning=qlora,lora_rank=1,activation_checkpoint=full,prepare_for_kbit={prepare}"
@@ -105,6 +108,7 @@ def test_preparing_for_kbit_training_doubles_the_checkpoints():
     assert bytes_per_layer("true") == pytest.approx(8 * 512 * 4096 * 4, rel=0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("option", "strategy"),
     [(",activation_checkpoint=full", "single"), ("", "single:activation_checkpoint=full")],
@@ -116,6 +120,7 @@ def test_checkpointing_frees_the_adapted_copies_of_experts(option, strategy):
     assert predict_memory(name).total > 1.4 * expected
 
 
+@pytest.mark.extended
 def test_padding_mask_costs_the_masked_half_and_its_own_memory():
     packed, padded = (
         gt.Run(workload=f"{LLAMA},attention={kind}", cluster="dgx-h100", workers=1, batch=16).predict()
@@ -127,6 +132,7 @@ def test_padding_mask_costs_the_masked_half_and_its_own_memory():
     assert saved[1] - saved[0] == pytest.approx(2 * mask_and_repeated_heads, rel=0.01)
 
 
+@pytest.mark.extended
 def test_liger_loss_never_holds_the_logits():
     model = "llama3.2-1b:num_layers=1,hidden_size=256,intermediate_size=256,seq_len=4096,tuning=lora"
     logits = 8 * 4096 * 128_256 * 2

@@ -53,6 +53,7 @@ def test_every_preset_has_its_traces():
     assert shipped == {preset: list(shipped_workloads(preset)) for preset in PRESETS}, REWRITE
 
 
+@pytest.mark.matrix
 @same_libraries
 @pytest.mark.parametrize(
     "name",
@@ -91,6 +92,7 @@ def test_traces_of_other_sources_are_not_used(monkeypatch):
     assert load("llama3-8b") is None
 
 
+@pytest.mark.extended
 def test_wheel_holds_the_traces_and_the_catalog(tmp_path):
     (wheel,) = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with zipfile.ZipFile(wheel) as archive:

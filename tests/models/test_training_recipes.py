@@ -50,6 +50,7 @@ def forward_flop(workload, op):
     return sum(k.count * k.flop[1] for layer in workload.layers for k in layer.forward_kernels if op in k.op)
 
 
+@pytest.mark.extended
 def test_same_shape_gets_the_same_prediction_from_our_llama_and_from_transformers(write_config):
     ours, theirs = (predict(write_config(kind, **SIZES, torch_dtype="bfloat16")) for kind in ("llama", "qwen2"))
     for prediction in (ours, theirs):
@@ -68,6 +69,7 @@ def test_defaults_follow_the_oldest_device(devices, expected):
     assert (recipe.precision, recipe.attention) == expected
 
 
+@pytest.mark.extended
 def test_multimodal_config_is_traced_as_its_language_model(write_config):
     text = get_workload(write_config("gemma3_text", **SIZES))
     both = get_workload(write_config("gemma3", architectures=["Gemma3ForConditionalGeneration"], text_config=SIZES))
@@ -81,6 +83,7 @@ def test_other_speech_model_is_rejected_rather_than_traced_without_its_encoder(w
         get_workload(write_config("audio-spectrogram-transformer"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", ["", ":dtype=fp32"])
 def test_experts_cost_the_flops_of_their_routed_tokens(write_config, options):
     prediction = predict(write_config("mixtral", **SIZES, num_local_experts=4, num_experts_per_tok=2) + options)
@@ -90,6 +93,7 @@ def test_experts_cost_the_flops_of_their_routed_tokens(write_config, options):
     assert not prediction.spec.workload.unmodeled_ops
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "active"), [("deepseek-v3", 37e9), ("llama4-maverick", 17e9), ("nemotron-3-super", 12e9)]
 )
@@ -97,6 +101,7 @@ def test_flops_per_token_match_the_published_active_parameters(name, active):
     assert get_workload(f"{name}:seq_len=128").model_flop / 128 / 6 == pytest.approx(active, rel=0.06)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "text", ["gpt2:num_layers=5", "gemma3-1b:num_layers=8,tuning=lora", "deepseek-v3:num_layers=6"]
 )
@@ -115,6 +120,7 @@ def test_repeating_blocks_equals_tracing_all_of_them(text):
         assert peak_bytes(getattr(repeated.memory, phase), 1) == pytest.approx(expected, rel=0.01), phase
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["single", "megatron"])
 def test_narrow_formats_are_faster_but_by_less_than_their_peak_rates(strategy):
     bf16, fp8, fp4 = (

@@ -22,6 +22,7 @@ def test_42_papers_are_recorded():
     assert len({re.search(r"arXiv\s(\d+\.\d+)", result.paper.citation)[1] for result in RECORDED.values()}) == 42
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", paper_names())
 def test_recorded_result_is_current_and_complete(name):
     result = RECORDED[name]
@@ -78,6 +79,7 @@ def test_command_gives_the_recorded_verdict(name, tmp_path, capsys):
     assert (tmp_path / "figure.svg").stat().st_size > 1000
 
 
+@pytest.mark.extended
 def test_best_exact_strategy_beats_default_ddp_without_more_machines():
     job = FullSizeJob(workload="alexnet", cluster="ethernet-10g", workers=2, batch=128)
     lab = Lab("default")
@@ -92,6 +94,7 @@ def test_job_matches_a_published_throughput():
     assert Lab("default").simulate(job.alone(), "single").throughput == pytest.approx(1000)
 
 
+@pytest.mark.extended
 def test_steps_to_a_later_target_equal_those_of_early_stopping():
     job = TrainingJob(task="digits", workers=1, batch=64, steps=40, evaluate_every=5)
     lab = Lab("default")

@@ -17,6 +17,7 @@ from geartrain.planning.types import PlanRequest
 from tests.strategies.model_parallel.layout_searches import linked_by, small_llama
 
 
+@pytest.mark.extended
 def test_plan_reorders_ranks_and_its_printed_strategy_trains():
     """The fast links form the chain 1 - 3 - 0 - 2, so that all adjacent ranks have slow ones."""
     recipe, workload = small_llama()
@@ -35,6 +36,7 @@ def test_plan_reorders_ranks_and_its_printed_strategy_trains():
     recipe.check(words[words.index("--strategies") + 1], 4)
 
 
+@pytest.mark.extended
 def test_plan_says_which_searches_it_skipped():
     result = gt.plan(workload="llama3-8b", gpu="h100", workers=8)
     assert result.plan.skipped_searches == ("osdp", "galvatron")
@@ -43,6 +45,7 @@ def test_plan_says_which_searches_it_skipped():
     assert "skipped" in str(result)
 
 
+@pytest.mark.extended
 def test_plan_checkpoints_one_layer_if_data_parallelism_almost_fits():
     """The best uniform layout is tensor-parallel, and neither waits much nor recomputes."""
     result = gt.plan(workload="llama3.2-1b", gpu="a100-40gb", workers=4, batch=16, framework="eager")

@@ -36,6 +36,7 @@ def test_batches_grow_further_with_the_checkpointing_option_of_the_strategy(rank
     assert batch_size.feasible_batch_plans(Predictor(request), ranks) == tuple(kept)
 
 
+@pytest.mark.extended
 def test_server_strategy_is_checkpointed_if_the_batch_does_not_fit_otherwise():
     request = builders.plan_request(workload=get_workload(SMALL_GPT), ranks=2, batch=48)
     predict = Predictor(request)

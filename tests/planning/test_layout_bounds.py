@@ -113,12 +113,14 @@ def check_search(request):
     assert search(prunes=True) == search(prunes=False)
 
 
+@pytest.mark.extended
 @examples(80)
 @given(st.data())
 def test_bounds_do_not_exceed_the_prediction(data):
     check_random_layout(data)
 
 
+@pytest.mark.extended
 @examples(5)
 @given(requests(models=(LLAMA, "gpt2"), ranks=(2, 4), local_batches=(1, 2, 4)))
 def test_pruning_changes_neither_the_winner_nor_the_alternatives(request_):
@@ -142,6 +144,7 @@ def test_pruning_changes_nothing_in_larger_searches(request_):
     check_search(request_)
 
 
+@pytest.mark.extended
 def test_most_layouts_are_not_predicted():
     """A bound of 0 would pass all other tests."""
     counts = {}

@@ -91,6 +91,7 @@ def test_budget_buys_the_fastest_gpu_that_is_within_it():
     assert Option("budget") in caught.value.options
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "question",
     [
@@ -121,6 +122,7 @@ def test_budget_pays_for_startup():
     assert result.job.cost_range == pytest.approx((2, 2), rel=0.01)
 
 
+@pytest.mark.extended
 def test_budget_buys_more_gpus_than_the_cheapest_count():
     result = gt.plan(**{**JOB, "workers": None, "batch": 64}, gpu="h100,a100", budget=1000)
     offered = [*result.compared, *result.plan_other_counts()]

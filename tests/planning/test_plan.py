@@ -15,12 +15,14 @@ def found():
     return gt.plan(workload="alexnet", cluster="ethernet-10g", workers=4, batch=128)
 
 
+@pytest.mark.extended
 def test_plan_converts_to_run(found):
     best = found.plan.best
     assert (found.run.workers, found.run.batch, found.run.strategy) == (best.ranks, 128, best.strategy)
     assert found.run.predict().step_time == best.analytical.step_time
 
 
+@pytest.mark.extended
 def test_plan_report_explains_choice(found, tmp_path):
     text = found.details()
     assert text.startswith("alexnet on ethernet-10g with ") and "How it was chosen" in text and "lemma" not in text

@@ -165,6 +165,7 @@ def test_emitted_deepspeed_config_is_read_back_as_the_same_run(tmp_path):
     assert step.step_time == pytest.approx(plan.plan.best.step_time)
 
 
+@pytest.mark.extended
 def test_emitted_config_trains_the_planned_run(tmp_path, capsys):
     plan = gt.plan(task="digits", gpu="h100", workers=2, emit="geartrain")
     (tmp_path / "train.toml").write_text(plan.config_files["train.toml"])

@@ -37,6 +37,7 @@ def all_option_combinations(name, ranks):
             continue
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rate", ["1 Gbit/s", "25 Gbit/s"])
 def test_search_is_close_to_exhaustive_optimum(rate):
     request = builders.plan_request(
@@ -109,6 +110,7 @@ def test_very_slow_network_selects_single_worker():
     assert any(note.startswith("workers: 1 of 4; with all of them") for note in found.notes)
 
 
+@pytest.mark.extended
 def test_workers_that_add_nothing_are_left_out():
     """Two more devices behind a slow link do not help, and the best strategy differs for two and four."""
     base = builders.cluster("1 Mbit/s", memory="4 GiB")
@@ -143,6 +145,7 @@ def test_failed_simulation_does_not_use_up_a_slot(monkeypatch):
     assert predictor.rejected["simulation of mg_wfbp"] == "no shapes"
 
 
+@pytest.mark.extended
 def test_min_efficiency_limits_worker_count():
     workload, cluster = builders.block_workload(flop=3e8), builders.cluster("10 Gbit/s", memory="64 GiB")
     request = builders.plan_request(cluster=cluster, batch=64, ranks=16, workload=workload)
@@ -194,6 +197,7 @@ def test_out_of_memory_error_gives_the_shortfall():
     )
 
 
+@pytest.mark.extended
 def test_model_too_large_for_one_device_selects_fsdp():
     """The 768 MiB of model state exceed one device, but a quarter of it fits on each of four."""
     parts = tuple(Block(modules=(f"block{index}",), shape=(1,), has_single_output=False) for index in range(4))
@@ -216,6 +220,7 @@ def test_invalid_batch_is_not_reported_as_out_of_memory():
         plan(builders.plan_request(batch=1))
 
 
+@pytest.mark.extended
 def test_the_best_are_simulated_and_reordered():
     request = builders.plan_request(batch=8, num_simulated=2)
     found = plan(request)
@@ -308,6 +313,7 @@ def test_every_measured_option_value_is_ranked(steps, best):
     assert "not built in" in dict(found.rejected)["star"]
 
 
+@pytest.mark.extended
 def test_inexact_strategies_are_evaluated_with_all_workers():
     """On these links one worker beats four synchronous workers, but not four that rarely average."""
     request = builders.plan_request(batch=4, cluster=builders.cluster("500 Mbit/s", memory="4 GiB"))
@@ -327,6 +333,7 @@ def test_parameter_server_partition_is_searched():
     assert any("parameter_server" in message and "partition=" in message for message in messages)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("optimizer", "width", "may_shard"), [(torch.optim.Adafactor, 512, False), (torch.optim.Muon, 32, True)]
 )

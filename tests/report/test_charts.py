@@ -43,6 +43,7 @@ def test_only_a_wide_positive_range_gets_a_log_axis():
     assert [auto_axis([low, 100.0], "t").log for low in (1.0, 0.0, 50.0)] == [True, False, False]
 
 
+@pytest.mark.extended
 def test_line_tooltips_have_values_with_units():
     assert find_marks(line_chart([LINE], X, Y), "symbol")[0].get("aria-label") == "a\ntime: 1 ms\nloss: 4"
 
@@ -128,6 +129,7 @@ def test_importing_the_report_does_not_import_altair():
     subprocess.run([sys.executable, "-c", code], check=True, timeout=90)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("quantity", ["memory", "rate", "size", "time"])
 @pytest.mark.parametrize(("log", "include_zero"), [(False, True), (False, False), (True, False)])
 @pytest.mark.parametrize(("low", "high"), [(3.1e9, 8.5e10), (7.7e5, 9.9e5)])

@@ -114,6 +114,7 @@ def test_report_is_deterministic(grid, html):
     assert html == report_html(read_runs([grid]))
 
 
+@pytest.mark.extended
 def test_report_of_64_ranks_is_under_3_mb(tmp_path):
     for i in range(4):
         write_run(tmp_path / str(i), make_record(64, background=True), strategy=f"s{i}")

@@ -149,6 +149,7 @@ def test_clusters_that_differ_in_more_than_bandwidth_share_no_line():
     assert lines_of(plot(runs, cluster="dgx-h100"))
 
 
+@pytest.mark.extended
 def test_report_has_the_bandwidth_figure():
     runs = [make_run("ddp", cluster=cluster, evaluations={}, losses=(1.0,)) for cluster in ("ethernet-1g", "p3")]
     assert "Time to target vs. bandwidth" in report_html([*runs, make_run("ddp", cluster="ethernet-10g")])

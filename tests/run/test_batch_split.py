@@ -29,6 +29,7 @@ def test_speed_split_prediction_matches_simulation_and_beats_equal_split(strateg
     assert closed.step_time < 0.9 * gt.Run(**run).predict().step_time
 
 
+@pytest.mark.extended
 def test_speed_split_does_not_change_loss():
     losses = []
     for shares in ("equal", "speed"):
@@ -64,6 +65,7 @@ def test_loader_without_uneven_split_support_raises():
         SimulatedEngine().run(main, SLOW, workers=3)
 
 
+@pytest.mark.extended
 def test_plan_splits_by_speed_on_heterogeneous_cluster():
     slow, alike = (gt.plan(workload="alexnet", cluster=SLOW, workers=workers, batch=96) for workers in (3, 2))
     assert (slow.run.cluster.batch_split, slow.names.batch_split) == ("speed", "speed")

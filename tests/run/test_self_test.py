@@ -39,10 +39,12 @@ def test_every_family_has_a_member():
     assert tested == {family(parse(name)) for name in STRATEGY_REGISTRY.builtin}
 
 
+@pytest.mark.extended
 def test_other_update_rule_fails(monkeypatch, tmp_path):
     assert run_self_test(monkeypatch, tmp_path, "local_sgd:period=3").outcome == "failed"
 
 
+@pytest.mark.extended
 def test_resuming_that_starts_over_fails(monkeypatch, tmp_path):
     def start_over(options):
         options.update(resume=False, overwrite=True)

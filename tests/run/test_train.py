@@ -84,6 +84,7 @@ def test_returned_model_is_the_evaluated_one(name, tmp_path):
     assert train(task, **options, resume=True).metrics == pytest.approx(result.metrics)
 
 
+@pytest.mark.extended
 def test_resume_with_more_steps_and_another_layout(tmp_path):
     first = train(strategy="fsdp", steps=3, out=tmp_path, resume=True)
     result = train(strategy="ddp", workers=3, batch=None, steps=5, out=tmp_path, resume=True)
@@ -94,6 +95,7 @@ def test_resume_with_more_steps_and_another_layout(tmp_path):
         first.save_model(tmp_path / "first")
 
 
+@pytest.mark.extended
 def test_losses_survive_interruptions_and_changes_of_layout(tmp_path):
     for steps, (strategy, workers) in enumerate([("fsdp", 2), ("ddp", 3), ("ddp", 2)], start=2):
         result = train(strategy=strategy, workers=workers, steps=steps, out=tmp_path, resume=True)
@@ -101,11 +103,13 @@ def test_losses_survive_interruptions_and_changes_of_layout(tmp_path):
     assert result.losses == pytest.approx(train_plain(4)[1], rel=1e-5)
 
 
+@pytest.mark.extended
 def test_step_time_excludes_steps_before_a_resume(tmp_path):
     slow = train(steps=3, cluster="sites-14", out=tmp_path).step_time
     assert train(steps=6, out=tmp_path, resume=True).step_time == pytest.approx(train().step_time) != slow
 
 
+@pytest.mark.extended
 def test_diverged_sharded_replicas_resume_exactly(tmp_path):
     options = {"strategy": gt.Parallel(dp_shard=2, replicate=gt.DiLoCo(period=3)), "workers": 4}
     train(steps=2, out=tmp_path, **options)
@@ -113,6 +117,7 @@ def test_diverged_sharded_replicas_resume_exactly(tmp_path):
     torch.testing.assert_close(resumed.model.state_dict(), train(**options).model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.extended
 def test_earlier_run_is_only_replaced_on_request(tmp_path):
     train("digits", out=tmp_path)
     before = sorted(tmp_path.rglob("*"))
@@ -155,6 +160,7 @@ def test_diverged_run_raises_and_saves_no_model(tmp_path):
     assert not list(tmp_path.glob("*model*")) + list(tmp_path.glob("*weights*"))
 
 
+@pytest.mark.extended
 def test_folder_can_be_read_back_reported_and_exported(tmp_path):
     out = tmp_path / "run"
     train(steps=2, out=out)
@@ -181,6 +187,7 @@ def test_compare_keeps_models(tmp_path):
         )
 
 
+@pytest.mark.extended
 def test_compare_keeps_the_model_that_met_the_target(tmp_path):
     expected = train_plain(2)[0].state_dict()
 
@@ -242,6 +249,7 @@ class CountingLinear(nn.Linear):
         self.calls = state["calls"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_extra_state_is_resumed_and_saved(strategy, tmp_path):
     for steps in (1, 2):

@@ -37,6 +37,7 @@ def assert_equals_solo_run(result, task):
     torch.testing.assert_close(result.model.state_dict(), solo.model.state_dict(), rtol=0, atol=0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("engine", [SIMULATED, pytest.param({}, marks=[pytest.mark.multi, pytest.mark.extended])])
 def test_models_that_change_devices_within_a_step_equal_solo_runs_bitwise(engine):
     trained = gt.train_many(TASKS, steps=4, layer_groups=3, batch=4, workers=2, **engine)
@@ -66,6 +67,7 @@ def test_transformer_with_tied_weights_and_clipping_equals_its_solo_run_bitwise(
     assert_equals_solo_run(trained.results["gpt2"], task)
 
 
+@pytest.mark.extended
 def test_copies_are_charged_and_prefetched():
     setup = {"engine": "simulated", "cluster": offloading.make_cluster(link=1e5)}
     trained = gt.train_many({"mlp": offloading.TASK}, steps=1, layer_groups=3, batch=1, **setup)
@@ -86,6 +88,7 @@ def test_model_with_the_longest_remaining_time_goes_first():
     assert order[:3] == [0, 1, 2] and order[18:].count(1) >= 9
 
 
+@pytest.mark.extended
 def test_updates_overlap_with_other_models_unless_they_draw_random_numbers():
     class NoisySGD(torch.optim.SGD):
         def step(self):
@@ -117,6 +120,7 @@ class OptimisticSGD(torch.optim.Optimizer):
             self.state[p]["previous"] = p.grad
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{"layer_groups": 2}, {"strategy": "fsdp:cpu_offload=true"}])
 def test_optimizer_that_replaces_tensors_equals_a_plain_loop(options):
     task = make_task(0.1, dropout=0.0, optimizer=OptimisticSGD)
@@ -162,6 +166,7 @@ def test_changes_that_offloaded_parameters_would_miss_are_rejected(options, laye
         gt.train_many({"a": task}, steps=1, batch=4, **options, **SIMULATED)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{"layer_groups": 2}, {"strategy": "fsdp:cpu_offload=true", "workers": 2}])
 def test_diverged_model_does_not_stop_a_plain_loop_equivalent(options):
     task = make_task(0.1, dropout=0.0)

@@ -37,6 +37,7 @@ def install(tmp_path, monkeypatch):
     return install
 
 
+@pytest.mark.extended
 def test_an_installed_package_adds_a_strategy_and_a_task(install):
     install(tomllib.loads((EXAMPLE / "pyproject.toml").read_text())["project"]["entry-points"])
     assert str(parse("half_sum:bucket_size=1KiB")) == "half_sum:bucket_size=1KiB"

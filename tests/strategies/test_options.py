@@ -46,6 +46,7 @@ def test_presets_predict_offloading_and_mixed_precision(preset):
     assert predict(f"{preset},param_dtype=bf16").step_time < plain.step_time
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("preset", PRESETS)
 def test_presets_train_with_offloading_and_mixed_precision(preset):
     recipe = mlp_recipe(residual_mlp)
@@ -86,6 +87,7 @@ def test_checkpointing_without_sharding_changes_no_weight(name, workers, mode):
 OVERLAPPING = ["dear:modules_per_bucket=1,", "bytescheduler:partition_size=40B,", "mg_wfbp:"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("prefix", OVERLAPPING)
 @pytest.mark.parametrize("mode", ["full", "selective"])
 def test_checkpointing_changes_no_weight_of_overlapping_strategies(prefix, mode):
@@ -129,6 +131,7 @@ def test_workers_recompute_blocks_and_leave_the_model_unwrapped(name):
     assert SIMULATED.run(program, CLUSTER, workers=2).results[0] == (2, True)
 
 
+@pytest.mark.extended
 def test_server_workers_recompute_blocks_and_get_the_same_weights():
     def train(strategy):
         calls = []

@@ -124,6 +124,7 @@ def test_callbacks_steer_every_strategy_without_changing_it(name, tmp_path):
     assert stopped.losses == unwatched.losses
 
 
+@pytest.mark.extended
 def test_stopped_run_resumes_and_equals_an_uninterrupted_one(tmp_path):
     recorder = Recorder({1: gt.Action.CHECKPOINT, 4: gt.Action.STOP | gt.Action.CHECKPOINT})
     options = {"strategy": "parameter_server", "log_every": 2, "checkpoint_every": 0, "out": tmp_path}
@@ -157,6 +158,7 @@ def test_mfu_agrees_with_the_flops_of_linear_layers():
     assert logged[-1].mfu is None
 
 
+@pytest.mark.extended
 def test_early_stopping_keeps_its_patience_across_a_resume(tmp_path):
     """A growing loss counts as an improvement here, so only the first evaluation is one."""
     task = make_task(metrics=lambda model, batch: {"score": masked_loss(model, batch)[0]})

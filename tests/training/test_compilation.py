@@ -48,6 +48,7 @@ def forget_compiled_code():
     torch.compiler.reset()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("recomputes", [False, True])
 def test_each_block_runs_compiled_and_all_share_one_graph(recomputes):
     graphs = []

@@ -89,6 +89,7 @@ def run(text, targets, *, workers=2, steps=60, task=None, batch=64):
     return ENGINE.run(main, CLUSTER, workers=workers, services=main.strategy.roles(workers).services)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["ddp", "parameter_server:servers=2", "peer_to_peer"])
 def test_workers_stop_one_step_after_target_and_time_matches_logs(text):
     record = run(text, StoppingTargets(loss=1.5))

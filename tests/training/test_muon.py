@@ -62,6 +62,7 @@ def test_equals_pytorchs_two_optimizers():
     torch.testing.assert_close(result.model.state_dict(), plain_weights(5), rtol=0, atol=0)
 
 
+@pytest.mark.extended
 def test_fsdp_updates_whole_matrices():
     result = gt.train(muon_task(), strategy="fsdp", workers=2, steps=3, **SIMULATED)
     # Muon orthogonalizes in bfloat16, so another order of the gradient's sum can change an update by 1 %.

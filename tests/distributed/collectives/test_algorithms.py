@@ -57,6 +57,7 @@ def predicted_traffic(cases, size):
     return [p2p_traffic(c.kind, c.name, c.numel, 4, c.nodes(size), root=c.root) for c in cases]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", SIZES)
 def test_results_are_correct_and_traffic_matches_prediction(size):
     cases = every_case(size, (0, 1, 2, 3, 10, 64), integers=True)
@@ -68,6 +69,7 @@ def test_results_are_correct_and_traffic_matches_prediction(size):
     assert recorded_traffic(record, cases) == predicted_traffic(cases, size)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("size", [2, 3, 7])
 def test_results_are_bitwise_independent_of_stragglers(size):
     cases = every_case(size, (1, 10, 33))

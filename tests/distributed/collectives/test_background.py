@@ -94,6 +94,7 @@ def test_fastest_uses_nearest_size_on_log_scale():
         choice.fastest("reduce", 4)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_ranks_agree_on_timings():
     from geartrain.engines.real.engine import RealEngine

@@ -48,6 +48,7 @@ def assert_all_exit():
     assert not alive
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("portable", [False, True])
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGKILL"])
 def test_simulated_rank_and_its_workers_end_with_the_parent(workdir, monkeypatch, name, portable):
@@ -63,6 +64,7 @@ def test_workers_end_with_a_simulated_rank_that_exits(workdir):
     assert_all_exit()
 
 
+@pytest.mark.extended
 def test_stopped_simulated_rank_is_reported_as_stopped(workdir, monkeypatch):
     monkeypatch.setattr(processes, "IDLE_TIMEOUT", 0.5)
     with raises_with(RankFailed, match="stopped by a signal", rank=0):

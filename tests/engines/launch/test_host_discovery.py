@@ -108,6 +108,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
 def test_srun_tasks_join_one_process_group(tmp_path):

@@ -102,6 +102,7 @@ def signalling_task(marker, signum=signal.SIGUSR1, pid=None):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["ddp", "local_sgd:period=8"])
 def test_a_signal_saves_a_simulated_run(tmp_path, strategy):
     task = signalling_task(tmp_path / "signalled")
@@ -221,6 +222,7 @@ def test_diloco_finishes_without_a_lost_host_and_does_not_restart_on_it(tmp_path
     assert (last.step, last.num_workers) == (STEPS, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_checkpoints_by_elapsed_time_change_no_result(tmp_path, monkeypatch):
     options = {"steps": 6, "batch": 12, "workers": 2}

@@ -25,6 +25,7 @@ def run(text, folder, workers=2, **options):
     return RealEngine(timeout=60, **options).run(main, CLUSTER, workers=workers)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_training_resumes_from_checkpoint_with_identical_losses(tmp_path):
     record = run("ddp", tmp_path, max_restarts=1)
@@ -38,6 +39,7 @@ def test_training_resumes_from_checkpoint_with_identical_losses(tmp_path):
     assert [result.losses for result in record.results] == [result.losses for result in expected.results]
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_replacement_worker_receives_peer_state(tmp_path):
     record = run("local_sgd:period=4", tmp_path, workers=3, max_restarts=1)
@@ -47,6 +49,7 @@ def test_replacement_worker_receives_peer_state(tmp_path):
     assert len(compute_run_time_breakdown(record).finished_steps()) == STEPS and all(record.results)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_script_restarts_up_to_max_restarts(tmp_path, capfd, caplog):
     record = launch_script(SCRIPT, [str(tmp_path / "state.pt"), "3"], ranks=2, timeout=60, max_restarts=2)
@@ -60,6 +63,7 @@ def test_script_restarts_up_to_max_restarts(tmp_path, capfd, caplog):
     assert len(caught.value.record.restarts) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_restart_example_resumes_after_rank_is_killed(tmp_path, capfd):
     record = launch_script(str(EXAMPLE), [str(tmp_path / "model.pt")], ranks=4, timeout=60, max_restarts=1)

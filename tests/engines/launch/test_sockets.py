@@ -78,6 +78,7 @@ def test_script_run_listens_only_on_loopback():
     launch_script(Path(listening.__file__), [str(os.getpid()), "1"], ranks=2)
 
 
+@pytest.mark.extended
 def test_simulated_script_opens_no_port():
     def simulate():
         simulate_script(listening.__file__, [str(os.getpid()), "0"], load_cluster("local"), 2, fake_cuda=False)

@@ -91,6 +91,7 @@ def make_groups(store, through_host="tagged"):
         return list(pool.map(make, range(2)))
 
 
+@pytest.mark.extended
 def test_messages_of_device_tensors_go_through_the_host(monkeypatch):
     """By tag, from any source, and with both ranks sending first: NCCL can do none of these."""
     monkeypatch.setattr(RecordingGroup, "_goes_through_host", lambda *message: True)

@@ -45,6 +45,7 @@ def compare_on(device: str, **options: Any) -> tuple[Any, list[str]]:
     return comparison, devices
 
 
+@pytest.mark.extended
 def test_comparison_on_the_gpu_has_the_losses_and_times_of_one_on_the_cpu(tmp_path):
     def work(rank: Any) -> None:
         on_cpu, devices = compare_on("cpu", jobs=1)

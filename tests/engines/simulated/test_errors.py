@@ -181,6 +181,7 @@ def long_look(monkeypatch):
     monkeypatch.setattr(processes, "os_process_group_cpu_time", long_look)
 
 
+@pytest.mark.extended
 def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look):
     monkeypatch.setattr(scheduler, "HANG_TIMEOUT", 1)
     text = f"{PREAMBLE}import threading\ngate = threading.Event()\nif rank == 1:\n    gate.wait(60)\ndist.barrier()\n"
@@ -189,6 +190,7 @@ def test_rank_blocked_outside_simulation_raises(simulate, monkeypatch, long_look
     assert f"script.py:{line_of(text, 'gate.wait')} in" in str(caught.value)
 
 
+@pytest.mark.extended
 def test_deadlock_is_detected_despite_idle_threads(simulate, monkeypatch, long_look):
     monkeypatch.setattr(scheduler, "EXTERNAL_THREAD_TIMEOUT", 1.0)
     thread = "import threading\nthreading.Thread(target=threading.Event().wait, args=(60,), daemon=True).start()\n"
@@ -196,6 +198,7 @@ def test_deadlock_is_detected_despite_idle_threads(simulate, monkeypatch, long_l
         simulate(f"{PREAMBLE}{thread}if rank == 0:\n    dist.barrier()\n")
 
 
+@pytest.mark.extended
 def test_strategy_waiting_for_exited_rank_raises(simulate, monkeypatch):
     monkeypatch.setattr(scheduler, "EXTERNAL_THREAD_TIMEOUT", 1.0)
     monkeypatch.setattr(processes.CpuTimeMeter, "__call__", lambda self: time.monotonic())  # as if measuring were slow
@@ -214,6 +217,7 @@ with geartrain.attach(parse("dear"), model, torch.optim.SGD(model.parameters()),
     assert str(processes.__file__).partition("engines")[0] not in str(caught.value), "it names the user's lines alone"
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("compute", [ConstantCompute(1e-6), None])
 @pytest.mark.parametrize("body", ["dist.all_reduce(x)", "x.add_(1)"])
 def test_keyboard_interrupt_returns_partial_record(body, compute, simulate, monkeypatch):
@@ -227,6 +231,7 @@ def test_keyboard_interrupt_returns_partial_record(body, compute, simulate, monk
     assert len(record.logs) == 2
 
 
+@pytest.mark.extended
 def test_deadlock_report_for_many_ranks_is_short(simulate):
     with pytest.raises(DeadlockError) as caught:
         simulate(f"{PREAMBLE}if rank:\n    dist.barrier()\nelse:\n    dist.recv(x)\n", ranks=40)

@@ -115,6 +115,7 @@ torch.ones(1).add_(1)
 """
 
 
+@pytest.mark.extended
 def test_faults_apply_to_scripts(simulate):
     events = (
         InjectedFault(at=0.0, link="node-0", action="bandwidth 500 Mbit/s"),

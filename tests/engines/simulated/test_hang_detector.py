@@ -39,6 +39,7 @@ def spin_on_tensor(ctx):
     dist.all_reduce(values)
 
 
+@pytest.mark.extended
 def test_rank_spinning_forever_is_reported(monkeypatch):
     monkeypatch.setattr(hang_detector, "IDLE_TIMEOUT", 1.0)
     monkeypatch.setattr(hang_detector, "BUSY_WAIT_THRESHOLD", 0.0)

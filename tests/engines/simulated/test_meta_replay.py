@@ -121,6 +121,7 @@ def test_replay_matches_direct_run_for_every_strategy(strategy, workers, cluster
     assert any(log["steps"][-1]["end"] > 0 for log in direct[0])
 
 
+@pytest.mark.extended
 def test_replay_matches_direct_run_for_resnet50():
     workload = get_workload("resnet50")
     runs = [history(train("ddp", STAR, 4, recorded=recorded, workload=workload, steps=2)) for recorded in (False, True)]

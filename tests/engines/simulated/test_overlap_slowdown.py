@@ -39,6 +39,7 @@ def test_stalls_are_free_and_concurrent_transfers_count_once():
     assert slowdown.pop_compute_delay() == 0.5 * (1 + 3)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_script_pays_for_its_overlapped_all_reduce(device, tmp_path):

@@ -64,6 +64,7 @@ def mean_loss(model, documents):
     return torch.cat(losses).mean()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("strategy", "lora_rank"), [("fsdp", 0), ("fsdp", 2), ("diloco:period=3", 2)])
 def test_saved_model_has_the_reported_loss(strategy, lora_rank, tiny_model, text, tmp_path):
     pytest.importorskip("peft")
@@ -242,6 +243,7 @@ def test_packing_is_refused_if_the_model_mixes_documents(family, tmp_path):
     get_task(f"causal-lm:model={model},data={data},packing=false").check_model()
 
 
+@pytest.mark.extended
 def test_resume_applies_a_new_learning_rate_but_no_other_data(tiny_model, text, tmp_path):
     task = f"causal-lm:model={tiny_model},data={text},seq_len={SEQ_LEN}"
     options = {"out": tmp_path / "run", "resume": True, "engine": "simulated", "cluster": "ethernet-10g"}

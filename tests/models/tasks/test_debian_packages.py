@@ -79,6 +79,7 @@ def test_traced_workload_matches_model():
     assert {layer.name for layer in workload.layers} >= {"words.words", "relu", "head", "(loss)"}
 
 
+@pytest.mark.extended
 def test_training_reaches_reference_accuracy():
     model = train(TASK, 300)
     # Measured 0.677; a package is 0.0001, and other processors add up in another order.

@@ -44,6 +44,7 @@ def test_split_points_compose_to_full_model():
     assert torch.equal(out, model(images))
 
 
+@pytest.mark.extended
 def test_training_reaches_reference_accuracy():
     model = train(200)
     # Measured 0.981; one image is 0.003, and other processors add up in another order.

@@ -12,6 +12,7 @@ from tests.graphs import SIMULATED, random_graph
 NODE_ARRAYS = {key: value.numpy() for key, value in random_graph().items() if key != "edge_index"}
 
 
+@pytest.mark.extended
 def test_regression_on_a_data_object():
     data = import_graph_library().data.Data(**random_graph())
     data.y = data.x[:, :2]

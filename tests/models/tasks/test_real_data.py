@@ -176,6 +176,7 @@ def test_split_points_compose_to_the_model(name, num_parameters):
     assert sum(parameter.numel() for parameter in model.parameters()) == num_parameters
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "batch", "metric", "low", "high"),
     [("fashion-mnist", 128, "accuracy", 0.6, 0.85), ("text", 8, "bits_per_byte", 3.5, 5.2)],

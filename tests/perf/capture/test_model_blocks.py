@@ -31,6 +31,7 @@ OTHER_SIZES = {
 """Presets that differ from another preset only in size, or in the kind of Transformers decoder."""
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", [name for name in PRESETS if name not in OTHER_SIZES])
 def test_each_parameter_belongs_to_exactly_one_block(name):
     """Tied parameters are counted under their first name only."""
@@ -96,6 +97,7 @@ def test_user_module_blocks_follow_its_structure():
     assert [part.shape for part in found] == [(8,), (16,), (16,), (2,)]  # the sum belongs to the last block
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", [name for name in TASKS if name != "causal-lm" and not TASKS[name].kind])
 def test_every_task_has_at_least_three_blocks(name):
     assert len(task_workload(TASKS[name]()).blocks) >= 3

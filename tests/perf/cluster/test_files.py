@@ -48,6 +48,7 @@ def test_valid_file_parses():
     assert parse_cluster(MATRIX).topology.bandwidth == ((None, 125e6), (250e6, None))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("preset", list_presets(), ids=lambda preset: preset.name)
 def test_preset_loads_and_round_trips(preset):
     cluster = load_cluster(preset.name)
@@ -57,6 +58,7 @@ def test_preset_loads_and_round_trips(preset):
     assert hash(pickle.loads(pickle.dumps(cluster))) == hash(cluster)
 
 
+@pytest.mark.extended
 def test_list_presets_returns_all_names():
     assert [preset.name for preset in list_presets()] == [
         "ac922",

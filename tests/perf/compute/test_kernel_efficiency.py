@@ -109,6 +109,7 @@ def test_causal_attention_skips_half_of_the_scores():
     assert 0.5 < predict_attention(True).step_time / predict_attention(False).step_time < 0.6
 
 
+@pytest.mark.extended
 def test_small_microbatches_are_bound_by_kernel_launches():
     """vTrain measured 991 ms and 121 ms for a deeper model with these layouts."""
     workload = "gpt2:num_layers=2,hidden_size=1024,num_heads=16,vocab_size=1024,seq_len=1024"

@@ -94,6 +94,7 @@ def check_random_layout(data):
     assert actual == expected
 
 
+@pytest.mark.extended
 @examples(80)
 @given(st.data())
 def test_folding_changes_no_time_traffic_or_memory(data):

@@ -66,6 +66,7 @@ def test_host_bound_step_does_not_depend_on_the_batch_size():
     assert large == pytest.approx(small, rel=0.01)
 
 
+@pytest.mark.extended
 def test_simulator_agrees_on_overlapped_collectives():
     run = "megatron:tp=2,pp=2", "nemo:collective_efficiency=0.5"
     assert predict(*run, simulated=True, batch=8).step_time == pytest.approx(predict(*run, batch=8).step_time, rel=0.03)
@@ -104,6 +105,7 @@ def test_extrapolation_over_pipeline_rounds_matches_the_full_schedule(schedule, 
     assert extrapolated.memory[0].total == full.memory[0].total
 
 
+@pytest.mark.extended
 def test_fused_kernels_use_tensor_cores_on_a_gpu_without_bf16():
     eager, fused = (predict("ddp", name, cluster="p3", workers=1, batch=1) for name in (None, "megatron"))
     assert fused.step_time < eager.step_time

@@ -1,6 +1,7 @@
 import time
 
 import numpy as np
+import pytest
 
 from geartrain.perf.trace.rank_log import BlockedInterval
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
@@ -140,6 +141,7 @@ def breakdown_cpu_seconds(num_ranks):
     return time.process_time() - begin
 
 
+@pytest.mark.extended
 def test_breakdown_time_scales_linearly_with_ranks():
     """Quadratic scaling would give a factor of 16. A busy host alone can give 8."""
     assert breakdown_cpu_seconds(1024) < 11 * breakdown_cpu_seconds(256)

@@ -54,6 +54,7 @@ def test_a_spilled_log_reads_back_whole_and_keeps_only_unfinished_entries_in_mem
     assert spill.read_all() == whole
 
 
+@pytest.mark.extended
 def test_a_long_training_keeps_all_losses_and_measures_only_traced_steps(tmp_path, monkeypatch):
     monkeypatch.setattr("geartrain.run.execute.MAX_TRACE_ENTRIES", 100)
     task = gt.Task(

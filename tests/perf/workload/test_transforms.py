@@ -55,6 +55,7 @@ MODELS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", MODELS.values(), ids=MODELS)
 def test_bf16_transform_matches_traced_bf16_model(make):
     changed = with_dtype(traced(on_meta(make)), "bf16")
@@ -77,6 +78,7 @@ def test_bf16_transform_matches_traced_bf16_model(make):
     assert kept[0] == pytest.approx(kept[1], rel=0.05)
 
 
+@pytest.mark.extended
 def test_mixed_precision_keeps_sixteen_bytes_a_parameter_under_adamw():
     mixed, short = (with_dtype(traced(on_meta(MODELS["llama"])), dtype) for dtype in ("bf16_mixed", "bf16"))
     numel = mixed.num_parameters
@@ -146,6 +148,7 @@ def small_resnet():
     return nn.Sequential(*(BasicBlock(8, 8, 1) for _ in range(3)), nn.Flatten(), nn.Linear(288, 5))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", MODELS)
 def test_checkpointing_costs_match_torch_checkpoint(name):
     make = MODELS[name]
@@ -161,6 +164,7 @@ def test_checkpointing_costs_match_torch_checkpoint(name):
     assert [layer.name for layer in mine.layers] == [layer.name for layer in plain.layers]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", MODELS)
 def test_checkpointing_memory_matches_torch_checkpoint(name):
     """Use reentrant checkpointing: the other variant leaves reference cycles until garbage collection."""

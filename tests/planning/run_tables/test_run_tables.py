@@ -63,6 +63,7 @@ def test_row_gets_the_same_answer_as_an_ordinary_prediction(run_cli):
     ]
 
 
+@pytest.mark.extended
 def test_fine_tuning_columns_get_the_same_answer_as_options():
     cells = {"framework": "trl", "model": "llama3.2-1b", "seq": "64", "recompute": "none", "tuning": "qlora"}
     cells |= {"lora_rank": "4", "lora_targets": "q_proj, v_proj", "lora_dropout": "0.1", "quantizer": "GPTQ"}
@@ -129,6 +130,7 @@ def test_recomputing_some_blocks_lies_between_none_and_all():
     assert none.allocated > some.allocated > full.allocated
 
 
+@pytest.mark.extended
 def test_unknown_recomputation_is_the_least_that_fits():
     row = ROW | {"attention": "explicit", "micro_batch": "56", "global_batch": "448"}
     unknown, none, full = (predict_row(row | cell) for cell in ({}, {"recompute": "none"}, {"recompute": "full"}))

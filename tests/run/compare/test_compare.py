@@ -46,6 +46,7 @@ def test_predict_and_compare_give_the_same_step_time(question, close, compute):
     assert result.bytes_sent == predicted.bytes_per_rank
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("batch", [8, 128], ids=["small steps", "large steps"])
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp", "dear", "powersgd", "spp", "parallel:framework=nanotron"])
 def test_predict_simulate_and_compare_share_their_default_costs(strategy, batch):
@@ -64,6 +65,7 @@ def test_predict_simulate_and_compare_share_their_default_costs(strategy, batch)
     assert simulated.step_time == pytest.approx(predicted.step_time, rel=0.02)
 
 
+@pytest.mark.extended
 def test_learning_curve_excludes_gathering_weights_for_evaluation():
     question = {"task": "digits", "cluster": "ethernet-1g", "strategies": "fsdp", "workers": 2, "steps": 4}
     (plain,), (evaluated,) = gt.compare(**question).results, gt.compare(**question, evaluate_every=1).results
@@ -98,6 +100,7 @@ def test_save_and_report_work_without_output_folder(found, tmp_path):
     assert "Comparison: alexnet" in found.report(tmp_path / "page.html").read_text()
 
 
+@pytest.mark.extended
 def test_resume_reuses_finished_runs(tmp_path):
     setup = {"task": "digits", "cluster": "ethernet-1g", "strategies": "ddp", "workers": 2, "steps": 3}
     first = gt.compare(**setup, out=tmp_path)

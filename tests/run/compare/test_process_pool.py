@@ -9,6 +9,7 @@ from geartrain.run.compare.runner import run_grid
 from tests.run.compare.fakes import FakeEngine, RecordingProgress, grid
 
 
+@pytest.mark.extended
 def test_jobs_give_the_same_results_in_the_same_order():
     values = {"clusters": ("ethernet-1g", "ethernet-10g"), "workers": (4, 2)}
     one, three = (run_grid(grid(processes=jobs, **values), RecordingProgress()) for jobs in (1, 3))

@@ -44,6 +44,7 @@ def test_every_strategy_gives_the_result_of_a_full_run(strategy, clusters, tmp_p
     retimed_run(strategy, tmp_path, clusters, workers=1 if strategy == "single" else 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "options"),
     [
@@ -99,6 +100,7 @@ def test_strategy_that_notices_the_time_trains_on_each_cluster(through):
     assert slow.trained_on is None and slow.losses[3] != fast.losses[3]
 
 
+@pytest.mark.extended
 def test_other_machines_and_kept_models_need_their_own_training(tmp_path):
     results = compare("ddp", cluster=[FAST, "dgx-h100"], steps=2).results
     results += compare("ddp", cluster=[FAST, SLOW], steps=2, keep_models=True, out=tmp_path).results

@@ -4,6 +4,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -27,6 +28,7 @@ STRATEGY = st.builds(FakeTimedStrategy, time=TIMES) | st.builds(
 FATES = ["finishes"] * 12 + ["fails", "fails", "is interrupted", "is interrupted before it starts"]
 
 
+@pytest.mark.extended
 @settings(max_examples=30, deadline=None)
 @given(
     strategies=st.lists(STRATEGY, min_size=1, max_size=3),

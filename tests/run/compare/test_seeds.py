@@ -64,6 +64,7 @@ def test_band_is_one_standard_deviation_and_survives_resume(search):
         assert band[-1]["y2"] == pytest.approx(np.mean(losses) + np.std(losses, ddof=1))
 
 
+@pytest.mark.extended
 def test_timeline_and_bytes_show_when_a_periodic_strategy_communicates(tmp_path):
     comparison = compare(strategies=["diloco:period=30", "parameter_server"], steps=34, out=tmp_path)
     diloco, server = comparison.results

@@ -77,6 +77,7 @@ def test_specialized_model_that_reached_the_target_meets_it(strategy, tmp_path):
         assert task.evaluate(model)["loss"] <= target
 
 
+@pytest.mark.extended
 def test_model_at_the_target_is_the_one_that_training_for_those_steps_returns(tmp_path):
     (result,) = compare("diloco:period=7", target_loss=0.3, keep_models=True, out=tmp_path).results
     steps = max(result.evaluations)
@@ -204,6 +205,7 @@ def test_verdict_says_if_the_target_depends_on_the_evaluation_batches(
     assert rank_runs(read_runs([tmp_path])) == comparison.verdicts
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("workers", "outcome"), [(2, "winner"), (3, "not checked")])
 def test_time_to_target_with_changing_workers_makes_no_winner(workers, outcome, tmp_path):
     options = {"cluster": "ethernet-10m", "target_loss": 0.7, "checkpoint_every": 4, "out": tmp_path}

@@ -68,6 +68,7 @@ def test_moe_prediction_warns_of_its_larger_error():
     assert "experts" in answer["accuracy"]["causes"] and "quantize_experts" in answer["caveats"][-1]
 
 
+@pytest.mark.extended
 def test_convolutions_default_to_tf32_where_the_gpu_has_it():
     def step_time(options, cluster, strategy="fsdp"):
         run = gt.Run(workload=f"resnet18{options}", cluster=cluster, workers=2, batch=256, strategy=strategy)

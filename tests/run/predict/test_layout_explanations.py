@@ -16,6 +16,7 @@ def test_network_bound_layout_that_needs_several_nodes():
     assert "network" in str(predict("parallel:dp_shard=2,tp=8", 16, 2).explanation)
 
 
+@pytest.mark.extended
 def test_memory_bound_layout_whose_batch_cannot_shrink():
     prediction = predict("fsdp:num_microbatches=4", 2, 8, f"{LLAMA},seq_len=1048576")
     assert "no smaller batch fits" in str(prediction.explanation)

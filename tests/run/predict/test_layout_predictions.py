@@ -41,6 +41,7 @@ DEEPSEEK = "deepseek-v3:seq_len=4096,num_layers=4,first_k_dense_replace=1"
 
 # Measured on 8 B200 by SimuMax, release 1.2 (docs/b200). The profile's collective_efficiency is fitted to the Llama
 # steps. The B200's matmul rate and the tensors that count toward memory were chosen after seeing all rows.
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("workload", "layout", "batch", "milliseconds", "gibibytes"),
     [
@@ -76,6 +77,7 @@ def test_tp_that_does_not_divide_the_heads_suggests_valid_layouts():
         predict("megatron:tp=3", workers=6)
 
 
+@pytest.mark.extended
 def test_diloco_over_fsdp_shards_its_state_and_shares_the_link_between_nodes():
     options = {"cluster": "v100x8-25g", "workload": "llama-7b:seq_len=128,num_layers=2"}
     replica, size = predict("fsdp", **options), get_workload(options["workload"]).gradient_bytes

@@ -31,6 +31,7 @@ def test_verdict_says_where_the_capacity_lies_in_the_range(workload):
     assert verdicts == ["does not fit", "tight", "tight", "fits"]
 
 
+@pytest.mark.extended
 def test_range_of_qlora_covers_the_fp32_copies_unless_they_are_ruled_out():
     name = "llama-7b:vocab_size=1024,seq_len=1024,tuning=qlora,activation_checkpoint=full"
     unknown, without, prepared = (
@@ -49,6 +50,7 @@ def test_expandable_segments_lower_only_the_lower_end():
     assert expandable.required_high == pytest.approx(usual.required_high, abs=2)
 
 
+@pytest.mark.extended
 def test_freed_segments_stay_reserved_beside_the_logits():
     # A replay of this step's allocations with the caching allocator's rules reserves 2.62 GiB more than it allocates.
     name = "llama-7b:num_layers=8,dtype=bf16,tuning=qlora,lora_rank=64,lora_dropout=0.1,activation_checkpoint=full"
@@ -94,6 +96,7 @@ def test_offloading_frees_the_inputs_of_checkpointed_blocks():
     assert kept.total - offloaded.total == 2 * 8 * 1024 * 768 * 2
 
 
+@pytest.mark.extended
 def test_range_of_sharded_lora_covers_the_inputs_that_fsdp1_retains():
     name = "llama-7b:num_layers=8,vocab_size=1024,seq_len=1024,dtype=bf16,tuning=lora"
     settings = {"workers": 2, "strategy": "fsdp:activation_checkpoint=full"}

@@ -124,6 +124,7 @@ def cases(strategies, gpus_per_node=(1, 2, 4, 8), workers=(4, 8, 12)):
 any_strategy = layouts(list_frameworks()) | st.sampled_from(strategies_with_formulas())
 
 
+@pytest.mark.extended
 @law(cases(any_strategy, gpus_per_node=(1,)), examples=60)
 def test_no_network_link_carries_more_than_its_bandwidth(case):
     step = case.predict_or_reject()
@@ -142,6 +143,7 @@ def test_no_link_inside_a_node_carries_more_than_its_bandwidth(case, bandwidth):
     assert step.max_bytes_sent / step.step_time <= bandwidth * (1 + ROUNDING)
 
 
+@pytest.mark.extended
 @law(cases(layouts(list_frameworks())), st.floats(0.001, 1), examples=30)
 def test_no_device_exceeds_its_peak(case, flops_factor):
     """With few FLOP/s, matmuls are all that a step does, and so it comes close to the peak."""
@@ -160,6 +162,7 @@ SLOWER = {
 }
 
 
+@pytest.mark.extended
 @law(cases(any_strategy), st.sampled_from(list(SLOWER)), examples=60)
 def test_slower_hardware_never_shortens_a_step(case, key):
     spec = case.predict_or_reject().spec
@@ -169,6 +172,7 @@ def test_slower_hardware_never_shortens_a_step(case, key):
     assert predict(replace(spec, cluster=cluster)).step_time >= predict(spec).step_time * (1 - ROUNDING)
 
 
+@pytest.mark.extended
 @law(cases(any_strategy), st.sampled_from(["samples", "layers"]), examples=40)
 def test_more_work_never_shortens_a_step(case, what):
     if what == "samples":
@@ -178,6 +182,7 @@ def test_more_work_never_shortens_a_step(case, what):
     assert more.predict_or_reject().step_time >= case.predict_or_reject().step_time * (1 - ROUNDING)
 
 
+@pytest.mark.extended
 @law(cases(layouts(["eager"]), workers=(4, 8)), examples=8)
 def test_prediction_agrees_with_the_simulation_of_the_same_layout(case):
     predicted = case.predict_or_reject()

@@ -112,6 +112,7 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", on_both_devices(RULE_OF_BUG))
 def test_bug_is_reported_under_its_rule(command):
     report = gt.check_script(SCRIPT, command.split())
@@ -120,6 +121,7 @@ def test_bug_is_reported_under_its_rule(command):
     assert findings[0].ranks and findings[0].location[0] == str(SCRIPT)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", on_both_devices([*MATCH_ONE_RANK, *NOT_COMPARABLE]))
 def test_correct_script_passes(command):
     report = gt.check_script(SCRIPT, command.split())
@@ -155,6 +157,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.extended
 def test_layer_outside_ddp_is_named_and_restart_is_noted_once(capfd):
     Path("train.py").write_text(SPAWNED_WITH_LAYER_OUTSIDE_DDP)
     report = gt.check_script("train.py")

@@ -128,6 +128,7 @@ def test_preparation_runs_and_training_may_start_in_the_background():
     assert launch.first_program_only
 
 
+@pytest.mark.extended
 def test_verdict_says_that_later_programs_of_a_shell_script_did_not_run():
     Path("stages.sh").write_text(f"{TWO_RANKS} python train.py\n{TWO_RANKS} python train.py --stage 2\n")
     assert gt.simulate("stages.sh", gpu="h100").as_json()["first_program_only"]
@@ -171,6 +172,7 @@ def test_workers_must_agree_with_the_command():
         resolve(f"{TWO_RANKS} python train.py", workers=4)
 
 
+@pytest.mark.extended
 def test_check_takes_a_command():
     report = gt.check_script(f"{TWO_RANKS} python train.py")
     assert (report.workers, report.steps) == (2, 3)

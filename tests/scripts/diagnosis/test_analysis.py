@@ -83,6 +83,7 @@ for _ in range(5):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wrapper", ["ddp", pytest.param("fsdp", marks=pytest.mark.extended)])
 def test_two_models_of_equal_size_are_not_gradient_accumulation(wrapper):
     Path("two.py").write_text(TWO_MODELS)
@@ -91,6 +92,7 @@ def test_two_models_of_equal_size_are_not_gradient_accumulation(wrapper):
     assert find_cause(twice, "redundant_gradient_sync").detail == "2 per step where 1 is enough"
 
 
+@pytest.mark.extended
 def test_summary_json_and_trace_agree_and_repeat():
     runs = [simulate_repeatably("storage") for _ in range(2)]
     assert str(runs[0]).splitlines()[0].endswith(" ms per step, slowed most by sleeping on rank 1")

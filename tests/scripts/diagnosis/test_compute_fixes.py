@@ -57,6 +57,7 @@ def test_larger_batch_gains_per_sample():
     assert cause.gain == pytest.approx(small.step_time - large.step_time / 2, rel=0.15)
 
 
+@pytest.mark.extended
 def test_only_a_batch_that_fits_is_advised():
     run = simulate("fused bf16")
 
@@ -78,6 +79,7 @@ def test_reduce_overhead_launches_the_model_for_free():
     assert default.step_time > 1.5 * graphed.step_time
 
 
+@pytest.mark.extended
 def test_attention_is_found_however_it_is_written():
     unfused = "masked_fill,einsum,own_softmax,baddbmm,keys_first,broadcast,with_sink,math_backend,each_head"
     run = simulate(f"{unfused},linear_attention,fused bf16 checkpoint batch=2 length=512")

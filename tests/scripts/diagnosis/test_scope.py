@@ -46,6 +46,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.extended
 def test_a_whole_round_is_timed(simulate):
     diagnosis = simulate(ROLLOUTS).diagnosis
     assert diagnosis.step_time == pytest.approx(4 * 10 / 5, rel=0.01)
@@ -84,6 +85,7 @@ for step in range(6):
 """
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("work", ["", "thread", "svd", "sizes", "saves"])
 def test_untimed_work_narrows_the_verdict(simulate, work):
     diagnosis = simulate(LATER_WORK, work).diagnosis
@@ -130,6 +132,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "source", "workers"),
     [("unused_gradients", BACKBONE, 1), ("redundant_gradient_sync", ACCUMULATION, 8)],

@@ -56,6 +56,7 @@ def test_vtable_slots_follow_the_declarations(tmp_path):
     assert backend.virtual_methods(header) == ["~Guard", "~Guard", "handle", "exchangeStream"]
 
 
+@pytest.mark.extended
 def test_untested_release_runs_after_a_trial(untested_release, script):
     assert gt.simulate(script, gpu="h100", workers=2).memory.scope.steps == 3
 

@@ -54,6 +54,7 @@ def test_outputs_and_gradients_match_unfused_implementations():
     with_fake_gpus(work)
 
 
+@pytest.mark.extended
 def test_packed_sequences_match_a_block_mask():
     varlen = pytest.importorskip("torch.nn.attention.varlen")
 

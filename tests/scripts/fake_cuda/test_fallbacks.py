@@ -24,6 +24,7 @@ def output_and_gradients(function, inputs, device):
     return [tensor.cpu() for tensor in (out, *torch.autograd.grad(out.sin().sum(), leaves))]
 
 
+@pytest.mark.extended
 def test_flex_attention_matches_dense_attention_without_storing_scores():
     def work(rank):
         torch.manual_seed(0)
@@ -60,6 +61,7 @@ def test_flex_attention_matches_dense_attention_without_storing_scores():
     with_fake_gpus(work)
 
 
+@pytest.mark.extended
 def test_masked_attention_takes_less_time(simulate, capsys):
     text = """
 import time, torch, flash_attn

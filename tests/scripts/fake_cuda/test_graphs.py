@@ -75,6 +75,7 @@ def test_graphed_training_equals_eager_training():
     with_fake_gpus(work)
 
 
+@pytest.mark.extended
 def test_replay_communicates_counts_steps_and_saves_launch_time(simulate, capsys):
     text = """
 import os, time, torch, torch.distributed as dist

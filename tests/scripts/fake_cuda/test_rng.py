@@ -30,6 +30,7 @@ def test_each_device_has_its_own_generator():
     with_fake_gpus(work)
 
 
+@pytest.mark.extended
 def test_device_seed_does_not_affect_cpu_generator():
     """This models ranks that load the same data but use different dropout masks."""
 
@@ -46,6 +47,7 @@ def test_device_seed_does_not_affect_cpu_generator():
     assert data == same != together == again
 
 
+@pytest.mark.extended
 def test_rng_state_can_be_saved_and_restored():
     def work(rank):
         x = torch.ones(64, device="cuda", requires_grad=True)

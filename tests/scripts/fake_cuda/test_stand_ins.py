@@ -29,6 +29,7 @@ except ImportError:
     assert any("GEARTRAIN_STAND_INS=apex,flash_attn" in note for note in record.notes)
 
 
+@pytest.mark.extended
 def test_needed_packages_get_stand_ins(simulate, capsys):
     text = """
 import importlib.util

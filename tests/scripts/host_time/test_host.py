@@ -48,6 +48,7 @@ def time_sections(simulate, capsys, tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.extended
 def test_modeled_host_work(time_sections):
     times, log = time_sections("""
 host, there = torch.zeros(2_500_000), torch.zeros(2_500_000, device="cuda")
@@ -75,6 +76,7 @@ with timed("unmeasured"): burn(0.03)
     assert TimeCategory.CPU_OPTIMIZER in {interval.category for interval in log.activity.host_intervals}
 
 
+@pytest.mark.extended
 def test_loader_workers_run_in_parallel_and_prefetch(time_sections, monkeypatch):
     forkserver = multiprocessing.get_context("forkserver")  # the default since Python 3.14
     monkeypatch.setattr(multiprocessing.context._default_context, "_default_context", forkserver)
@@ -96,6 +98,7 @@ with timed("4 prefetched"): list(batches)
     assert times == pytest.approx(expected, abs=0.2)
 
 
+@pytest.mark.extended
 def test_script_cpu_time_is_measured_without_the_simulator(time_sections):
     text = """
 with timed("python"): burn(0.1)

@@ -27,6 +27,7 @@ def fix_of(run, kind):
     return fix
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("args", "dimension"),
     [(FUSED, "batch"), (UNFUSED, "sequence"), pytest.param(FUSED, "sequence", marks=pytest.mark.slow)],
@@ -39,6 +40,7 @@ def test_the_largest_size_fits_and_a_tenth_more_does_not(args, dimension):
     assert simulate(*args, f"--{dimension}", limit.largest + max(1, limit.largest // 10)).memory.fits is False
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("args", "kind"),
     [

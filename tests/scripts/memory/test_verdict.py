@@ -44,6 +44,7 @@ def simulate(tmp_path, monkeypatch):
     return run
 
 
+@pytest.mark.extended
 def test_evaluation_through_a_wrapper_that_stays_in_training_mode(simulate):
     body = """engine = torch.nn.Sequential(model)
 for epoch in range(3):
@@ -57,6 +58,7 @@ for epoch in range(3):
     assert simulate(body, steps=3).memory.scope.evaluation == "complete"
 
 
+@pytest.mark.extended
 def test_encoder_that_runs_in_every_step_is_not_an_evaluation(simulate):
     body = """encoder = torch.nn.Linear(8, 8).cuda().eval()
 for batch in loader([4] * 1000):
@@ -67,6 +69,7 @@ for batch in loader([4] * 1000):
     assert simulate(body, steps=3).memory.scope.evaluation == "none"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("position", "options"), [(0, ""), (40, "num_workers=1")])
 def test_the_largest_batch_counts_wherever_it_comes(simulate, position, options):
     lengths = [1024] * 50
@@ -77,6 +80,7 @@ def test_the_largest_batch_counts_wherever_it_comes(simulate, position, options)
     assert memory.scope.loaders[0].is_complete
 
 
+@pytest.mark.extended
 def test_looking_ahead_changes_neither_time_nor_output_and_a_step_limit_narrows_the_verdict(simulate, capfd):
     body = "for batch in loader([100, 300, 200, 900, 800]): train(batch); print('step')"
     ahead = simulate(body)
@@ -88,6 +92,7 @@ def test_looking_ahead_changes_neither_time_nor_output_and_a_step_limit_narrows_
     assert limited.memory.verdict == "not checked" and limited.memory.fits is None
 
 
+@pytest.mark.extended
 def test_varying_inputs_without_a_loader_are_not_said_to_fit(simulate):
     assert simulate("for step in range(1, 9): train(tokens(10 * step))", steps=3).memory.verdict == "not checked"
     assert simulate("for step in range(1, 9): train(tokens(10**4 * step))").memory.fits is False
@@ -102,6 +107,7 @@ with torch.no_grad():
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("interval", "step"), [(10, 10), (1000, None)])
 def test_the_first_evaluation_counts(simulate, interval, step):
     run = simulate(EVALUATION, interval)
@@ -137,6 +143,7 @@ with torch.enable_grad():
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("iteration", LATER)
 def test_later_iterations_and_phases_count(simulate, iteration):
     memory = simulate(LATER[iteration]).memory
@@ -144,12 +151,14 @@ def test_later_iterations_and_phases_count(simulate, iteration):
     assert memory.total == pytest.approx(90 * GIB, rel=0.01) and memory.scope.steps < 10
 
 
+@pytest.mark.extended
 def test_a_later_iteration_that_keeps_memory_casts_doubt(simulate):
     body = "kept = []\nfor step in range(10**5):\n    logits = train(tokens(256))\n    if step % 50 == 49: "
     assert simulate(body + "kept.append(logits.clone())").memory.verdict == "not checked"
     assert simulate(body + "logits.clone()").memory.verdict == "fits"
 
 
+@pytest.mark.extended
 def test_the_batches_of_ranks_without_a_process_count(simulate):
     body = """torch.distributed.init_process_group("nccl")
 lengths = [8 + index for index in range(41)] + [90 * 1024, 8, 8]
@@ -160,6 +169,7 @@ for batch in torch.utils.data.DataLoader(lengths, sampler=sampler, collate_fn=la
     assert memory.fits is False and memory.step == 11 and (memory.scope.running_ranks, memory.scope.num_ranks) == (1, 4)
 
 
+@pytest.mark.extended
 def test_a_save_counts_and_no_file_changes(simulate, tmp_path):
     old = tmp_path / "old.pt"
     old.write_text("trained")
@@ -174,6 +184,7 @@ def test_a_save_counts_and_no_file_changes(simulate, tmp_path):
     assert old.read_text() == "trained"
 
 
+@pytest.mark.extended
 def test_a_failure_after_the_timed_steps_only_narrows_the_scope(simulate):
     body = """torch.distributed.init_process_group("nccl")
 for step in range(100):  # validation comes later
@@ -187,6 +198,7 @@ for step in range(100):  # validation comes later
     assert not run.memory.scope.whole_script and len(run.memory.scope.limits) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("history", "steps", "grows"),
     [("[]", 10**4, True), ("collections.deque(maxlen=8)", 10**4, False), ("[]", 9, False)],
@@ -199,6 +211,7 @@ def test_growing_memory(simulate, history, steps, grows):
         assert memory.growth.line[1] == 6
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("batches", "fits"), [(200, True), (400, False)])
 def test_memory_that_is_freed_after_each_epoch_counts_for_a_whole_epoch(simulate, batches, fits):
     body = f"""for epoch in range(100):
@@ -228,6 +241,7 @@ while True:
     assert memory.fits and memory.scope.limits and memory.kinds["activations"] == pytest.approx(64 * GIB, rel=0.01)
 
 
+@pytest.mark.extended
 def test_the_whole_need_is_rendered_as_json_exit_code_and_snapshot(simulate, tmp_path, capsys):
     run = simulate("while True: train(tokens(100 * 1024))")
     file = tmp_path / "memory.pickle"
@@ -254,11 +268,13 @@ def test_the_whole_need_is_rendered_as_json_exit_code_and_snapshot(simulate, tmp
     assert peak == run.memory.total and in_use == sum(segment["total_size"] for segment in snapshot["segments"])
 
 
+@pytest.mark.extended
 def test_a_selection_by_placeholders_is_not_said_to_fit(simulate):
     body = "while True:\n    scores = train(tokens(1024))[0, :, 0]\n    scores[scores < 0.5]"
     assert simulate(body).memory.verdict == "not checked"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("history", "steps", "fits"),
     [
@@ -275,6 +291,7 @@ def test_growth_ends_with_a_full_buffer_or_with_the_loop(simulate, monkeypatch, 
         assert 50 * GIB < memory.required < 56 * GIB
 
 
+@pytest.mark.extended
 def test_the_largest_batch_of_a_list_counts(simulate):
     body = """batches = [(tokens(count), 0) for count in [8] * 40 + [90 * 1024, 8]]
 for batch, label in batches: train(batch)
@@ -283,12 +300,14 @@ for batch, label in batches: train(batch)
     assert memory.fits is False and memory.step == 41 and memory.scope.loaders[0].is_complete
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("batches", "fits"), [("loader([8] * 50)", False), ("range(10**5)", None)])
 def test_a_later_stage_runs_or_casts_doubt(simulate, batches, fits):
     body = f"for count in (8, 16, 90 * 1024):\n    for _ in {batches}: train(tokens(count))"
     assert simulate(body).memory.fits is fits
 
 
+@pytest.mark.extended
 def test_an_evaluation_counts_after_a_save_into_a_new_folder(simulate, tmp_path):
     body = """for _ in range(5): train(tokens(8))
 os.makedirs(sys.argv[1])
@@ -311,6 +330,7 @@ while True:
     assert memory.fits is None and memory.total < memory.limit < memory.required
 
 
+@pytest.mark.extended
 def test_the_loader_of_an_evaluation_before_training_is_not_that_of_training(simulate):
     body = """with torch.no_grad():
     for batch in loader([4] * 3): model(batch.cuda())
@@ -353,6 +373,7 @@ while True:
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("layout", BATCH_LAYOUTS)
 def test_the_largest_batch_is_in_the_units_of_the_script(simulate, layout):
     body = "size = int(sys.argv[1])\n" + BATCH_LAYOUTS[layout]
@@ -361,6 +382,7 @@ def test_the_largest_batch_is_in_the_units_of_the_script(simulate, layout):
     assert limit.current == 20 and 0.9 * memory.limit < memory.required <= memory.limit
 
 
+@pytest.mark.extended
 def test_advice_covers_an_evaluation_of_another_shape(simulate):
     body = """for _ in range(4): train(tokens(8))
 with torch.no_grad(): model(tokens(50 * 1024).repeat(2, 1).cuda())

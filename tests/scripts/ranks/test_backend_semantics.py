@@ -20,6 +20,7 @@ x = torch.ones(2, device="cuda")
 """
 
 
+@pytest.mark.extended
 def test_cpu_script_sees_no_gpus_and_barrier_completes_collectives(simulate):
     text = """
 from torch.distributed.fsdp import fully_shard
@@ -35,6 +36,7 @@ assert value.cuda().is_cuda and torch.cuda.is_available()
     simulate(IMPORTS + text, cluster=load_cluster("local"))
 
 
+@pytest.mark.extended
 def test_backward_hook_can_wait_for_futures_in_native_code(simulate):
     """Another thread requests the result, possibly before the scheduler has seen the launch."""
     text = """
@@ -56,6 +58,7 @@ for _ in range(3):
     simulate(IMPORTS + text)
 
 
+@pytest.mark.extended
 def test_nccl_ordering_and_argument_checks(simulate):
     text = """
 for complete in (dist.barrier, torch.cuda.synchronize, lambda: dist.all_reduce(x.clone())):
@@ -107,6 +110,7 @@ raises(RuntimeError, lambda: x.cpu()[x.long()]).match("indices should be")
     simulate(NCCL + text, ranks=1, cluster=GPUS, compute=ConstantCompute(1e-6))
 
 
+@pytest.mark.extended
 def test_gradient_divide_factor_and_sharded_checkpoint(simulate, tmp_path):
     text = """
 import warnings, torch.distributed.checkpoint as dcp
@@ -129,6 +133,7 @@ assert torch.equal(shard, saved)
     simulate(NCCL + text, str(tmp_path / "saved"), cluster=GPUS)
 
 
+@pytest.mark.extended
 def test_nccl_rejects_two_ranks_on_one_gpu(simulate):
     text = 'dist.init_process_group("nccl"); dist.all_reduce(torch.ones(1).cuda())'
     with pytest.raises(ScriptError, match="Duplicate GPU detected"):
@@ -136,6 +141,7 @@ def test_nccl_rejects_two_ranks_on_one_gpu(simulate):
     simulate(IMPORTS + 'os.environ["CUDA_VISIBLE_DEVICES"] = str(rank); ' + text, cluster=GPUS)
 
 
+@pytest.mark.extended
 def test_ranks_share_the_capacity_of_a_gpu(simulate):
     text = """
 gibibytes = int(0.6 * torch.cuda.mem_get_info()[1]) >> 30
@@ -146,6 +152,7 @@ dist.barrier()
         simulate(NCCL + text, cluster=GPUS)
 
 
+@pytest.mark.extended
 def test_unbatched_receives_before_sends_deadlock(simulate):
     with pytest.raises(DeadlockError, match="NCCL starts a send only after"):
         simulate(NCCL + "[dist.irecv(x.clone(), 1 - rank), dist.isend(x, 1 - rank)][0].wait()", cluster=GPUS)

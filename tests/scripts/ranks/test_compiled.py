@@ -61,6 +61,7 @@ for again in range(2):
 """
 
 
+@pytest.mark.extended
 def test_compiled_code_uses_simulated_collectives(simulate, capsys):
     record = simulate(TENSOR_PARALLEL_SCRIPT, compute=ConstantCompute(1e-9))
     assert sorted(stdout_lines(capsys)) == ["[0] True"] * 2 + ["[1] True"] * 2

@@ -28,6 +28,7 @@ print([part.is_pinned() for part in DataLoader(torch.ones(2), pin_memory=True)])
     assert capsys.readouterr().out.splitlines() == ["False True True", "[True, True]"]
 
 
+@pytest.mark.extended
 def test_sharded_model_initializes_weights_on_gpu(simulate, capsys):
     text = """
 from torch.distributed.fsdp import fully_shard
@@ -42,11 +43,13 @@ print(len(model.weight.full_tensor().detach().unique(dim=0)) == 8)
     assert capsys.readouterr().out.splitlines() == ["[0] True", "[1] True"]
 
 
+@pytest.mark.extended
 def test_nccl_rejects_cpu_tensors(simulate):
     with pytest.raises(RunError, match="No backend type associated with device type cpu"):
         simulate(PREAMBLE.format(backend="nccl") + "dist.all_reduce(torch.ones(1))", cluster=CLUSTER, fake_cuda=True)
 
 
+@pytest.mark.extended
 def test_nccl_options_and_comm_hooks_work(simulate, capsys):
     text = """
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
@@ -62,6 +65,7 @@ print(dist.is_nccl_available(), model.module.weight.grad.tolist())
     assert capsys.readouterr().out.splitlines() == [f"[{rank}] True [[1.0, 1.0], [1.0, 1.0]]" for rank in (0, 1)]
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:.*torch.jit")  # from the import of torch.distributed.optim
 def test_ddp_can_step_the_optimizer_in_backward(simulate, capsys):
     """Its hook waits for the all-reduce in C++, so another thread requests the result."""
@@ -81,6 +85,7 @@ print(layer.weight.item())
     assert sorted(capsys.readouterr().out.splitlines()) == ["[0] -6.0", "[1] -6.0"]
 
 
+@pytest.mark.extended
 def test_ddp_join_averages_over_the_remaining_ranks(simulate, capsys):
     text = """
 model = nn.parallel.DistributedDataParallel(nn.Linear(1, 1, bias=False).cuda())
@@ -94,6 +99,7 @@ with model.join(divide_by_initial_world_size=False):
     assert sorted(capsys.readouterr().out.splitlines()) == ["[0] 1.0", "[1] 1.0", "[1] 1.0"]
 
 
+@pytest.mark.extended
 def test_power_sgd_hook_matches_on_cpu_and_gpu(simulate, capsys):
     text = """
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
@@ -113,6 +119,7 @@ for device in ("cpu", "cuda"):
     assert len(set(lines)) == 2  # one per rank: both devices print the same
 
 
+@pytest.mark.extended
 def test_fsdp_all_gather_overlaps_previous_layer(simulate):
     """Each layer takes 2 ms, longer than its all-gather, so only the first all-gather is exposed."""
     text = """

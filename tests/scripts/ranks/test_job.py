@@ -48,6 +48,7 @@ def run(simulate, capsys, monkeypatch, tmp_path):
     return run_script
 
 
+@pytest.mark.extended
 def test_losses_that_are_read_late_reach_the_result_the_callbacks_and_a_resumed_run(run):
     on_cpu, resumed, logged = run("""
 class Watcher(gt.Callback):
@@ -65,6 +66,7 @@ report(Watcher.losses)
     assert logged == pytest.approx([on_cpu[step - 1] for step in (1, 3, 6, 8)], rel=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("strategy", "bad_step"), [("ddp", 2), ("fsdp", 3)])
 def test_loss_that_is_not_finite_is_reported_for_its_step_and_never_saved(run, tmp_path, strategy, bad_step):
     text = f"""

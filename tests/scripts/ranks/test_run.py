@@ -40,6 +40,7 @@ def test_examples_match_expected_output(name, capsys):
     assert record.virtual
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["receive_cycle", "shape_mismatch", "skipped_collective"])
 def test_broken_examples_match_expected_error(name):
     path = ROOT / "examples" / "broken" / f"{name}.py"
@@ -63,6 +64,7 @@ print(round(helper.measured(2), 3))
 """
 
 
+@pytest.mark.extended
 def test_clocks_are_virtual_in_from_imports_and_other_modules(simulate, tmp_path, capsys):
     (tmp_path / "helper.py").write_text(
         "from time import sleep, time as now\n\ndef measured(seconds):\n"
@@ -85,6 +87,7 @@ def test_local_module_is_reloaded_in_next_run(simulate, tmp_path, capsys):
     assert stdout_lines(capsys) == ["first", "second run"]
 
 
+@pytest.mark.extended
 def test_polling_loops_terminate(simulate, capsys):
     simulate(f"""{PREAMBLE}
 x = torch.ones(2)
@@ -122,6 +125,7 @@ for seconds in (1e-3, 1e-3, 100):
 """
 
 
+@pytest.mark.extended
 def test_clock_reads_are_free_except_in_busy_wait(simulate, capsys):
     simulate(CLOCK_READS_SCRIPT, ranks=1)
     assert stdout_lines(capsys) == [str(START_UNIX_TIME), "0.001", "0.001", "100.0"]
@@ -175,6 +179,7 @@ print(got)
 """
 
 
+@pytest.mark.extended
 def test_rng_states_do_not_depend_on_scheduling(simulate, capsys):
     for between in ("pass", "dist.barrier()", "time.sleep(0.1 * (step + 1) * (size - rank))"):
         simulate(RNG_SCRIPT.format(begin=PREAMBLE, between=between), ranks=3)
@@ -184,6 +189,7 @@ def test_rng_states_do_not_depend_on_scheduling(simulate, capsys):
     assert len({line[4:] for line in runs[0]}) == 3
 
 
+@pytest.mark.extended
 def test_random_states_differ_between_ranks_and_a_seed_repeats_them(simulate, capsys):
     drawn = "torch.rand(1).item(), torch.initial_seed(), random.random(), np.random.rand()"
     text = f"import torch, random, numpy as np\nprint({drawn})\n"
@@ -212,6 +218,7 @@ def test_single_rank_output_has_no_prefix(simulate, capsys):
     assert stdout_lines(capsys) == ["alone"]
 
 
+@pytest.mark.extended
 def test_ranks_of_a_node_have_local_ranks(simulate, capsys):
     from geartrain.perf.cluster.files import load_cluster
 
@@ -220,6 +227,7 @@ def test_ranks_of_a_node_have_local_ranks(simulate, capsys):
     assert stdout_lines(capsys) == [*(f"[{rank}] {rank} 8 0" for rank in range(8)), "[8] 0 1 1"]
 
 
+@pytest.mark.extended
 def test_local_cluster_ranks_share_one_node(simulate, capsys):
     from geartrain.perf.cluster.files import load_cluster
 
@@ -246,6 +254,7 @@ for give in (dist.all_reduce, lambda x: dist.isend(x, 1 - rank), lambda x: dist.
 # --- exit and reinitialization ---
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("leave", ["sys.exit()", "sys.exit(0)", "raise SystemExit", "os._exit(0)"])
 def test_zero_exit_status_succeeds(leave, simulate):
     simulate(f"{PREAMBLE}dist.barrier()\n{leave}\n")
@@ -290,6 +299,7 @@ print(store.get("key").decode(), store.add("count", 2), int(time.monotonic()))
 # --- process behavior ---
 
 
+@pytest.mark.extended
 def test_subprocesses_signals_and_threads_work(simulate, capsys):
     simulate(f"""{PREAMBLE}
 import multiprocessing, signal, subprocess, threading
@@ -363,6 +373,7 @@ logging.error("kept until the end")
     assert (tmp_path / "log").read_text() == "kept until the end\n"
 
 
+@pytest.mark.extended
 def test_missing_device_spec_is_a_note_not_a_warning(simulate, capsys):
     text = "import torch\ntorch.ones(2, 2, dtype=torch.bfloat16) @ torch.ones(2, 2, dtype=torch.bfloat16)\n"
     record = simulate(text, compute=Roofline(), cluster=load_cluster("local"))
@@ -370,6 +381,7 @@ def test_missing_device_spec_is_a_note_not_a_warning(simulate, capsys):
     assert not capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")
 def test_rpc_between_ranks_works(simulate, capsys):
     simulate("""
@@ -409,6 +421,7 @@ def test_invalid_or_missing_script_raises(tmp_path):
         simulate_script(str(tmp_path / "none.py"), [], CLUSTER, 2)
 
 
+@pytest.mark.extended
 def test_user_threads_can_communicate_concurrently(simulate, capsys):
     simulate(f"""{PREAMBLE}
 import threading
@@ -468,6 +481,7 @@ if rank == 0:
         simulate(text)
 
 
+@pytest.mark.extended
 def test_script_runs_are_deterministic(simulate):
     text = f"""{PREAMBLE}
 from torch.nn.parallel import DistributedDataParallel
@@ -484,6 +498,7 @@ def test_listed_examples_exist():
     assert {path.stem for path in Path(ROOT / "examples").glob("*.py")} >= set(EXAMPLES)
 
 
+@pytest.mark.extended
 def test_a_module_runs_by_its_name(tmp_path, monkeypatch, capsys):
     (tmp_path / "package").mkdir()
     (tmp_path / "package/__init__.py").write_text("WORD = 'imported'\n")

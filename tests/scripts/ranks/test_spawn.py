@@ -55,6 +55,7 @@ def test_each_node_starts_its_own_workers(simulate, capsys):
     assert sorted(capsys.readouterr().out.splitlines()) == ["[0] 3", "[0] end", "[1] 3", "[1] end"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("ranks", "line", "output"),
     [

@@ -28,6 +28,7 @@ for _ in range(5):
 """
 
 
+@pytest.mark.extended
 def test_several_nested_and_unused_optimizers_make_one_step(simulate):
     record = simulate(SCRIPT, ranks=4, steps=3)
     for log in record.logs:

@@ -63,6 +63,7 @@ def test_cuda_kernel_costs_its_bytes_and_is_listed(kind, run):
     assert [use.effect for use in record.placeholder_uses] == ["kernel"]
 
 
+@pytest.mark.extended
 def test_cuda_kernel_cannot_compute_values(run):
     with pytest.raises(ScriptError, match="shapes_only"):
         run(CUDA_KERNELS["nvrtc"] + "\nx = y = indices = torch.ones(1).cuda(); launch()", shapes_only=False)
@@ -76,6 +77,7 @@ def test_triton_kernel_costs_its_bytes_and_writes_only_its_outputs(run):
     assert [use.line for use in kernels] == [(PREAMBLE + TRITON_KERNEL).count("\n")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "running"),
     [
@@ -90,10 +92,12 @@ def test_waiting_for_an_absent_rank_restarts_with_it(text, running, run):
     assert sorted(run(text, ranks=3).equivalent_ranks) == running
 
 
+@pytest.mark.extended
 def test_plain_subclass_of_parameter_is_an_ordinary_tensor(run):
     run("class Mine(torch.nn.Parameter): ...\nassert Mine(torch.ones(2**20)).data.cuda().numel() == 2**20")
 
 
+@pytest.mark.extended
 def test_slice_of_a_storage_stays_on_its_gpu_and_takes_no_memory(run):
     text = """
 import psutil
@@ -106,6 +110,7 @@ assert torch.cuda.memory_allocated() == 2**30 and psutil.Process().memory_info()
     run(text)
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is deprecated")
 def test_backward_may_omit_trailing_gradients_only_if_compiled(run):
     text = """
@@ -122,6 +127,7 @@ double(x).backward()
         run(text)
 
 
+@pytest.mark.extended
 def test_steps_are_counted_without_an_optimizer(run):
     text = """
 layer = torch.nn.Linear(4, 4).cuda()
@@ -134,11 +140,13 @@ for step in range(4):
     assert run(text).logs[0].step_ends == pytest.approx([2, 4, 6], abs=0.01)
 
 
+@pytest.mark.extended
 def test_file_that_no_rank_writes_is_still_an_error(run):
     with pytest.raises(RankFailed, match="FileNotFoundError"):
         run("open('data')", ranks=2)
 
 
+@pytest.mark.extended
 def test_checkpoints_can_be_copied_and_reloaded_but_replace_and_leave_nothing(run):
     pytest.importorskip("safetensors")
     for name in ("best.pt", "last.pt"):
@@ -181,6 +189,7 @@ assert torch.zeros(4, device="cuda").any(), "exact"
         run(text)
 
 
+@pytest.mark.extended
 def test_custom_operator_whose_output_size_depends_on_values(run):
     text = """
 @torch.library.custom_op("detector::keep", mutates_args=(), device_types="cpu")
@@ -193,6 +202,7 @@ assert keep(scores).is_cuda and len(keep(scores)) <= len(scores)
     assert "shape" in {use.effect for use in run(text).placeholder_uses}
 
 
+@pytest.mark.extended
 def test_sparse_update_costs_its_rows_and_not_the_table(run):
     run("""
 def seconds(is_sparse):
@@ -205,6 +215,7 @@ assert 0 < seconds(True) < seconds(False) / 100
 """)
 
 
+@pytest.mark.extended
 def test_sparse_product_takes_time_and_memory(run):
     run("""
 graph = torch.eye(512).to_sparse().cuda()
@@ -228,6 +239,7 @@ assert (pynvml.nvmlDeviceGetCount(), used) == (8, [x.nbytes, 0])
 """)
 
 
+@pytest.mark.extended
 def test_c_functions_of_bitsandbytes_cost_their_bytes(run):
     (run.folder / "bitsandbytes").mkdir()
     (run.folder / "bitsandbytes/cextension.py").write_text("lib = None")

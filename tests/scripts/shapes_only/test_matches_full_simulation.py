@@ -14,6 +14,7 @@ SCRIPT = Path(__file__).with_name("parallel_training.py").read_text()
 CLUSTER = typical_cluster("a100-pcie-40gb", 4, gpus_per_node=2, node_bandwidth=1e8)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kinds", "classes"),
     [

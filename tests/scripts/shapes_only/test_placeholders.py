@@ -82,6 +82,7 @@ def test_checkpoints_take_no_memory_and_replace_no_file(simulate, tmp_path):
     assert path.stat().st_size == size
 
 
+@pytest.mark.extended
 def test_three_steps_show_the_steady_state_of_ddp_and_its_loader(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(DDP_WITH_SLOW_LOADER)
@@ -90,6 +91,7 @@ def test_three_steps_show_the_steady_state_of_ddp_and_its_loader(tmp_path):
     assert run.memory.total == pytest.approx(3 * 2**31, rel=0.01)  # parameters, gradients and one set of buckets
 
 
+@pytest.mark.extended
 def test_placeholders_keep_a_script_on_its_usual_path_and_are_noted(simulate, tmp_path):
     checkpoint = tmp_path / "model.pt"
     checkpoint.write_text("trained")
@@ -100,6 +102,7 @@ def test_placeholders_keep_a_script_on_its_usual_path_and_are_noted(simulate, tm
     assert checkpoint.read_text() == "trained"
 
 
+@pytest.mark.extended
 def test_memory_by_category(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(TRAINING)

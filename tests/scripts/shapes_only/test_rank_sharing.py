@@ -37,6 +37,7 @@ def test_sibling_groups_tile_their_stage():
     assert list(symmetry.with_running_rank(15).classes) == [0, 7, 8, 15]
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_absent_ranks_contribute_to_collectives_and_a_source_gets_a_process(simulate):
     assert list(simulate(SCRIPT, ranks=64, shapes_only=True).equivalent_ranks) == [0, 63]

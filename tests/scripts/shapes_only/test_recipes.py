@@ -32,6 +32,7 @@ print(torch.cuda.max_memory_allocated(), torch.cuda.memory_allocated())
 """
 
 
+@pytest.mark.extended
 def test_random_draws_masks_and_labels_keep_their_values(simulate, capsys):
     options = {"ranks": 1, "cluster": load_cluster("dgx-h100"), "seed": 0}
     simulate(SCRIPT, **options)
@@ -74,6 +75,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mask", ["known", "from weights"])
 def test_an_unknown_block_mask_leaves_the_step_time_without_a_range(tmp_path, mask):
     script = tmp_path / "train.py"

@@ -127,6 +127,7 @@ def test_zero_latency_merges_only_while_link_is_busy():
     assert fuse_tensors(ready, nbytes, 1e9, 0.15) == [[0, 1, 2, 3, 4]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["ethernet-10g", "ethernet-1g"])
 def test_mg_wfbp_groups_match_cost_model(name):
     task = Digits()
@@ -390,6 +391,7 @@ def test_top_k_at_one_percent_density_sends_two_percent_of_bytes():
 # Cost model against simulation
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text", ["top_k", "sign_sgd", "terngrad", "powersgd", "compressed", "qsgd:bucket_size=1B", "top_k:overlap=false"]
 )
@@ -461,12 +463,14 @@ def test_momentum_correction_requires_momentum_optimizer():
         train(SIMULATED, parse("top_k:feedback=momentum_correction"), CurveFitTask(), 2)
 
 
+@pytest.mark.extended
 def test_momentum_correction_learns_digits():
     strategy = parse("top_k:feedback=momentum_correction")
     result = run(SIMULATED, Trainer(strategy=strategy, task=Digits(), steps=120, batch=64), 2).results[0]
     assert result.metrics["accuracy"] > 0.8
 
 
+@pytest.mark.extended
 def test_signs_with_error_feedback_learn():
     task = DigitsWithLR(rate=0.1, momentum=0.0)
     result = run(SIMULATED, Trainer(strategy=parse("sign_sgd"), task=task, steps=200, batch=64), 2).results[0]

@@ -120,6 +120,7 @@ class LastIsMatrix(InfiniteLossTask):
             return nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 2, bias=False))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("workers", [2, 5])
 @pytest.mark.parametrize("text", STRATEGIES)
 def test_nonfinite_flag_in_matrix_stops_all_workers(text, workers):
@@ -210,6 +211,7 @@ def test_half_precision_model_learns(text, dtype):
     assert all(torch.equal(a, b) for a, b in zip(results[0]["weights"], results[1]["weights"], strict=True))
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize("text", ["gtop_k:density=0.3", "powersgd:rank=1,min_ratio=0.0", "terngrad"])
 def test_half_precision_real_run_matches_simulation(text):

@@ -150,6 +150,7 @@ def count_samples(strategy, place, workers=4, steps=8):
     return record, [sum(step.values["samples"] for step in log.steps[2:]) for log in record.logs]
 
 
+@pytest.mark.extended
 def test_sample_counts_are_proportional_to_speed():
     _, samples = count_samples(ABSSGD(microbatch_size=4, min_microbatches=1), cluster())
     assert len(set(samples)) == 1
@@ -182,6 +183,7 @@ def test_rounds_end_if_compute_takes_no_time():
     assert [step.values["samples"] for step in record.logs[0].steps] == [4, 4, 4]
 
 
+@pytest.mark.extended
 def test_unequal_workers_hardly_wait():
     """The devices have speeds 1, 1 and 0.5."""
     for micro_batch, most in ((1, 0.03), (4, 0.12)):
@@ -201,12 +203,14 @@ def test_one_step_delay_halves_stable_learning_rate():
     assert end(0.9) < 2 and end(1.1) > 10
 
 
+@pytest.mark.extended
 def test_a_round_has_at_least_the_global_batch():
     record, _ = count_samples(ABSSGD(microbatch_size=2), cluster("10 Gbit/s", speeds=(0.5,)), steps=3)
     for log in record.logs:
         assert all(step.values["samples"] >= 64 / 4 for step in log.steps)
 
 
+@pytest.mark.extended
 def test_cost_model_is_close_to_simulation():
     place = cluster("100 Mbit/s")
     strategy = ABSSGD(microbatch_size=4)
@@ -217,6 +221,7 @@ def test_cost_model_is_close_to_simulation():
     assert form.step_time == pytest.approx(measured, rel=0.1)
 
 
+@pytest.mark.extended
 def test_throughput_counts_the_samples_of_a_round():
     """The workers never wait, so they process about as many samples per second as they would without a network."""
     options = {"task": "digits", "cluster": cluster("10 Mbit/s"), "batch": 16}
@@ -256,6 +261,7 @@ def test_workers_agree_with_unused_frozen_and_tied_parameters():
     assert not torch.equal(results[0]["weights"][0], IntegerGradTask(awkward=True).build_model(0).tensors[0])
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_loss_decreases_on_real_processes():
     from geartrain.engines.real.engine import RealEngine

@@ -121,6 +121,7 @@ class OneCycleTask(OutputSumTask):
         return model
 
 
+@pytest.mark.extended
 def test_schedule_and_end_of_training_follow_scale_invariant_steps(tmp_path):
     """The gain is FairScale's reference value, and the bias has gradient 1, so it sums the applied learning rates."""
     rows, gain = GOLDEN[-1]
@@ -146,6 +147,7 @@ def test_schedule_and_end_of_training_follow_scale_invariant_steps(tmp_path):
         assert torch.equal(resumed.model.bias, result.model.bias)
 
 
+@pytest.mark.extended
 def test_gain_lies_between_one_and_scale():
     found = gains(AdaScale(), Digits(), 8, steps=40, batch=64)
     assert all(1 <= gain <= 8 for gain in found)
@@ -232,6 +234,7 @@ def test_a_gradient_that_overflows_leaves_the_averages_alone(squares):
     assert (gain.value, gain.variance, gain.square, gain.steps) == before and gain.value > 1
 
 
+@pytest.mark.extended
 def test_resume_with_more_workers_keeps_progress(tmp_path):
     def run(workers, steps, resume=None):
         checkpoints = CheckpointConfig(folder=tmp_path, every=4, resume=resume)

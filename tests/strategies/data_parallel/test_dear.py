@@ -94,6 +94,7 @@ def test_weights_equal_synchronous_with_same_reduction_order(task):
     assert equal(weights("dear:modules_per_bucket=1,exchange=ring", task, steps=6), reference)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["dear", "dear:modules_per_bucket=1", "dear:modules_per_bucket=2,exchange=measured"])
 def test_weights_are_close_to_synchronous_with_other_reduction_order(text):
     task = Deep(momentum=0.9, weight_decay=0.01)
@@ -131,6 +132,7 @@ def test_reduce_scatter_plus_all_gather_equals_all_reduce(numel):
     assert all(SIMULATED.run(main, CLUSTER, workers=4).results)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["dear:modules_per_bucket=1", "dear:modules_per_bucket=1,exchange=ring"])
 def test_indivisible_sizes_match_synchronous(text):
     """27, 63, 77 and 22 elements on 5 workers."""
@@ -263,6 +265,7 @@ def test_best_bucket_size_is_interior_and_grows_with_latency():
 # Tuning; unit tests of the tuner are in test_tuner.py
 
 
+@pytest.mark.extended
 def test_tuning_finds_near_optimal_bucket_size():
     workload = get_workload("resnet50")
     workers = 2
@@ -319,6 +322,7 @@ def test_cost_model_matches_simulation_of_real_task(text):
     assert simulated == pytest.approx(cost(text, workers, task, batch).step_time, rel=1e-2)
 
 
+@pytest.mark.extended
 def test_measured_exchange_picks_faster_implementation():
     task = Deep()
     workers = 3
@@ -377,6 +381,7 @@ def test_regrouping_while_training_keeps_the_optimizer_and_the_weights():
     assert equal(tuned, weights("ddp", task, 2, steps=57))
 
 
+@pytest.mark.extended
 def test_measured_exchange_resumes_exactly():
     task = Deep(adam=True)
     strategy = parse("dear:modules_per_bucket=1,exchange=measured")
@@ -479,6 +484,7 @@ def test_lbfgs_raises():
         train(SIMULATED, parse("dear"), Whole(), 2, steps=1)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_ring_traffic_matches_cost_model():
     """Compare totals, since on a real clock background messages cannot be attributed to a step."""

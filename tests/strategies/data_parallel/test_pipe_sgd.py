@@ -59,6 +59,7 @@ def test_a_step_takes_the_longer_of_computing_and_the_all_reduce(ratio):
     assert cost.step_time == pytest.approx(round_time("pipe_sgd", place), rel=1e-6)
 
 
+@pytest.mark.extended
 def test_resumes_exactly_from_any_step():
     strategy = parse("pipe_sgd")
     task = CurveFitTask()

@@ -184,6 +184,7 @@ def test_ring_sends_balanced_chunks_with_expected_total():
     assert sum(map(sum, sizes)) == 2 * (workers - 1) * 4 * numel
 
 
+@pytest.mark.extended
 def test_server_time_grows_linearly_and_ring_time_stays_flat():
     numel = 10_000_000
     servers = [communication_time(PS, workers, numel) for workers in (2, 4, 8, 16)]
@@ -234,6 +235,7 @@ def test_a_giant_tensor_makes_its_server_the_hot_spot():
     assert even < 0.6 * whole
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("exchange", ["ring", "native"])
 @pytest.mark.parametrize("workers", [2, 4])
 def test_overlap_hides_communication_behind_backward(exchange, workers):
@@ -254,6 +256,7 @@ def test_overlap_hides_communication_behind_backward(exchange, workers):
     assert cycle("overlap=true,bucket_size=none") == pytest.approx(cycle("overlap=false,bucket_size=none"), rel=1e-3)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text",
     [

@@ -144,6 +144,7 @@ def test_step_matches_mixing_matrix(graph):
         np.testing.assert_allclose(models[step + 1], matrix.T @ (models[step] - RATE * gradients[step]), atol=1e-14)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text", ["adpsgd", "adpsgd:graph=ring", "adpsgd:graph=exponential", "adpsgd:steps_per_average=1"]
 )
@@ -240,6 +241,7 @@ def test_random_delays_do_not_deadlock(text, workers):
     assert sum(log.counts.get("exchanges", 0) for log in record.logs) > workers
 
 
+@pytest.mark.extended
 def test_straggler_does_not_slow_other_workers():
     workers = 8
     steps = 12
@@ -342,6 +344,7 @@ class Linear(Digits):
         return torch.optim.SGD(model.parameters(), lr=2.0)
 
 
+@pytest.mark.extended
 def test_random_ring_beats_fixed_ring_at_32_workers():
     """Compare the workers' own losses at equal steps and bytes; the mean model would hide their spread."""
     found = {}
@@ -357,6 +360,7 @@ def test_random_ring_beats_fixed_ring_at_32_workers():
 # Costs
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("text", ["adpsgd", "adpsgd:graph=ring,averages_per_step=1"])
 @pytest.mark.parametrize("workers", [2, 3, 6])
 def test_an_exchange_sends_the_model_once_each_way(text, workers):
@@ -397,6 +401,7 @@ def test_exchange_time_is_averaged_over_pairs():
     assert exchange_time(placement, [3], nbytes) == 0
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text", ["dpsgd", "dpsgd:order=adapt_then_combine", "dpsgd:graph=exponential", "dpsgd:graph=uniform"]
 )
@@ -594,6 +599,7 @@ def test_a_dead_peer_does_not_stop_the_others(text, victim):
         assert "consensus_distance" in record.logs[rank].counts  # it was there when the models were averaged
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_workers_of_different_speed_exit_cleanly():
     main = Trainer(strategy=ADPSGD(), task=StragglerDigits(), steps=10, batch=32)

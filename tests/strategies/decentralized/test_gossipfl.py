@@ -116,6 +116,7 @@ def test_chosen_pairs_have_a_faster_slowest_link(fast_above, window, networks, s
     assert np.mean(slowest) == pytest.approx(expected, rel=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_run_matches_simulation():
     """Two of them: the mean of three models at the end depends on the order in which a backend adds."""

@@ -124,6 +124,7 @@ def test_equal_models_are_a_fixed_point(theta):
     torch.testing.assert_close(run.x[3][-1], run.x[0][0], rtol=0, atol=1e-15)
 
 
+@pytest.mark.extended
 def test_prediction_helps_with_delay_and_blend_is_best():
     """Measure four noisy workers' distance from the optimum, with every other link delayed."""
     task = Quadratic(weights=(0.25,) * 4, rate=0.05)
@@ -180,6 +181,7 @@ def seconds(text, steps=30):
     return max(SimulatedEngine(ConstantCompute(0.0)).run(main, FAR, workers=4).results)
 
 
+@pytest.mark.extended
 def test_adaptive_delay_hides_latency():
     assert seconds("pc_asgd:delay=0") > 30 * 0.004
     assert seconds("pc_asgd") < 30 * 0.001 + 0.02
@@ -195,6 +197,7 @@ def test_traffic_is_model_plus_update_for_delayed_neighbors(settings, sent):
         assert messages == [size] * (4 * 2 * sent)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_processes_train():
     """Without delay, losses equal the simulated ones. With adaptive delays, the final models agree."""

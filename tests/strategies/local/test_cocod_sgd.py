@@ -93,6 +93,7 @@ def test_matches_local_sgd_on_iid_data_and_degrades_on_sorted_data():
 HALF_SPEED = [{"node": 0, "speed": 0.5}]
 
 
+@pytest.mark.extended
 def test_proportional_batches_remove_waiting():
     """One of two workers at half speed: the other one waits half of its time, unless it takes twice as much."""
     slow = cluster(0.5, 2, HALF_SPEED)

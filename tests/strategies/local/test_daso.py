@@ -173,6 +173,7 @@ def test_resume_with_new_placement_synchronizes_models():
     assert all(torch.equal(first[name], other[name]) for other in others for name in first)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["daso:period=3,delay=2,warmup=1,cooldown=9,steps_per_epoch=5", "daso:local_skip=4"])
 def test_resumes_exactly_from_any_step(text):
     """This covers an average in flight, the warm-up, mid-epoch and the cool-down."""
@@ -186,6 +187,7 @@ def test_resumes_exactly_from_any_step(text):
             assert all(map(torch.equal, actual["weights"], full["weights"])), before
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_run_matches_simulation():
     """Every sum has two terms, so the reduction order does not matter."""

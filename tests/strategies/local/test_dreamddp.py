@@ -115,6 +115,7 @@ def expected_period_time(ratio, schedule):
     return PERIOD + sum(exposed_all_reduce_time(averaged, ready, comm_time) for averaged in layers_by_step)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("schedule", ["filled", "searched"])
 @pytest.mark.parametrize("ratio", [0.1, 3.0, 100.0])
 def test_speedup_peaks_when_all_reduce_lasts_one_period_of_backward(ratio, schedule):
@@ -156,6 +157,7 @@ def loss_and_drift(text):
     return sum(loss for loss, _ in results) / 4, distances.max().item()
 
 
+@pytest.mark.extended
 def test_loss_and_drift_are_comparable_to_local_sgd():
     (result, distances) = loss_and_drift("dreamddp:period=5,schedule=even")
     (local, local_distance) = loss_and_drift("local_sgd:period=5")

@@ -154,6 +154,7 @@ def final_loss(text, rate, steps, workers=1):
     return nn.functional.mse_loss(INPUTS @ weight.T + bias, TARGETS).item()
 
 
+@pytest.mark.extended
 def test_beats_tuned_sgd_on_ill_conditioned_task():
     plain_best, natural_best = (
         min(final_loss(f"kaldi_ng_sgd:{settings}", rate, 48) for rate in (1.0, 2.0, 4.0))
@@ -162,6 +163,7 @@ def test_beats_tuned_sgd_on_ill_conditioned_task():
     assert natural_best < 0.5 * plain_best
 
 
+@pytest.mark.extended
 def test_four_workers_with_scaled_learning_rate_match_one():
     one = final_loss("kaldi_ng_sgd", 0.1, 64)
     four = final_loss("kaldi_ng_sgd:period=4", 0.4, 16, workers=4)

@@ -229,6 +229,7 @@ def test_nonfinite_loss_raises_on_real_processes():
         RealEngine("cpu").run(training, CLUSTER, workers=3)
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_different_weights_at_the_start_are_detected_on_real_processes():
     with pytest.raises(StrategyError, match="different weights"):
@@ -260,6 +261,7 @@ class SequentialRuns:
         return [StepRunner(parse(text), CurveFitTask(), 5, 8)(ctx) for text in self.texts]
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.filterwarnings("ignore:.*no compute rate for bf16")  # Muon, on the cluster's V100s
 def test_real_run_matches_simulation():

@@ -172,6 +172,7 @@ def step_statistics(options, workers=4):
     return {**means, "seconds": steps[0].end - steps[0].begin}
 
 
+@pytest.mark.extended
 def test_speedup_follows_microbatches_in_flight_up_to_pipeline_depth():
     serial, two, eight, sixteen = (step_statistics(f"max_in_flight={count}")["seconds"] for count in (1, 2, 8, 16))
     assert 1.6 < serial / two <= 2.05
@@ -180,6 +181,7 @@ def test_speedup_follows_microbatches_in_flight_up_to_pipeline_depth():
     assert sixteen == pytest.approx(eight, rel=0.1)
 
 
+@pytest.mark.extended
 def test_throughput_does_not_depend_on_where_batches_end():
     def seconds_for_last_microbatches(per_batch):
         strategy = parse(f"ampnet:num_microbatches={per_batch},max_in_flight=4")

@@ -67,6 +67,7 @@ def test_fsdp_with_tp_matches_synchronous_losses(text):
         assert shared[worker]["losses"] == pytest.approx(plain[worker // 2]["losses"], rel=1e-12)
 
 
+@pytest.mark.extended
 def test_model_state_memory_is_sharded():
     """Each worker holds a quarter of the model state, plus activations and a few unsharded blocks."""
     workload = task_workload(get_task("characters"))

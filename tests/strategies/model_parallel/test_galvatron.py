@@ -84,6 +84,7 @@ def test_reference_plans_of_the_full_search():
     ]
 
 
+@pytest.mark.extended
 def test_search_beats_uniform_layouts_and_is_close_to_brute_force_over_the_step_graph():
     arguments = small_llama()[1], nodes_of(1, workers=2, across=1e7), 8
     costs = {}

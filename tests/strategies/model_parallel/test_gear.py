@@ -242,6 +242,7 @@ def test_traffic_matches_cost_model(text, workers):
 # Speeds
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("ratio", [2, 4, 8])
 @pytest.mark.parametrize("workers", [1, 2])
 def test_slow_bottom_matches_reference(ratio, workers):
@@ -254,6 +255,7 @@ def test_fast_bottom_matches_reference():
     close(weights("gear:speeds=4-1", task), reference_loop(task, 4, slow_top=True))
 
 
+@pytest.mark.extended
 def test_distributed_run_equals_single_worker():
     """A gear holds back micro-batches until it has updated, as if none were in flight."""
     task = MLPTask((1, 1, 1), momentum=0.5)
@@ -262,6 +264,7 @@ def test_distributed_run_equals_single_worker():
         assert same(weights(text, task, 3), weights(text, task, 1))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("workers", "counts"), [("3-2", (3, 2)), ("1-4", (1, 4)), ("2-2", (2, 2))])
 @pytest.mark.parametrize("speeds", ["1-1", "1-3", "2-1"])
 def test_data_parallel_gear_matches_one_worker_per_gear(workers, counts, speeds):
@@ -409,6 +412,7 @@ def test_nonfinite_loss_stops_all_gears(text):
 # Real processes
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_run_matches_simulation_and_predicted_traffic():
     """With zero compute time, the simulated top gear's last send would count towards the next step."""

@@ -169,6 +169,7 @@ def test_failed_operator_stops_all_threads():
             streams.run(GraphExecution(graph, inputs), schedule)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("engine", "autocast"),
     [

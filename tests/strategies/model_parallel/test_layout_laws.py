@@ -136,6 +136,7 @@ def explicit_defaults(setup, strategy):
     return options
 
 
+@pytest.mark.extended
 @law(setups(), layouts(), examples=40)
 def test_restating_the_defaults_changes_nothing(setup, strategy):
     expected = figures(setup.predict_or_reject(strategy))

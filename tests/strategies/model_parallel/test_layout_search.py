@@ -73,6 +73,7 @@ def mixed_layout(name):
     return layout
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", NAMES)
 def test_mixed_layout_trains_like_a_plain_loop(name):
     small_llama()[0].check(mixed_layout(name), 4)
@@ -93,6 +94,7 @@ def test_mixed_layouts_train_like_a_plain_loop_on_real_processes():
         assert_all_close(states, expected)
 
 
+@pytest.mark.extended
 def test_dt_fm_runs_a_pipeline_in_rounds_if_its_buffers_do_not_fit():
     recipe, workload = small_llama()
     arguments = workload, nodes_of(2), 8
@@ -102,6 +104,7 @@ def test_dt_fm_runs_a_pipeline_in_rounds_if_its_buffers_do_not_fit():
     recipe.check(layout, 4)
 
 
+@pytest.mark.extended
 def test_searches_avoid_microbatch_counts_that_pytorch_rejects():
     recipe, workload = small_llama(batch=5)
     arguments = workload, nodes_of(2, workers=2), 5
@@ -135,6 +138,7 @@ def on_gpus(strategy, memory):
     return RunSpec(workload=small_llama()[1], cluster=cluster, strategy=parse(str(strategy)), ranks=4, batch=8)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", NAMES)
 def test_what_a_search_finds_to_fit_also_fits_in_a_prediction(name):
     outcomes = set()

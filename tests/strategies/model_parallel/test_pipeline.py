@@ -137,6 +137,7 @@ def test_nonfinite_loss_stops_all_stages():
     assert ends[0] == ends[1]
 
 
+@pytest.mark.extended
 def test_invalid_layout_raises():
     with pytest.raises(StrategyError, match=r"pp=4\b.*\b6"):
         parse("pipeline:pp=4").roles(6)

@@ -125,6 +125,7 @@ def test_transformer_blocks_and_final_norm_are_sequence_parallel(name):
     ]
 
 
+@pytest.mark.extended
 def test_hugging_face_style_model_matches_synchronous():
     """Compare two TP groups of two ranks with two unsharded workers."""
     split, plain = (train(SIMULATED, parse(text), RandomTokensTask(), n) for text, n in ((TEXT, 4), ("ddp", 2)))
@@ -133,6 +134,7 @@ def test_hugging_face_style_model_matches_synchronous():
         torch.testing.assert_close(split[worker]["weights"], plain[0]["weights"], rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.extended
 def test_meta_run_matches_real_tensor_traffic_and_time():
     main = StepRunner(parse(TEXT), RandomTokensTask(), steps=2, batch=8)
     numbers, shapes = (run(SIMULATED, main, 2, meta=meta) for meta in (False, True))
@@ -170,6 +172,7 @@ class PartlyFrozenTask(RandomTokensTask):
         return model
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["tensor_parallel:tp=2", "fsdp:tp=2"])
 def test_frozen_and_tied_parameters_are_preserved(text):
     found, plain = (train(SIMULATED, parse(one), PartlyFrozenTask(), n, steps=2) for one, n in ((text, 4), ("ddp", 2)))

@@ -327,6 +327,7 @@ def test_single_worker_is_exact_on_integers():
     assert all(map(torch.equal, result["weights"], plain_loop(IntegerGradTask(), steps=4, batch=8)))
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize(
     "text", ["spp:plan=2@0+1/4@2,num_microbatches=4", "spp:plan=2.1@0/1.2@1,schedule=interleaved,virtual_stages=2"]
@@ -361,6 +362,7 @@ class PyTorchPipeline:
         return [p.detach().clone() for p in half.parameters()]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b"])
 def test_schedules_match_pytorch_pipeline_weights(schedule):
     stock = ENGINE.run(PyTorchPipeline(schedule), CLUSTER, workers=2).results
@@ -455,6 +457,7 @@ def traced():
     return task_workload(Digits(hidden_size=256))
 
 
+@pytest.mark.extended
 def test_one_stage_is_as_fast_as_ddp():
     """Both hide most of the all-reduce behind backward, in predictions and in simulations."""
     setup = {"workload": "resnet18", "cluster": CLUSTER, "workers": 4, "batch": 256}
@@ -496,6 +499,7 @@ def test_memory_holds_only_the_stage():
     assert (memory["gradients"], memory["optimizer"]) == (stage, 2 * stage)
 
 
+@pytest.mark.extended
 def test_transformer_plan_round_trips_and_is_stable():
     strategy = SPP(pp=3, num_microbatches=8).resolve_options(
         task_workload(CharacterLMTask()), Placement(CLUSTER, 3), 16
@@ -504,6 +508,7 @@ def test_transformer_plan_round_trips_and_is_stable():
     assert strategy.resolve_options(task_workload(CharacterLMTask()), Placement(CLUSTER, 3), 16) == strategy
 
 
+@pytest.mark.extended
 def test_planned_pipeline_crosses_slow_links_once():
     """Ranks alternate between two sites, so stages in rank order would cross at every boundary."""
     placement = Placement(sites(*"abab"), 4)

@@ -77,6 +77,7 @@ def test_layers_needing_full_outputs_are_not_sharded():
         assert analyze_tensor_parallelism(module, lambda: module(torch.empty(3, 8)))[0] == ()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SIZES)
 def test_sharded_workload_matches_model_with_smaller_layers(name):
     whole = trace_workload(model(name))
@@ -106,6 +107,7 @@ def test_sharded_workload_matches_model_with_smaller_layers(name):
         assert total_bytes(split.memory) == pytest.approx(total_bytes(small.memory), rel=0.05)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["digits", "characters"])
 def test_losses_match_unsharded_training(name):
     """Two groups of two: sums are made in another order."""
@@ -130,6 +132,7 @@ def test_cost_model_matches_simulation(text, tolerance):
     assert closed.messages_per_rank == simulated.messages_per_rank
 
 
+@pytest.mark.extended
 def test_conformance_checks_pass():
     suite, strategy = (
         checks(mlp_recipe(residual_mlp).task(max_grad_norm=None), 2, tolerance=1e-5),

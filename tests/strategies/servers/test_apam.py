@@ -179,6 +179,7 @@ def test_all_gradients_are_applied_and_the_mean_delay_is_one_less_than_the_worke
     assert statistics.fmean(ages[4:-4]) == pytest.approx(3, abs=0.05)
 
 
+@pytest.mark.extended
 def test_artificial_delays_are_uniform():
     record = run("apam:max_delay=4,lr=0.0001", CurveFitTask(), 1, 400)
     delays = [mark.values["staleness"] for mark in record.logs[0].steps]
@@ -199,6 +200,7 @@ def test_invalid_options_raise():
 # 6. Speed-up
 
 
+@pytest.mark.extended
 def test_speedup_is_linear_until_the_link_of_the_master_is_busy():
     """A gradient takes 80 ms, and sending it or the reply 8 ms, so the master can serve 12 workers."""
     workload = uniform_workload("a megabyte", parameters=250_000, forward_flop=1e11)

@@ -259,6 +259,7 @@ def test_dropping_enforces_staleness_bound():
     assert len(ages(record)) + len(dropped(record)) == 40
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("gather", [1, 2])
 def test_blocking_enforces_staleness_bound_without_drops(gather):
     bound = 3 if gather == 1 else 1
@@ -292,6 +293,7 @@ def test_invalid_options_raise():
         parse("async_sgd:on_stale=block")
 
 
+@pytest.mark.extended
 def test_lr_schedules_scale_with_staleness():
     """One update of size rate * factor on x: the first gradient is 1 everywhere."""
     for text, factor in [
@@ -309,6 +311,7 @@ def test_lr_schedules_scale_with_staleness():
 # Cost
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("workload", "workers", "bound"),
     [("resnet50", 2, "computing"), ("resnet50", 12, "the link")],
@@ -362,6 +365,7 @@ def test_all_workers_end_with_final_model():
         assert all(map(torch.equal, other["weights"], results[0]["weights"]))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "text",
     ["async_sgd:grads_per_update=2,max_staleness=1,on_stale=block", "async_sgd:grads_per_update=2,max_staleness=0"],

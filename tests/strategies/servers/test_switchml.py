@@ -91,6 +91,7 @@ def test_packet_loss_is_identical_on_meta_tensors():
     assert [log.ops for log in shapes.logs] == [log.ops for log in numbers.logs]
 
 
+@pytest.mark.extended
 def test_time_grows_with_packet_loss():
     times = [seconds(replace(CONFIG, packet_loss=loss), 60_000, 2) for loss in (0.0, 0.003, 0.05)]
     assert times[0] < times[1] < times[2]
@@ -99,6 +100,7 @@ def test_time_grows_with_packet_loss():
 # Time
 
 
+@pytest.mark.extended
 def test_time_is_flat_in_workers_linear_in_size_and_matches_model():
     by_workers = [seconds(CONFIG, 100_000, workers) for workers in (2, 4, 8)]
     assert by_workers == pytest.approx([by_workers[0]] * 3, rel=1e-6)
@@ -118,6 +120,7 @@ def test_time_is_flat_in_workers_linear_in_size_and_matches_model():
     assert longer == pytest.approx(200_000 * many.packet_size / many.values_per_packet / B, rel=0.02)
 
 
+@pytest.mark.extended
 def test_throughput_falls_below_bandwidth_delay_window():
     large = replace(CONFIG, values_per_packet=1024, burst=1)
     times = {slots: seconds(replace(large, slots=slots), 200_000, 2) for slots in (2, 4, 8, 32)}
@@ -127,6 +130,7 @@ def test_throughput_falls_below_bandwidth_delay_window():
     assert times[4] / times[8] == pytest.approx(2, rel=0.1)
 
 
+@pytest.mark.extended
 def test_speedup_over_ring_matches_formula():
     numel = 1_000_000
     workers = 8
@@ -140,6 +144,7 @@ def test_speedup_over_ring_matches_formula():
 # The strategy
 
 
+@pytest.mark.extended
 def test_matches_single_process_up_to_quantization():
     for text in ("switchml", "switchml:scale=1048576.0,packet_loss=0.05,slots=4,payload=8B"):
         result = train(SimulatedEngine(), parse(text), CurveFitTask(), 3, steps=20, batch=12)
@@ -206,6 +211,7 @@ def test_simulator_detects_deadlock_without_packet_loss():
 # Sockets
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.parametrize("loss", [0.0, 0.02])
 def test_real_processes_sum_over_udp(loss):

@@ -44,6 +44,7 @@ def tensors(workers, numel, seed=0, dtype=np.int32):
     return [(random.standard_normal(numel) * 2.0 ** random.integers(-20, 20)).astype(dtype) for _ in range(workers)]
 
 
+@pytest.mark.extended
 @settings(max_examples=60, deadline=None)
 @given(SHAPES, NETWORKS)
 def test_integer_sums_are_exact_on_faulty_network(shape, network):
@@ -85,6 +86,7 @@ def test_lossless_packet_count_is_chunks_plus_exponent_window():
             assert sent == 2 * sum(packets)  # as many results as packets
 
 
+@pytest.mark.extended
 @settings(max_examples=30, deadline=None)
 @given(SHAPES, NETWORKS)
 def test_workers_differ_by_at_most_one_phase_per_slot(shape, network):
@@ -160,6 +162,7 @@ def test_protocol_needs_second_pool_and_seen_bit_clearing(kind):
     assert not protocol_fails(SwitchState, loss=0.1)
 
 
+@pytest.mark.extended
 def test_seen_bits_alone_fail_on_very_stale_duplicates():
     """This is why the switch tracks each worker's newest packet, unlike the paper's."""
     assert protocol_fails(AcceptsStaleDuplicates, loss=0.1, copies=0.5, late=200)

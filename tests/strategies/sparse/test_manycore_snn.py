@@ -53,6 +53,7 @@ def test_overflow_keeps_spikes_first_and_starves_no_neuron():
     assert kept.neurons.bincount().min() > 0.8 * kept.neurons.bincount().max()
 
 
+@pytest.mark.extended
 def test_drops_are_reported_and_do_not_depend_on_the_workers(tmp_path):
     task = tiny_spiking_task(max_grad_norm=0.1)
     options = {"strategy": "manycore_snn:max_activity=0.1", "batch": 16, **SIMULATED}

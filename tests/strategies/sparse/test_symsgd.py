@@ -65,6 +65,7 @@ def test_one_combiner_serves_all_classes(engine, workers_per_node, workers):
         np.testing.assert_allclose(result["weights"][0], expected, rtol=1e-9)
 
 
+@pytest.mark.extended
 def test_shared_memory_gives_the_result_of_messages_and_resumes(tmp_path):
     options = {"strategy": "symsgd:period=5", "workers": 3, "batch": 50, "engine": "simulated"}
     messages = gt.train(tiny_linear_task(), cluster=cluster_of(1), steps=4, **options)
@@ -151,6 +152,7 @@ def test_defaults_follow_sequential_sgd_and_beat_averaging(loss):
     assert combined == pytest.approx(sequential, rel=0.05) and combined < averaged
 
 
+@pytest.mark.extended
 def test_a_million_features():
     rows = np.arange(20_000)  # 160 GB if it were dense
     data = sparse.csr_array((np.ones(len(rows)), (rows, rows % 100 * 10_000)), shape=(len(rows), 10**6)), rows % 2

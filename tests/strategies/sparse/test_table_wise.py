@@ -75,6 +75,7 @@ def test_awkward_lookups_with_clipping_and_evaluation_match_a_plain_loop(engine)
     )
 
 
+@pytest.mark.extended
 def test_sparse_dlrm_resumes_with_other_owners_and_with_ddp(tmp_path):
     task = make_task(optimizer=torch.optim.Adagrad)
     runs = [("table_wise:sparse_gradients=true", 4)] * 2 + [("table_wise:sharder=lookup", 2), ("ddp", 2)]

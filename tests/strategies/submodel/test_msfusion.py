@@ -220,6 +220,7 @@ def test_traffic_follows_the_submodel_and_not_the_number_of_workers(width, worke
         assert mean_bytes == 2 * (workers - 1) / workers * submodel_bytes
 
 
+@pytest.mark.extended
 def test_final_batch_norm_statistics_are_those_of_full_model():
     task = image_task(lambda: ResidualCNN(nn.BatchNorm2d))
     model = gt.train(task, strategy="msfusion:period=2", workers=2, batch=16, steps=3, engine="simulated").model
@@ -254,6 +255,7 @@ def test_gradient_hooks_are_rejected_instead_of_dropped(strategy):
         strategy.check_task(image_task(build_model), 2)
 
 
+@pytest.mark.extended
 def test_evaluating_and_resuming_within_a_round_do_not_change_the_model(tmp_path):
     task = image_task(lambda: ResidualCNN(nn.BatchNorm2d))
     options = {"strategy": "msfusion:period=2", "workers": 2, "batch": 7, "engine": "simulated"}

@@ -52,6 +52,7 @@ def assert_matches_plain_loop(state, steps):
     assert state["optimizer"]["param_groups"] == optimizer["param_groups"]
 
 
+@pytest.mark.extended
 def test_pytorch_merges_checkpoints_of_a_run_that_changes_layout_at_every_step(tmp_path):
     for steps, (strategy, workers) in enumerate([*LAYOUTS, LAYOUTS[0]], start=1):
         train(strategy, tmp_path, steps, workers=workers, every=1, resume=latest_checkpoint(tmp_path))

@@ -51,6 +51,7 @@ def stores_base(folder):
     return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file()) > 4 * WIDTH**2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp", "pipeline"])
 def test_a_base_from_a_file_is_left_out_and_resumes_exactly(strategy, tmp_path):
     file = save_base(tmp_path / "base")
@@ -64,6 +65,7 @@ def test_a_base_from_a_file_is_left_out_and_resumes_exactly(strategy, tmp_path):
     assert torch.equal(result.model[0].weight, load_file(file)["weight"])
 
 
+@pytest.mark.extended
 def test_another_layout_resumes_and_another_base_is_refused(tmp_path):
     file = save_base(tmp_path / "base")
     task = make_task(lambda: load_base(file))
@@ -77,6 +79,7 @@ def test_another_layout_resumes_and_another_base_is_refused(tmp_path):
     assert latest_checkpoint(tmp_path / "run" / "checkpoints").name == "step-00000002"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_a_base_that_changes_in_only_one_shard_is_saved(strategy, tmp_path):
     def scale_last_row(model, step):
@@ -93,6 +96,7 @@ def test_a_base_that_changes_in_only_one_shard_is_saved(strategy, tmp_path):
     assert torch.equal(result.model[0].weight[-1], 8 * load_file(file)["weight"][-1])
 
 
+@pytest.mark.extended
 def test_only_values_that_another_process_would_rebuild_are_left_out(tmp_path):
     file = save_base(tmp_path / "base")
     torch.save(load_file(file), tmp_path / "pickled")

@@ -57,6 +57,7 @@ class Table(nn.Module):
 
 
 # A gradient of 1e30 overflows only Adam's second moment. The weights stay finite.
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "gradient"), [("ddp", math.nan), ("fsdp", math.nan), ("diloco", math.nan), ("ps", 1e30)]
 )
@@ -100,6 +101,7 @@ def two_layers():
     return nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
 
 
+@pytest.mark.extended
 def test_checkpoints_with_an_exploded_loss_do_not_replace_the_last_healthy_one(tmp_path):
     options = {"out": tmp_path, "resume": True, "checkpoint_every": 1, "keep_checkpoints": 1}
     with pytest.raises(NonFiniteLossError) as caught:

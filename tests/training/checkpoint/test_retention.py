@@ -54,6 +54,7 @@ def test_the_last_checkpoints_are_kept(keep, expected, tmp_path):
     assert kept_steps(tmp_path) == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("lower_is_better", "best"), [([], 2), (["score"], 3)])
 def test_the_best_checkpoint_outlives_a_resume_and_becomes_a_model(lower_is_better, best, tmp_path):
     task = make_task([0, math.nan, 9, 1, 5, 9, 1, 5], lower_is_better=lower_is_better)
@@ -86,6 +87,7 @@ def test_invalid_retention_is_rejected_before_training(options, named, tmp_path)
     assert not (tmp_path / "checkpoints").exists()
 
 
+@pytest.mark.extended
 def test_a_resume_keeps_the_best_model_without_being_told_again(tmp_path):
     task = make_task([0, 9, 1, 2, 3])
     train(task, tmp_path, 2, keep_best="score", evaluate_every=1)

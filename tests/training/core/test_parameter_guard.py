@@ -132,6 +132,7 @@ AVERAGES = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("strategy", "change"),
     [
@@ -147,6 +148,7 @@ def test_supported_change_in_forward_matches_plain_loop(strategy, change):
     assert_matches_plain_loop(strategy, partial(Model, change))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("strategy", "change", "name"),
     [
@@ -199,6 +201,7 @@ def test_unfreezing_after_a_step_matches_plain_loop_with_clipping(strategy, work
     assert_matches_plain_loop(strategy, Model, unfreeze_and_freeze, {"workers": workers}, max_grad_norm=0.05)
 
 
+@pytest.mark.extended
 def test_a_resumed_run_keeps_what_was_frozen_and_unfrozen(tmp_path):
     run = {"out": tmp_path, "resume": True}
     train("ddp", Model, {**run, "steps": 3}, after_step=unfreeze_and_freeze)
@@ -278,11 +281,13 @@ def test_a_late_divergence_is_found_before_the_end(monkeypatch):
         train("ddp", partial(Model, change), {"steps": 15})
 
 
+@pytest.mark.extended
 def test_write_in_every_microbatch_gets_a_note():
     result = train("parallel:dp_replicate=2,num_microbatches=2", partial(Model, average_through_data))
     assert any("layers.0.weight" in note for note in result.notes)
 
 
+@pytest.mark.extended
 def test_reading_data_is_not_a_write():
     def read(model, _):
         weight = model.layers[0].weight
@@ -291,6 +296,7 @@ def test_reading_data_is_not_a_write():
     assert_matches_plain_loop("fsdp", partial(Model, read))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("strategy", "after_step"),
     [
@@ -353,6 +359,7 @@ def test_different_initial_weights_are_rejected(strategy):
         train(strategy, UnseededModel)
 
 
+@pytest.mark.extended
 def test_foreach_write_to_shards_is_seen_in_real_processes():
     # The simulator's dispatch mode counts these writes by itself.
     with pytest.raises(StrategyError, match=rf"layers\.0\.weight in step {FIRST_CHANGE}"):
@@ -380,6 +387,7 @@ def scale_by_first_row(model, _):
     weight.mul_(1 + weight[0].mean().item())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("after_step", [limit_norm, clamp_to_largest, accumulate_gradient, scale_by_first_row])
 @pytest.mark.parametrize("strategy", ["fsdp", "zero1"])
 def test_after_step_reads_whole_tensors_from_shards(strategy, after_step):
@@ -414,6 +422,7 @@ def anneal(model, step):
         model.dropout.eval()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_attributes_that_after_step_changes_survive_resumes(strategy, tmp_path):
     for steps in (2, 3, STEPS):

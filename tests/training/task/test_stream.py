@@ -98,6 +98,7 @@ def test_stream_that_shards_itself_is_trained_on_completely(data, strategy):
         assert counts(gt.train(counting_task(data), **options)) == [1] * 18 + [0] * 3
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_workers_read_shards_of_unequal_length():
     result = gt.train(counting_task(sharded_in_constructor), workers=2, batch=6, steps=4)
@@ -182,6 +183,7 @@ def test_position_of_a_prefetched_stream_is_that_of_the_last_batch_taken(tmp_pat
     assert len(READS) == 12
 
 
+@pytest.mark.extended
 def test_sharded_stream_resumes_with_another_number_of_workers(tmp_path):
     task = counting_task(Stateful(by_rank))
     options = {"batch": 6, "out": tmp_path, "resume": True, **SIMULATED}
@@ -320,6 +322,7 @@ def test_torchdata_streams_resume_without_rereading(data, steps, tmp_path):
     assert resumed.notes == []
 
 
+@pytest.mark.extended
 def test_check_compares_a_sharded_stream_on_the_same_batches():
     data = Stream(lambda: range(21)[get_rank() * 10 :])
     report = gt.check(counting_task(data), strategies=["ddp"], workers=2, batch=6, steps=2)
@@ -372,6 +375,7 @@ def test_changed_data_is_noticed_and_augmentation_is_not(dataset, make_rng, offs
     assert resumed.notes == ([CHANGED_DATA_NOTE] if offset else [])
 
 
+@pytest.mark.extended
 def test_result_says_that_the_data_changed(tmp_path):
     options = {"workers": 2, "batch": 6, "out": tmp_path, "resume": True, **SIMULATED}
     gt.train(counting_task(torch.arange(20)), steps=1, **options)

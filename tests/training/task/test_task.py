@@ -53,6 +53,7 @@ def assert_matches_plain_loop(model, data, loss, strategies, workers=2, **option
     return comparison
 
 
+@pytest.mark.extended
 def test_counted_loss_matches_plain_loop_when_a_worker_has_no_items():
     assert_matches_plain_loop(network, PADDED, masked_mean, ["ddp", "ddp:num_microbatches=2", "fsdp", "pipeline"])
 
@@ -62,6 +63,7 @@ def test_ignored_labels_without_a_count_give_a_warning():
     assert validate_task(make_task(train_data=PADDED, loss=masked_mean), 40) == ()
 
 
+@pytest.mark.extended
 def test_sync_batch_norm_matches_plain_loop_with_uneven_shards():
     strategies = ["ddp", "fsdp", "parameter_server"]
     assert_matches_plain_loop(
@@ -84,6 +86,7 @@ class CheckpointedBlock(nn.Module):
         return checkpoint(self.block, inputs, use_reentrant=self.reentrant) if self.training else self.block(inputs)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("make_block", "strategies"),
     [
@@ -165,6 +168,7 @@ def test_evaluation_does_not_change_training():
     assert model[2].training and not model[1].training
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 def test_real_processes_match_simulation_with_lambdas_dropout_and_loader_workers():
     class Noise(nn.Module):

@@ -105,6 +105,7 @@ def test_single_worker_matches_plain_loop(strategy):
     assert_equal(run(train, 1)[0], run(replace(train, strategy="none"), 1)[0])
 
 
+@pytest.mark.extended
 @pytest.mark.multi
 @pytest.mark.xdist_group("processes")
 def test_real_engine_matches_ddp_and_simulator():
@@ -155,6 +156,7 @@ def messages(monkeypatch):
 ATTACHABLE = [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind().requirements.attachable]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("name", [*ATTACHABLE, "dpsgd:order=adapt_then_combine"])
 def test_attached_loop_matches_task_worker(name, messages):
     """Also checks NCCL's ordering rule: both peers post matching sends and receives in the same order or batch."""

@@ -96,6 +96,7 @@ def test_wrapper_without_optimizer_attribute_raises():
         innermost_optimizer(Hiding(torch.optim.SGD([torch.ones(1, requires_grad=True)])))
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")
 def test_accelerate_and_fabric_optimizers_are_unwrapped():
     accelerate = pytest.importorskip("accelerate")

@@ -23,6 +23,7 @@ class Gate(nn.Module):
         return F.silu(gate) * value
 
 
+@pytest.mark.extended
 def test_fused_gate_trains_correctly_and_users_see_the_note():
     recipe = mlp_recipe(lambda: nn.Sequential(nn.Linear(6, 16), Gate(), nn.Linear(8, 6)))
     options = {"batch": recipe.batch, "steps": recipe.steps, "engine": "simulated", "cluster": "ethernet-10g"}

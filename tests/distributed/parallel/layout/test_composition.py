@@ -76,6 +76,7 @@ def test_zero_gradient_shard_is_not_taken_for_an_unused_parameter(text):
     assert_all_close(sharded, recipe.train(text, 2, optimizer=decaying_sgd)[0])
 
 
+@pytest.mark.extended
 def test_replicas_that_differ_resume_exactly(tmp_path):
     def losses(steps, checkpoints):
         strategy, task = gt.Parallel(dp_shard=2, replicate=gt.DiLoCo(period=2)), mlp_recipe(residual_mlp).task()
@@ -86,6 +87,7 @@ def test_replicas_that_differ_resume_exactly(tmp_path):
     assert losses(5, CheckpointConfig(folder=tmp_path, resume=latest_checkpoint(tmp_path))) == expected
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("text", ["diloco:period=2", "ddp", "pipe_sgd", "dpsgd"])
 def test_attach_to_fully_shard_equals_unsharded_replicas(text):
     def main(ctx):

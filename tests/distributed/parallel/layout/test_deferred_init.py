@@ -64,6 +64,7 @@ def test_overwritten_source_falls_back_to_an_ordinary_build():
         assert_same_weights(build)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "dtype"), [("llama", torch.bfloat16), ("mixtral", torch.float32)])
 def test_pretrained_weights_are_loaded_one_at_a_time(tmp_path, name, dtype):
     saved = ARCHITECTURES[name].build(hidden_size=128, head_dim=32, intermediate_size=128, num_hidden_layers=10)

@@ -55,6 +55,7 @@ def train(task, strategy, workers, **options):
     return gt.train(task, strategy=strategy, workers=workers, steps=2, batch=8, engine="simulated", **options)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("strategy", "workers", "num_samples"),
     [
@@ -91,6 +92,7 @@ def test_all_ranks_evaluate_with_the_buffers_of_the_saved_model():
     assert result.metrics == pytest.approx(evaluate_metrics(task, result.model), rel=1e-6)
 
 
+@pytest.mark.extended
 def test_diverged_replicas_are_evaluated_as_that_of_rank_zero(tmp_path):
     strategy = gt.Parallel(dp_shard=2, replicate=gt.LocalSGD(period=5))
     task = make_task(13)

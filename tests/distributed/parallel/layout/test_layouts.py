@@ -63,6 +63,7 @@ def random_layout(rng, *, experts):
     return strategy, workers
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(2, 16))])
 def test_random_layout_matches_plain_loop(seed):
     rng, name = random.Random(seed), "mixtral" if seed % 2 else "llama"
@@ -80,6 +81,7 @@ def test_offloaded_pipeline_accumulates_over_rounds(schedule):
     mlp_recipe(residual_mlp).check(text, 2)
 
 
+@pytest.mark.extended
 def test_context_parallelism_across_pipeline_stages():
     Recipe.of("llama", batch=2).check("parallel:pp=2,cp=2,split_points=model.layers.1", 4)
 
@@ -102,6 +104,7 @@ LAYOUTS = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("text", LAYOUTS)
 def test_layout_matches_plain_loop(text):
     mlp_recipe(residual_mlp).check(text, 4)
@@ -141,6 +144,7 @@ class Irregular(nn.Module):
         return (x + skip) @ self.first.weight
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text",
     ["parallel", "fsdp", "zero1:num_microbatches=2", "pipeline", "pipeline:pp=2,fsdp=true", "tensor_parallel:tp=2"],
@@ -164,6 +168,7 @@ class Routed(nn.Module):
         return hidden
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text", ["parallel:num_microbatches=2", "fsdp", "hsdp:dp_shard=2,num_microbatches=2", "zero1:num_microbatches=2"]
 )
@@ -185,6 +190,7 @@ def test_recomputation_updates_batch_norm_once():
     recipe.check("pipeline:num_microbatches=1,activation_checkpoint=full", 2)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "text",
     [
@@ -201,6 +207,7 @@ def test_mixed_precision_keeps_master_weights_close(text):
     assert 1e-6 < torch.cat([(state[name] - expected[name]).flatten() for name in state]).abs().mean() < 3e-4
 
 
+@pytest.mark.extended
 def test_checkpoint_resumes_under_other_layouts(tmp_path):
     recipe = mlp_recipe(Irregular, steps=5)
     task = recipe.task(eval_data=recipe.samples)

@@ -84,6 +84,7 @@ def test_copies_without_overlap_add_up():
     assert moved.memory[0].host == {"activations": inputs} and moved.memory[0].total < kept.memory[0].total - inputs / 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("delayed", [False, True])
 def test_offloaded_training_equals_a_plain_loop_and_takes_the_predicted_time(delayed, tmp_path):
     optimizers, rates = [], {"link": 1e6, "cpu": 1e7, "disk": 2e6}

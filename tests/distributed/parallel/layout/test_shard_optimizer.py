@@ -23,6 +23,7 @@ def muon(model):
     return torch.optim.Muon(model.parameters(), lr=0.05)
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:.*no compute rate for bf16")  # the cluster has V100s
 @pytest.mark.parametrize("strategy", ["fsdp", "zero1"])
 def test_muon_on_uneven_shards_matches_plain_loop(strategy):

@@ -33,6 +33,7 @@ def script(tmp_path, text, **options):
     return launch_script(path, ranks=2, timeout=TIMEOUT, **options)
 
 
+@pytest.mark.extended
 def test_a_rank_that_returns_early_is_named():
     with raises_with(RankFailed, match="ended while", rank=1) as caught:
         run(programs.returns_early)
@@ -57,6 +58,7 @@ def test_a_script_that_ends_early_is_named(text, tmp_path):
         script(tmp_path, text)
 
 
+@pytest.mark.extended
 def test_receive_cycle_raises_deadlock_error():
     with pytest.raises(DeadlockError) as caught:
         run(programs.receive_cycle)
@@ -64,6 +66,7 @@ def test_receive_cycle_raises_deadlock_error():
     assert "rank 1 (worker)  waits in recv from group rank 0, tag 0" in str(caught.value)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "line"),
     [
@@ -79,12 +82,14 @@ def test_a_script_that_hangs_in_a_call_of_its_own_is_blamed(text, line, tmp_path
     assert "rank 0 (worker)  waits in barrier" in str(caught.value) and line in str(caught.value)
 
 
+@pytest.mark.extended
 def test_thread_blocking_exit_is_detected(tmp_path):
     text = 'import os, queue, threading\nif os.environ["RANK"] == "1":\n'
     with raises_with(RankFailed, match="(?s)no progress.*rank 0 .*has ended", rank=1):
         script(tmp_path, f"{text}    threading.Thread(target=queue.Queue().get).start()\n")
 
 
+@pytest.mark.extended
 def test_long_unicode_source_line_is_truncated(tmp_path):
     text = f'dist.init_process_group("gloo")\ndist.recv(torch.ones(1), 1 - dist.get_rank())  # {"等待其他进程" * 500}\n'
     with pytest.raises(DeadlockError, match="等待其他进程") as caught:

@@ -46,11 +46,13 @@ def waiting(**fields):
     return {"state": "waiting", "operation": "all_reduce #3 of group 0", **fields}
 
 
+@pytest.mark.extended
 def test_mutual_wait_is_deadlock(tmp_path):
     verdict = run_watchdog(tmp_path, lambda n: [waiting(), waiting()]).verdict
     assert verdict.rank is None and "no rank" in verdict.message and "for 1 s" in verdict.message
 
 
+@pytest.mark.extended
 def test_bytes_between_ranks_are_progress(tmp_path):
     def beats(n):
         return [waiting(tcp_bytes={"a>b": 100 * n, "a>x": 1}), waiting(tcp_bytes={"b>a": 100 * n})]
@@ -58,10 +60,12 @@ def test_bytes_between_ranks_are_progress(tmp_path):
     assert run_watchdog(tmp_path, beats, HEALTHY_WATCH_SECONDS).verdict is None
 
 
+@pytest.mark.extended
 def test_traffic_to_external_peers_is_not_progress(tmp_path):
     assert run_watchdog(tmp_path, lambda n: [waiting(tcp_bytes={"a>x": 100 * n}), waiting()]).verdict is not None
 
 
+@pytest.mark.extended
 def test_computing_rank_causes_one_warning_and_no_abort(tmp_path, caplog):
     assert (
         run_watchdog(
@@ -73,6 +77,7 @@ def test_computing_rank_causes_one_warning_and_no_abort(tmp_path, caplog):
     assert logged.count("all other ranks have waited for rank 1 (worker) for 1 s; it computes at file.py:3") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loops", [False, True])
 def test_a_rank_that_hangs_is_blamed(tmp_path, loops):
     verdict = run_watchdog(
@@ -82,6 +87,7 @@ def test_a_rank_that_hangs_is_blamed(tmp_path, loops):
     assert ("in a loop without progress" if loops else "has made no progress for") in verdict.message
 
 
+@pytest.mark.extended
 def test_ranks_that_idle_while_no_rank_needs_them_are_left_alone(tmp_path, caplog):
     idle = {"state": "running", "source_location": "file.py:3"}
     assert run_watchdog(tmp_path, lambda n: [{**idle, "idle": 0.1 * n}] * 2, HEALTHY_WATCH_SECONDS).verdict is None
@@ -89,11 +95,13 @@ def test_ranks_that_idle_while_no_rank_needs_them_are_left_alone(tmp_path, caplo
     assert logged.count("no rank has made progress for 1 s; rank 0 (worker) waits at file.py:3; the run continues") == 1
 
 
+@pytest.mark.extended
 def test_ranks_that_all_spin_are_ended(tmp_path):
     verdict = run_watchdog(tmp_path, lambda n: [{"state": "running", "idle": 0.1 * n, "spinning": True}] * 2).verdict
     assert "in a loop without progress" in verdict.message
 
 
+@pytest.mark.extended
 def test_finished_rank_is_blamed_only_if_awaited(tmp_path):
     ended = {"state": "finished"}
     verdict = run_watchdog(tmp_path, lambda n: [waiting(peers=(0, 1)), ended]).verdict
@@ -101,6 +109,7 @@ def test_finished_rank_is_blamed_only_if_awaited(tmp_path):
     assert run_watchdog(tmp_path, lambda n: [waiting(peers=(0, 2)), ended, waiting(peers=(0, 2))]).verdict.rank is None
 
 
+@pytest.mark.extended
 def test_rank_finishing_gives_waiting_ranks_more_time(tmp_path):
     """A rank's final heartbeat can precede the next heartbeat of the ranks that it unblocked."""
 
@@ -112,12 +121,14 @@ def test_rank_finishing_gives_waiting_ranks_more_time(tmp_path):
     assert run_watchdog(tmp_path, beats).verdict is None
 
 
+@pytest.mark.extended
 def test_waiting_on_lost_rank_aborts_run(tmp_path):
     mark_rank_lost(str(tmp_path), 1)
     assert read_heartbeats(str(tmp_path), 2)[1].state == "lost"
     assert run_watchdog(tmp_path, lambda n: [waiting(), {"state": "lost"}]).verdict is not None
 
 
+@pytest.mark.extended
 def test_expendable_hung_rank_is_killed_and_run_continues(tmp_path):
     def beats(n):
         return [{"state": "running", "progress": (n,)}, waiting(), {"state": "running", "idle": 0.1 * n}]

@@ -198,6 +198,7 @@ loads = st.lists(
 )
 
 
+@pytest.mark.extended
 @settings(deadline=None, max_examples=150)
 @given(capacity_lists, st.lists(usages, min_size=1, max_size=14))
 @pytest.mark.parametrize("small", [0, math.inf])
