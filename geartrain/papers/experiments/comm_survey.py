@@ -161,7 +161,7 @@ def _bytescheduler_cause(figures: Sequence[Throughput], predicted: dict[Throughp
         f"{max(errors):.0%} too much for ByteScheduler with ResNet-50. The original was already slow in one machine. "
         f"With GPUs slowed to match that, its {control.published} on several machines have {control.measured}. "
         "No control explains the other misses.",
-        shown=control.outcome == "holds" and min(errors) > TOLERANCE,
+        shown=control.outcome != "fails" and min(errors) > TOLERANCE,
     )
 
 

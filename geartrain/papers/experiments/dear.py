@@ -20,9 +20,11 @@ PAPER = PaperSetting(
     claim="Overlapping half of each all-reduce with the next forward pass is up to 83 % faster than Horovod, DDP and "
     "MG-WFBP on 10 Gbit/s Ethernet, and up to 15 % faster on InfiniBand.",
     trained=None,
-    simulated="ResNet-50 and BERT-Base on 64 RTX 2080 Ti, four of which share a link.",
-    assumed="Bandwidths and GPU speeds come from the same group's survey. Horovod is DDP with buckets of 64 MiB. DeAR "
-    "has the best predicted of five bucket sizes. The paper's DenseNet-201, Inception-v4 and BERT-Large are left out.",
+    simulated="ResNet-50, BERT-Base and BERT-Large on 64 RTX 2080 Ti, four of which share a link.",
+    assumed="Bandwidths, GPU speeds and BERT's batches come from the same group's survey. Its sequences have 64 tokens "
+    "and BERT-Large has 8 of them, where DeAR's scripts have 128 and 32. Horovod is DDP with buckets of 64 MiB. DeAR "
+    "has the best predicted of five bucket sizes. The paper's largest gain may be that of DenseNet-201 or "
+    "Inception-v4, which are left out.",
     differences="Modules may run in any order, and the last update is not lost. Gradient clipping and float16 give "
     "correct results, but lose the overlap with forward.",
     based_on="The abstract and the authors' code.",
@@ -30,7 +32,7 @@ PAPER = PaperSetting(
 )
 
 WORKERS = 64
-PAPER_MODELS = ("ResNet-50", "BERT-Base")
+PAPER_MODELS = ("ResNet-50", "BERT-Base", "BERT-Large")
 # The authors' code gives the startup time of an all-reduce on 64 GPUs: 7.04 and 0.81 ms. A ring has 126 hops.
 RING_NETWORKS = {
     "10GbE": replace(NETWORKS["10GbE"], latency="56 us", all_reduce="ring"),
@@ -61,7 +63,8 @@ def run(lab: Lab) -> Findings:
         largest = max(
             times[network, model][name] / times[network, model]["DeAR"] for model in models for name in BASELINES
         )
-        checks.append(gain(f"largest speedup over a baseline, {network}", largest, published))
+        name = f"largest speedup over a baseline with {len(models)} of the 5 models, {network}"
+        checks.append(gain(name, largest, published))
     rows = []
     bars = {}
     for (network, model), by_method in times.items():

@@ -76,7 +76,8 @@ def run(lab: Lab) -> Findings:
     for name, outcome in outcomes.items():
         updates = outcome.workers * fmean(outcome.trained.steps)
         speedup = format_ratios(speedups(serial.seconds, outcome.seconds))
-        rows.append([name, f"{LR * outcome.trained.lr_scale:.2g}", f"{updates:,.0f}", speedup])
+        count = f"{updates:,.0f}" if math.isfinite(updates) else "-"
+        rows.append([name, f"{LR * outcome.trained.lr_scale:.2g}", count, speedup])
         bars[name] = fmean(outcome.seconds)
     bars["best exact"] = fmean(exact_seconds)
     return Findings(

@@ -18,7 +18,8 @@ PAPER = PaperSetting(
     topic="local updates",
     strategies=("dreamddp",),
     claim="On slow links, averaging a few layers during each backward pass reaches a target 1.49 to 3.91 times as fast "
-    "as overlapped all-reduces. Its steps are 1.16 to 1.5 times as fast as those of local SGD.",
+    "as overlapped all-reduces. Its steps are 1.16 to 1.5 times as fast as those of local SGD, and it reaches the "
+    "target up to 1.56 times as fast.",
     trained="A small GPT-2 on Python's documentation to 3.5 bits per byte, with the same global batch but on 8 "
     "workers, and equally many layers in each step. All methods use the best learning rate of exact training by "
     "default.",
@@ -74,6 +75,7 @@ def run(lab: Lab) -> Findings:
 
     target_checks = []
     step_checks = []
+    over_local_sgd = []
     bars = {}
     for link, times in step_times.items():
         seconds = {method: runs[method].seconds(times[method]) for method in STRATEGIES}
@@ -82,8 +84,10 @@ def run(lab: Lab) -> Findings:
         target_checks.append(gain(name, ratios, (1.49, 3.91)))
         name = f"speedup over local SGD in step time at {link}"
         step_checks.append(gain(name, times["local SGD"] / times["DreamDDP"], (1.16, 1.5)))
+        over_local_sgd.append(speedups(seconds["local SGD"], seconds["DreamDDP"]))
         for method in STRATEGIES:
             bars[f"{link}, {method}"] = fmean(seconds[method])
+    local_check = gain("largest speedup over local SGD in time to target", max(over_local_sgd, key=fmean), 1.56)
 
     rows = []
     for method in STRATEGIES:
@@ -95,14 +99,15 @@ def run(lab: Lab) -> Findings:
     time_axis = ChartAxis(title="time", quantity="time")
     loss_axis = ChartAxis(title="bits per byte", include_zero=False)
     return Findings(
-        checks=[*target_checks, *step_checks],
+        checks=[*target_checks, *step_checks, local_check],
         exact=against_exact(
             f"{exact.spec.strategy} on {exact.spec.ranks} GPUs", f"time to target at {link}", exact_ratios
         ),
         cause=CauseOfGap(
             kind="the paper's baseline",
             explanation="Our local SGD sends the model in one all-reduce, and the authors' sends it layer by layer. "
-            f"Against that, DreamDDP's steps are {control:.2f} times as fast at {link}.",
+            f"Against that, DreamDDP's steps are {control:.2f} times as fast at {link}. No control examines the "
+            "number of steps to the target.",
             shown=control >= MIN_GAIN,
         ),
         tables=[ResultTable("Step time and learning", headers, rows)],

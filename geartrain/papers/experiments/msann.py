@@ -48,7 +48,7 @@ PUBLISHED_SAVING = 10  # the abstract's order of magnitude
 MULTIGRID = MsANN(depth=3, coarse_visits=3)
 DEEPER = MsANN(depth=5, coarse_visits=3)  # the control
 HIGHER_LR_SCALES = (4.0, 16.0)
-MAX_CONTROL_UPDATES = 30
+MAX_CONTROL_UPDATES = 130  # 9,000 steps. Ordinary training takes about 420, so more would save too little to count.
 
 
 def signals(size: int, count: int, seed: int) -> TensorDataset:
@@ -132,23 +132,20 @@ def run(lab: Lab) -> Findings:
         if name.startswith("MsANN"):
             lines[name] = [(to_updates(step), error) for step, error in trained.curve()]
 
-    # The control runs at the higher rate, which takes a tenth of the steps, and gets as many updates as it must beat.
-    deeper_updates = cumulative_updates(
-        DEEPER, lab.pick(short=0.1, default=min(fmean(tuned_updates), MAX_CONTROL_UPDATES))
-    )
-    deeper_job = replace(job, steps=len(deeper_updates) - 1, target_loss=target, lr_scales=(tuned_multigrid.lr_scale,))
+    deeper_updates = cumulative_updates(DEEPER, lab.pick(short=0.1, default=MAX_CONTROL_UPDATES))
+    deeper_job = replace(job, steps=len(deeper_updates) - 1, target_loss=target, evaluate_every=200)
     deeper_steps = fmean(lab.train(deeper_job, DEEPER).steps)
     deeper_saving = 0.0
     outcome = f"do not reach the error in {deeper_updates[-1]:.0f} updates"
     if math.isfinite(deeper_steps):
-        deeper_saving = fmean(tuned.steps) / deeper_updates[math.ceil(deeper_steps)]
+        deeper_saving = fmean(ordinary.steps) / deeper_updates[math.ceil(deeper_steps)]
         outcome = f"save {deeper_saving:.1f} times"
     savings = [steps / updates[-1] for steps in ordinary.steps]
     tuned_savings = speedups(tuned.steps, tuned_updates)
     cause = CauseOfGap(
         kind="our setting",
-        explanation="We could afford only three coarse levels at the paper's learning rate. At the higher rate, three "
-        f"save {fmean(tuned_savings):.1f} times, and five {outcome}.",
+        explanation=f"We chose three coarse levels, and the authors try up to six. Three save {fmean(savings):.1f} "
+        f"times. With nothing else changed, five {outcome}.",
         shown=gain("", deeper_saving, PUBLISHED_SAVING).outcome != "fails",
     )
 

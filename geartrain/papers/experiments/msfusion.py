@@ -136,10 +136,10 @@ def run(lab: Lab) -> Findings:
         tables=[ResultTable("After training", ["method", "test accuracy [%]"], rows)],
         plots=[LinePlot("The CNN", ChartAxis(title="steps"), ChartAxis(title="test accuracy"), curves)],
         cause=CauseOfGap(
-            kind="the paper's baseline",
+            kind="our setting",
             explanation="MSfusion loses to the narrow model that HeteroFL trains. If HeteroFL is instead scored at "
             f"full width, with mostly untrained weights, the reduction of the error is {control.measured}. We could "
-            "not read how the paper scores it.",
+            "not read how the paper scores it, and did not try unequally distributed data.",
             shown=control.outcome != "fails",
         ),
     )

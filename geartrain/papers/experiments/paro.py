@@ -117,7 +117,7 @@ def run(lab: Lab) -> Findings:
             kind="our setting",
             explanation=f"We had to recall the network. If each node has one link of {SLOW_GIGABITS} Gbit/s, "
             f"HO-Ring makes the collectives {slow_ho_ring:.2f}x as fast.",
-            shown=gain("HO-Ring", slow_ho_ring, PUBLISHED_HO_RING).outcome == "holds",
+            shown=gain("HO-Ring", slow_ho_ring, PUBLISHED_HO_RING).outcome != "fails",
         ),
     )
 

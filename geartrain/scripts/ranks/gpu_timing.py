@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -25,7 +25,9 @@ from geartrain.common.torch_compat import TENSOR_ITEM_OP, without_dispatch_modes
 from geartrain.common.torch_compat.autograd_dispatch import TO_COPY_OP
 from geartrain.common.torch_compat.compiler import allow_omitted_gradients, compiled_call_patches
 from geartrain.common.torch_compat.introspection import operator_schema
+from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
+from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache, stored_bytes
 from geartrain.perf.capture.training_steps import TrainingStepTracker
@@ -40,11 +42,11 @@ from geartrain.scripts.fake_cuda.graphs.capture import (
     graph_state,
 )
 from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
+from geartrain.scripts.host_time.host import SimulatedHost
 from geartrain.scripts.host_time.stream_recorder import CompletionTime, RecordedGpuTimeline
 from geartrain.scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.scripts.ranks.kernel_fusion import KernelFusionEstimator
 from geartrain.scripts.ranks.operator_recorder import OperatorRecorder
-from geartrain.scripts.ranks.scheduler_client import SchedulerClient, get_client
 
 _COPY_OP: Any = torch.ops.aten.copy_.default
 _SYNC_SECONDS = 10e-6
@@ -56,35 +58,51 @@ _SDPA_BACKEND = re.compile("_scaled_dot_product_(flash|efficient)_attention")
 _CONVOLUTION_OPS = ("convolution", "convolution_backward")
 
 
+class GpuSchedulerClient(Protocol):
+    """The part of `SchedulerClient` that a simulated GPU uses. Importing that class would be circular."""
+
+    sim_thread: SimThread
+    on_blocked: Callable[[], None]
+
+    def send(self, command: str, *arguments: Any) -> None: ...
+
+
 class SimulatedGpu:
     """Simulates GPU timing for one rank by queuing each operator's estimated duration on its CUDA stream.
 
     Args:
         client: Scheduler client of the rank's main thread.
+        get_client: Returns the scheduler client of the calling thread.
         devices: The GPUs visible to the script.
         costs, op_times: Operator costs and times. Without `op_times`, operators take no time.
         speed_sampler: Supplies the GPU's current slowdown.
         mode: Times CPU operators as device operators until the script first uses a GPU.
+        overlap: Receives the intervals in which the GPU stalls.
+        host: The rank's host.
     """
 
     def __init__(
         self,
-        client: SchedulerClient,
+        client: GpuSchedulerClient,
+        get_client: Callable[[], GpuSchedulerClient],
         devices: FakeGpuSpec,
         costs: OpCostCache,
         op_times: OpTimeCache | None,
         speed_sampler: ComputeSpeedSampler,
         mode: OpTimingMode | None,
+        overlap: OverlapSlowdown,
+        host: SimulatedHost,
     ) -> None:
         self._client = client
         self._costs = costs
         self._op_times = op_times
         self._speed_sampler = speed_sampler
         self._mode = mode
-        self._overlap = client.shared.overlap
-        self._host = client.shared.host
+        self._get_client = get_client
+        self._overlap = overlap
+        self._host = host
         self.devices = devices
-        self.streams = RecordedGpuTimeline(self._host, self._report_comm_stall)
+        self.streams = RecordedGpuTimeline(host, self._report_comm_stall)
         self._supports_tf32 = devices.capability >= (8, 0)
         self._tf32_costs: dict[OpCost, OpCost] = {}
         self._uses_cudnn: dict[tuple[int, ...], bool] = {}  # by the shape of the keys
@@ -201,7 +219,7 @@ class SimulatedGpu:
 
     def _report_comm_stall(self, work_id: int, begin: float, end: float) -> None:
         """Report that the GPU stalled on a communication operation."""
-        get_client().send("record_stall", work_id, begin, end)
+        self._get_client().send("record_stall", work_id, begin, end)
         self._overlap.record_stall(begin, end)
         self._client.on_blocked()
 
@@ -243,7 +261,7 @@ class SimulatedGpu:
     @contextmanager
     def launch_on_current_stream(self) -> Iterator[None]:
         """Within this context, start communication when the current CUDA stream finishes, without blocking the host."""
-        thread = get_client().sim_thread
+        thread = self._get_client().sim_thread
         now = thread.now
         thread.now = max(thread.now, self.streams.peek_end_time())
         try:

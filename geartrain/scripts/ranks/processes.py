@@ -52,6 +52,7 @@ from geartrain.scripts.ranks.scheduler_client import (
     NewThreadInfo,
     RankProcessState,
     SchedulerClient,
+    get_client,
 )
 from geartrain.scripts.ranks.shared_memory import SharedMemory, SharedMemoryRegion
 from geartrain.scripts.ranks.virtual_clock import find_imported_time_functions
@@ -257,7 +258,9 @@ def _run_child(
             )
         shared.overlap.factor = simulation.overlap_slowdown
         if program.fake_cuda:
-            shared.gpu = SimulatedGpu(client, devices, costs, op_times, speed_sampler, mode)
+            shared.gpu = SimulatedGpu(
+                client, get_client, devices, costs, op_times, speed_sampler, mode, shared.overlap, host
+            )
         run_rank(
             program, RankSetup(placement, rank, program.seed, speed_sampler, simulation.running_ranks), client, mode
         )
