@@ -7,7 +7,7 @@ decodes all exchanges in order. Codec time is traced in the "compress" and "deco
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -66,23 +66,14 @@ class CompressedGradReducer(BucketExchange):
         codec, exchange: A compatible codec and exchange.
         specs: Bucket layouts, in the order the buckets start in every step.
         overlap: Whether buckets start during backward.
-        on_close: Called by `close`.
     """
 
     def __init__(
-        self,
-        ctx: Context,
-        codec: Codec,
-        exchange: Exchange,
-        specs: Sequence[BucketSpec],
-        *,
-        overlap: bool,
-        on_close: Callable[[], None] = lambda: None,
+        self, ctx: Context, codec: Codec, exchange: Exchange, specs: Sequence[BucketSpec], *, overlap: bool
     ) -> None:
         self._ctx = ctx
         self._codec = codec
         self._specs = tuple(specs)
-        self._on_close = on_close
         self._channel = exchange.open(ctx, overlap=overlap)
         self._generators = CodecRandomGenerators(ctx.rng(_CODEC_RNG_NAME), ctx.shared_rng(_CODEC_RNG_NAME))
         self._states: list[CodecState] = [codec.init_state(spec) for spec in specs]
@@ -155,9 +146,8 @@ class CompressedGradReducer(BucketExchange):
         self._generators.shared.set_state(state["shared"])
 
     def close(self) -> None:
-        """Release the communication resources and run the `on_close` callback."""
+        """Release the communication resources."""
         self._channel.close()
-        self._on_close()
 
 
 def load_codec_state(target: CodecState, saved: CodecState) -> None:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 
 import torch
 from torch.optim import SGD, Optimizer
 
 from geartrain.common.errors import IncompatibleComponents, StrategyError
-from geartrain.distributed.compression.base import Codec, PayloadAggregation
+from geartrain.distributed.compression.base import BucketSpec, Codec, PayloadAggregation
 from geartrain.distributed.compression.dense import Cast, Dense
 from geartrain.distributed.compression.error_feedback import ErrorFeedback
 from geartrain.distributed.compression.momentum_correction import MomentumCorrection
@@ -22,10 +21,7 @@ from geartrain.distributed.compression.top_k import TopKCodec
 from geartrain.distributed.gradient_exchange.all_gather import GatherSum
 from geartrain.distributed.gradient_exchange.all_reduce import AllReduce
 from geartrain.distributed.gradient_exchange.base import Exchange
-from geartrain.distributed.gradient_exchange.compressed_reduce import (
-    CompressedGradReducer,
-    bucket_specs,
-)
+from geartrain.distributed.gradient_exchange.compressed_reduce import CompressedGradReducer, bucket_specs
 from geartrain.distributed.gradient_exchange.compression_options import ErrorFeedbackMode
 from geartrain.distributed.gradient_exchange.gtop_k import GTopKTree
 from geartrain.training.core.buckets import BucketLayout
@@ -138,23 +134,44 @@ class CompressionConfig:
     def create_grad_reducer(
         self, ctx: Context, optimizer: Optimizer, layouts: Sequence[BucketLayout]
     ) -> CompressedGradReducer:
-        """Create the reducer that compresses this worker's gradients and sums them across workers.
-
-        With momentum correction, the codec applies the momentum, so the optimizer's is zero until the reducer is
-        closed.
-        """
-        cleanup = ExitStack()
-        momentum = 0.0
+        """Create the reducer that compresses this worker's gradients and sums them across workers."""
+        specs = bucket_specs(layouts)
         if self.feedback == "momentum_correction":
-            momentum = _extract_optimizer_momentum(optimizer, cleanup)
-        codec = self.codec_with_error_feedback(momentum)
-        return CompressedGradReducer(
-            ctx, codec, self.exchange, bucket_specs(layouts), overlap=self.overlap, on_close=cleanup.close
-        )
+            return _MomentumCorrectionReducer(ctx, self, specs, optimizer)
+        codec = self.codec_with_error_feedback(momentum=0.0)
+        return CompressedGradReducer(ctx, codec, self.exchange, specs, overlap=self.overlap)
 
 
-def _extract_optimizer_momentum(optimizer: Optimizer, cleanup: ExitStack) -> float:
-    """Return the SGD momentum for the codec to apply, and disable it in the optimizer until `cleanup` closes."""
+class _MomentumCorrectionReducer(CompressedGradReducer):
+    """A reducer whose codec applies the momentum. That of the optimizer is zero until the reducer is closed."""
+
+    def __init__(
+        self, ctx: Context, config: CompressionConfig, specs: Sequence[BucketSpec], optimizer: Optimizer
+    ) -> None:
+        self._optimizer = optimizer
+        self._momentum = _sgd_momentum(optimizer)
+        codec = config.codec_with_error_feedback(self._momentum)
+        super().__init__(ctx, codec, config.exchange, specs, overlap=config.overlap)
+        for group in optimizer.param_groups:
+            group["momentum"] = 0.0
+
+    def wait(self) -> None:
+        super().wait()
+        if any(group["momentum"] for group in self._optimizer.param_groups):
+            raise IncompatibleComponents(
+                "the optimizer's momentum was set during training, so momentum correction would apply it twice.\n"
+                "  use: a constant momentum, as with cycle_momentum=False in OneCycleLR; or error_feedback"
+            )
+
+    def close(self) -> None:
+        super().close()
+        # `load_state_dict` replaces the groups, so they cannot be kept from the constructor.
+        for group in self._optimizer.param_groups:
+            group["momentum"] = self._momentum
+
+
+def _sgd_momentum(optimizer: Optimizer) -> float:
+    """Return the momentum of plain SGD. Raise `IncompatibleComponents` for any other optimizer."""
     momenta = {float(group.get("momentum") or 0.0) for group in optimizer.param_groups}
     momentum = min(momenta)
     has_one_momentum = len(momenta) == 1 and 0 < momentum < 1
@@ -165,7 +182,4 @@ def _extract_optimizer_momentum(optimizer: Optimizer, cleanup: ExitStack) -> flo
             f"which is not possible with this optimizer ({type(optimizer).__name__}).\n"
             "  use: torch.optim.SGD with one momentum in (0, 1), without nesterov and dampening; or error_feedback"
         )
-    for group in optimizer.param_groups:
-        cleanup.callback(group.update, momentum=group["momentum"])
-        group["momentum"] = 0.0
     return momentum

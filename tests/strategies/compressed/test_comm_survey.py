@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -548,6 +549,26 @@ def attached_loop(text, steps, saved=None):
 def test_optimizer_momentum_is_restored_after_attach():
     momenta = attached_loop("top_k:feedback=momentum_correction", 2)[0][1]
     assert momenta == (0.0, 0.5)
+
+
+@pytest.mark.parametrize("cycle_momentum", [False, True])
+def test_momentum_correction_rejects_a_schedule_that_sets_the_momentum(cycle_momentum):
+    def main(ctx):
+        model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=0.9)
+        schedule = torch.optim.lr_scheduler.CyclicLR(optimizer, 1.0, 1.0, cycle_momentum=cycle_momentum)
+        with geartrain.attach(parse("top_k:feedback=momentum_correction"), model, optimizer, ctx):
+            for _ in range(4):
+                optimizer.zero_grad()
+                model(torch.ones(1)).backward()
+                optimizer.step()
+                schedule.step()
+        return model.weight.item()
+
+    # The only element is sent in every step, which clears its momentum.
+    with pytest.raises(IncompatibleComponents) if cycle_momentum else nullcontext():
+        assert SIMULATED.run(main, CLUSTER, workers=2).results == [-4.0, -4.0]
 
 
 @pytest.mark.parametrize(
