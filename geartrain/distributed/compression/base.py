@@ -4,8 +4,7 @@
     decode   received payload  -> dense tensor
 
 Results depend only on the gradient, the state and the generators. A codec may modify its state in place, and the caller
-must continue with the returned state. Sizes are data-independent, so codecs run on meta tensors and `payload_bytes` is
-exact.
+must continue with the returned state. Sizes are data-independent, so a run on meta tensors gives the exact traffic.
 
 A non-finite loss is signaled to other workers in the first element of the first bucket. Every codec must preserve this:
 if `x[0]` is not finite, neither is the first decoded element.
@@ -156,9 +155,21 @@ class Codec(ABC):
         """Return the size in bytes of the codec state for a bucket."""
         return 0
 
+
+class Quantizer(Codec):
+    """Base class for codecs that pack each element into a few bits, so that their payloads cannot be summed."""
+
+    aggregation: ClassVar[PayloadAggregation] = "gather"
+
     @abstractmethod
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        """Return the exact, data-independent size in bytes of a payload's transmitted tensors."""
+    def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
+        """Return the gradient that `payload` encodes, with shape `(spec.numel,)`."""
+
+    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
+        out.copy_(self._dequantize(payload, spec))
+
+    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
+        out.add_(self._dequantize(payload, spec), alpha=alpha)
 
 
 def pack_bytes(tensors: Sequence[Tensor]) -> Tensor:

@@ -6,11 +6,6 @@ import torch
 from torch import Tensor
 
 
-def packed_size(count: int, bits: int) -> int:
-    """Return the bytes needed for `count` integers of `bits` bits each."""
-    return (count * bits + 7) // 8
-
-
 def pack(codes: Tensor, bits: int) -> Tensor:
     """Pack integers of `bits` bits each into a byte tensor.
 

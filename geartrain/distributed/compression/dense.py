@@ -46,9 +46,6 @@ class Dense(Codec):
     def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         out.add_(payload.sent[0], alpha=alpha)
 
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return spec.numel * spec.element_size
-
 
 @dataclass(frozen=True, kw_only=True)
 class Cast(Codec):
@@ -84,6 +81,3 @@ class Cast(Codec):
 
     def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         out.add_(payload.sent[0], alpha=alpha)
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return spec.numel * self.dtype.itemsize

@@ -77,6 +77,3 @@ class ErrorFeedback(Codec):
 
     def state_bytes(self, spec: BucketSpec) -> int:
         return spec.numel * spec.element_size + self.inner.state_bytes(spec)
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return self.inner.payload_bytes(spec)

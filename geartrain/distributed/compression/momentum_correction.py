@@ -8,23 +8,16 @@ Source: Lin, Han, Mao, Wang, Dally, 2018 (Deep Gradient Compression). Not checke
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import ClassVar
 
 import torch
 from torch import Tensor
 
-from geartrain.distributed.compression.base import (
-    BucketSpec,
-    Codec,
-    CodecRandomGenerators,
-    CodecState,
-    Payload,
-    PayloadAggregation,
-)
+from geartrain.distributed.compression.base import BucketSpec, CodecRandomGenerators, CodecState, Payload
+from geartrain.distributed.compression.error_feedback import ErrorFeedback
 
 
 @dataclass(frozen=True, kw_only=True)
-class MomentumCorrection(Codec):
+class MomentumCorrection(ErrorFeedback):
     """Error feedback for sparse codecs that accumulates momentum locally, before sparsification.
 
     It replaces the optimizer's momentum, which would otherwise be applied twice.
@@ -36,18 +29,11 @@ class MomentumCorrection(Codec):
         momentum: Momentum factor in (0, 1).
     """
 
-    keeps_residual: ClassVar[bool] = True
-
-    inner: Codec
     momentum: float
 
     @property
     def name(self) -> str:  # type: ignore[override]  # derived from the inner codec
         return f"momentum_correction({self.inner.name})"
-
-    @property
-    def aggregation(self) -> PayloadAggregation:
-        return self.inner.aggregation
 
     def init_state(self, spec: BucketSpec) -> CodecState:
         zeros = torch.zeros(spec.numel, dtype=spec.dtype, device=spec.device)
@@ -70,18 +56,5 @@ class MomentumCorrection(Codec):
         velocity.index_fill_(0, indices.long(), 0)
         return payload, {"velocity": velocity, "residual": residual, "inner": inner}
 
-    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
-        self.inner.decode(payload, spec, out)
-
-    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
-        self.inner.add(payload, spec, out, alpha)
-
-    def add_unsent_to_residual(self, undelivered: Payload, spec: BucketSpec, state: CodecState) -> CodecState:
-        self.inner.add(undelivered, spec, state["residual"])
-        return state
-
     def state_bytes(self, spec: BucketSpec) -> int:
         return 2 * spec.numel * spec.element_size + self.inner.state_bytes(spec)
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return self.inner.payload_bytes(spec)

@@ -9,7 +9,6 @@ Q is unbiased. In a block of d elements, its variance is at most min(d/s^2, sqrt
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -19,17 +18,16 @@ from torch import Tensor
 from geartrain.distributed.compression import bit_packing
 from geartrain.distributed.compression.base import (
     BucketSpec,
-    Codec,
     CodecRandomGenerators,
     CodecState,
     Payload,
-    PayloadAggregation,
+    Quantizer,
     at_least_fp32,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class QSGDCodec(Codec):
+class QSGDCodec(Quantizer):
     """Stochastic gradient quantizer that sends a sign and a level per element and a norm per block.
 
     Costs `1 + ceil(log2(levels + 1))` bits per element and one float per block, without entropy coding.
@@ -40,7 +38,6 @@ class QSGDCodec(Codec):
     """
 
     name: ClassVar[str] = "qsgd"
-    aggregation: ClassVar[PayloadAggregation] = "gather"
 
     levels: int = 7
     block_size: int = 512
@@ -72,16 +69,6 @@ class QSGDCodec(Codec):
         sign_bit = 2 ** (self.bits_per_element - 1)
         codes = levels + (x < 0).to(torch.uint8) * sign_bit
         return Payload((norms, bit_packing.pack(codes, self.bits_per_element))), state
-
-    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
-        out.copy_(self._dequantize(payload, spec))
-
-    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(self._dequantize(payload, spec), alpha=alpha)
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        num_blocks = math.ceil(spec.numel / self.block_size)
-        return num_blocks * spec.element_size + bit_packing.packed_size(spec.numel, self.bits_per_element)
 
     def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         norms, data = payload.sent

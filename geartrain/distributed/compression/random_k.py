@@ -40,10 +40,6 @@ class RandomK(Codec):
     density: float = 0.01
     unbiased: bool = True
 
-    def num_selected(self, spec: BucketSpec) -> int:
-        """Return k, the number of elements sent."""
-        return max(1, int(self.density * spec.numel))
-
     def encode(
         self,
         x: Tensor,
@@ -74,6 +70,3 @@ class RandomK(Codec):
         out.index_add_(0, payload.shared[0], values, alpha=alpha)
         # Move the signal of a non-finite loss back to the first element.
         out[:1].add_(nan_if_nonfinite(values))
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return self.num_selected(spec) * spec.element_size

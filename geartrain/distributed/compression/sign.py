@@ -13,25 +13,17 @@ import torch
 from torch import Tensor
 
 from geartrain.distributed.compression import bit_packing
-from geartrain.distributed.compression.base import (
-    BucketSpec,
-    Codec,
-    CodecRandomGenerators,
-    CodecState,
-    Payload,
-    PayloadAggregation,
-)
+from geartrain.distributed.compression.base import BucketSpec, CodecRandomGenerators, CodecState, Payload, Quantizer
 
 
 @dataclass(frozen=True, kw_only=True)
-class Sign(Codec):
+class Sign(Quantizer):
     """Sends the sign of each element and takes a majority vote across workers.
 
     Costs one bit per element, plus one that flags a non-finite first element.
     """
 
     name: ClassVar[str] = "sign"
-    aggregation: ClassVar[PayloadAggregation] = "gather"
 
     def encode(
         self,
@@ -45,20 +37,11 @@ class Sign(Codec):
         votes = torch.cat([x >= 0, ~x[:1].isfinite()]).to(torch.uint8)
         return Payload((bit_packing.pack(votes, 1),)), state
 
-    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
-        out.copy_(self._dequantize(payload, spec))
-
-    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(self._dequantize(payload, spec), alpha=alpha)
-
     def finalize(self, total: Tensor) -> None:
         # `sign_` maps NaN to 0, which would erase the signal of a non-finite loss.
         nan_if_first_nonfinite = total[:1] - total[:1]
         total.sign_()
         total[:1].add_(nan_if_first_nonfinite)
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return bit_packing.packed_size(spec.numel + 1, 1)
 
     def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         votes = bit_packing.unpack(payload.sent[0], spec.numel + 1, 1).to(spec.dtype)
@@ -69,14 +52,13 @@ class Sign(Codec):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ScaledSign(Codec):
+class ScaledSign(Quantizer):
     """Sends signs and each tensor's mean magnitude. Intended for use with error feedback.
 
     Costs one bit per element and one float per tensor.
     """
 
     name: ClassVar[str] = "scaled_sign"
-    aggregation: ClassVar[PayloadAggregation] = "gather"
 
     def encode(
         self,
@@ -88,15 +70,6 @@ class ScaledSign(Codec):
     ) -> tuple[Payload, CodecState]:
         scales = torch.stack([part.mean() for part in x.abs().split(list(spec.sizes))])
         return Payload((scales, bit_packing.pack((x >= 0).to(torch.uint8), 1))), state
-
-    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
-        out.copy_(self._dequantize(payload, spec))
-
-    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(self._dequantize(payload, spec), alpha=alpha)
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return len(spec.sizes) * spec.element_size + bit_packing.packed_size(spec.numel, 1)
 
     def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         scales, data = payload.sent

@@ -21,19 +21,19 @@ from geartrain.distributed.compression.base import (
     CodecState,
     Payload,
     PayloadAggregation,
+    Quantizer,
     at_least_fp32,
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class TernGradCodec(Codec):
+class TernGradCodec(Quantizer):
     """Ternary quantizer in which each worker uses its own scales.
 
     Costs 2 bits per element and one float per tensor.
     """
 
     name: ClassVar[str] = "terngrad"
-    aggregation: ClassVar[PayloadAggregation] = "gather"
 
     def encode(
         self,
@@ -47,15 +47,6 @@ class TernGradCodec(Codec):
         # Bit packing needs unsigned codes, so shift -1, 0, 1 to 0, 1, 2.
         codes = _ternarize(x, spec.expand_scales_per_element(scales), generators).add_(1).to(torch.uint8)
         return Payload((scales, bit_packing.pack(codes, 2))), state
-
-    def decode(self, payload: Payload, spec: BucketSpec, out: Tensor) -> None:
-        out.copy_(self._dequantize(payload, spec))
-
-    def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
-        out.add_(self._dequantize(payload, spec), alpha=alpha)
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return len(spec.sizes) * spec.element_size + bit_packing.packed_size(spec.numel, 2)
 
     def _dequantize(self, payload: Payload, spec: BucketSpec) -> Tensor:
         scales, data = payload.sent
@@ -95,9 +86,6 @@ class SharedTernGradCodec(Codec):
 
     def add(self, payload: Payload, spec: BucketSpec, out: Tensor, alpha: float = 1.0) -> None:
         out.add_(payload.sent[0] * spec.expand_scales_per_element(payload.shared[0]), alpha=alpha)
-
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return spec.numel
 
 
 def max_abs_per_tensor(x: Tensor, spec: BucketSpec) -> Tensor:

@@ -41,12 +41,12 @@ class TopKCodec(Codec):
 
     density: float = 0.01
 
-    def num_selected(self, spec: BucketSpec) -> int:
-        """Return k, the number of elements sent."""
-        return max(1, int(self.density * spec.numel))
+    def _indices_of_largest(self, magnitudes: Tensor) -> Tensor:
+        k = max(1, int(self.density * magnitudes.numel()))
+        return magnitudes.topk(k, sorted=False).indices
 
     def _select_indices(self, x: Tensor, spec: BucketSpec) -> Tensor:
-        return x.abs().topk(self.num_selected(spec), sorted=False).indices
+        return self._indices_of_largest(x.abs())
 
     def encode(
         self,
@@ -71,25 +71,15 @@ class TopKCodec(Codec):
         # Move the signal of a non-finite loss back to the first element.
         out[:1].add_(nan_if_nonfinite(values))
 
-    def payload_bytes(self, spec: BucketSpec) -> int:
-        return self.num_selected(spec) * (spec.element_size + INDEX_DTYPE.itemsize)
-
 
 @dataclass(frozen=True, kw_only=True)
 class PerTensorTopKCodec(TopKCodec):
     """Selects the largest elements of each tensor in a bucket, so that tensors with small gradients are sent too."""
 
-    def num_selected(self, spec: BucketSpec) -> int:
-        return sum(self._num_selected_of(size) for size in spec.sizes)
-
-    def _num_selected_of(self, numel: int) -> int:
-        return max(1, int(self.density * numel))
-
     def _select_indices(self, x: Tensor, spec: BucketSpec) -> Tensor:
         indices = []
         offset = 0
         for magnitudes in x.abs().split(list(spec.sizes)):
-            selected = magnitudes.topk(self._num_selected_of(magnitudes.numel()), sorted=False).indices
-            indices.append(selected + offset)
+            indices.append(self._indices_of_largest(magnitudes) + offset)
             offset += magnitudes.numel()
         return torch.cat(indices)

@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import math
 from contextlib import nullcontext
 
 import pytest
@@ -354,6 +355,25 @@ def test_powersgd_conserves_gradient_and_improves_with_warm_start():
 # Bytes
 
 
+def documented_payload_bytes(codec, sizes):
+    numel = sum(sizes)
+    if codec.name == "qsgd":
+        bits = 1 + math.ceil(math.log2(codec.levels + 1))
+        return 4 * math.ceil(numel / codec.block_size) + math.ceil(numel * bits / 8)
+    k = max(1, int(getattr(codec, "density", 1) * numel))
+    return {
+        "none": 4 * numel,
+        "fp16": 2 * numel,
+        "bf16": 2 * numel,
+        "top_k": 8 * k,
+        "random_k": 4 * k,
+        "terngrad": 4 * len(sizes) + math.ceil(numel / 4),
+        "terngrad_shared": numel,
+        "sign": math.ceil((numel + 1) / 8),
+        "scaled_sign": 4 * len(sizes) + math.ceil(numel / 8),
+    }[codec.name]
+
+
 @pytest.mark.parametrize(
     "codec", [*CODECS.values(), QSGDCodec(levels=2, block_size=10), TopKCodec(density=0.37)], ids=str
 )
@@ -361,7 +381,7 @@ def test_powersgd_conserves_gradient_and_improves_with_warm_start():
 def test_payload_size_matches_declared_size(codec, sizes):
     flat = BucketSpec(sizes, torch.float32, CPU)
     payload = encoded(codec, random_values(numel=flat.numel), flat=flat)
-    assert sum(part.nbytes for part in payload.sent) == codec.payload_bytes(flat)
+    assert sum(part.nbytes for part in payload.sent) == documented_payload_bytes(codec, sizes)
 
 
 @pytest.mark.parametrize("width", range(1, 9))
@@ -369,7 +389,7 @@ def test_payload_size_matches_declared_size(codec, sizes):
 def test_bit_packing_round_trips_at_minimal_size(width, count):
     codes = torch.randint(0, 2**width, (count,), generator=torch.Generator().manual_seed(0)).to(torch.uint8)
     data = bit_packing.pack(codes, width)
-    assert data.nbytes == bit_packing.packed_size(count, width) == -(-count * width // 8)
+    assert data.nbytes == -(-count * width // 8)
     assert torch.equal(bit_packing.unpack(data, count, width), codes)
 
 
