@@ -27,6 +27,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.distributed.averaging.elastic_group import ElasticGroup
+from geartrain.distributed.collectives.p2p import wait_all
+from geartrain.distributed.gradient_exchange.all_reduce import start_all_reduce
 from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
@@ -229,15 +231,10 @@ class FlatAllReduce(FlatTensors):
                 self._weight_buffer = flat
                 self._weight_carrier = flat_group
                 must_send_weight = False
-            self._start_all_reduce(flat)
+            self._works.append(start_all_reduce(flat, self.members.group, dist.ReduceOp.SUM))
         if must_send_weight:
             self._weight_buffer = torch.full((1,), self._weight, device=self._groups[0].flat.device)
-            self._start_all_reduce(self._weight_buffer)
-
-    def _start_all_reduce(self, tensor: Tensor) -> None:
-        work = dist.all_reduce(tensor, group=self.members.group, async_op=True)
-        assert work is not None, "every worker is in the group"
-        self._works.append(work)
+            self._works.append(start_all_reduce(self._weight_buffer, self.members.group, dist.ReduceOp.SUM))
 
     @torch.no_grad()
     def wait(self, *, confirm: bool = False) -> None:
@@ -263,8 +260,7 @@ class FlatAllReduce(FlatTensors):
         # Clear the list before waiting, so that a failure leaves it empty and the retry starts over.
         works = self._works.copy()
         self._works.clear()
-        for work in works:
-            work.wait()
+        wait_all(works)
 
 
 class ModelAverage:

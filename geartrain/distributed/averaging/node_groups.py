@@ -134,9 +134,6 @@ def assign_replica_groups(nodes: Sequence[int], *, hierarchical: bool) -> tuple[
     return tuple((rank,) for rank in range(len(nodes)))
 
 
-# Analytical cost model
-
-
 def grouped_collective_cost(
     kind: str, placement: Placement, workload: Workload, groups: Iterable[Sequence[int]], sent: list[Traffic]
 ) -> float:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import ClassVar
 
 from geartrain.distributed.averaging.model_average import ModelAverage
-from geartrain.distributed.cost_terms import ModelAveragingCost as ModelAveragingCost
 from geartrain.distributed.gradient_exchange.sync_schedule import PeriodicSchedule
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context

@@ -84,26 +84,24 @@ class _AllGatherChannel(ExchangeChannel):
         return _PendingAllGather(ctx, work, gathered, payload, codec, spec)
 
 
+@dataclass(eq=False)
 class _PendingAllGather(PendingExchange):
-    def __init__(
-        self, ctx: Context, work: dist.Work, gathered: Tensor, payload: Payload, codec: Codec, spec: BucketSpec
-    ) -> None:
-        self._ctx = ctx
-        self._work = work
-        self._gathered = gathered
-        self._payload = payload
-        self._codec = codec
-        self._spec = spec
+    ctx: Context
+    work: dist.Work
+    gathered: Tensor
+    payload: Payload
+    codec: Codec
+    spec: BucketSpec
 
     def wait(self, out: Tensor) -> None:
-        self._work.wait()
-        like = self._payload.sent
-        shared = self._payload.shared
-        with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "decode"):
+        self.work.wait()
+        like = self.payload.sent
+        shared = self.payload.shared
+        with self.ctx.trace.span("decompress"), cache_op_costs(self.codec, self.spec, "decode"):
             # Every worker sums in rank order, so that all get a bitwise identical result.
-            for rank, row in enumerate(self._gathered.chunk(self._ctx.num_workers)):
+            for rank, row in enumerate(self.gathered.chunk(self.ctx.num_workers)):
                 received = Payload(unpack_bytes(row, like), shared)
                 if rank == 0:
-                    self._codec.decode(received, self._spec, out)
+                    self.codec.decode(received, self.spec, out)
                 else:
-                    self._codec.add(received, self._spec, out)
+                    self.codec.add(received, self.spec, out)

@@ -70,18 +70,16 @@ class _AllReduceChannel(ExchangeChannel):
         return _PendingAllReduce(self._ctx, works, payload, codec, spec)
 
 
+@dataclass(eq=False)
 class _PendingAllReduce(PendingExchange):
-    def __init__(
-        self, ctx: Context, works: Sequence[dist.Work], payload: Payload, codec: Codec, spec: BucketSpec
-    ) -> None:
-        self._ctx = ctx
-        self._works = works
-        self._payload = payload
-        self._codec = codec
-        self._spec = spec
+    ctx: Context
+    works: Sequence[dist.Work]
+    payload: Payload
+    codec: Codec
+    spec: BucketSpec
 
     def wait(self, out: Tensor) -> None:
-        for work in self._works:
+        for work in self.works:
             work.wait()
-        with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "decode"):
-            self._codec.decode(self._payload, self._spec, out)
+        with self.ctx.trace.span("decompress"), cache_op_costs(self.codec, self.spec, "decode"):
+            self.codec.decode(self.payload, self.spec, out)

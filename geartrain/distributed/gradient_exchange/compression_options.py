@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
-
-if TYPE_CHECKING:
-    pass
-
+from typing import Literal
 
 ErrorFeedbackMode = Literal["none", "error_feedback", "momentum_correction"]
 ExchangeName = Literal["all_reduce", "gather_sum", "gtopk_tree"]

@@ -219,7 +219,7 @@ class DeferredUpdateReducer(ABC):
 
     def apply_pending_updates(self) -> None:
         """Apply now the optimizer updates that were deferred to the next forward pass. Call between steps."""
-        self._update_buckets_up_to(len(self._gradients) - 1)
+        self.update_unused_buckets()
 
     def discard_pending_updates(self) -> None:
         """Drop the optimizer updates deferred from the last step, because a checkpoint is being loaded."""

@@ -157,29 +157,21 @@ class _GTopKChannel(ExchangeChannel):
             self._background.close()
 
 
+@dataclass(eq=False)
 class _PendingGTopK(PendingExchange):
-    def __init__(
-        self,
-        ctx: Context,
-        background: BackgroundCollectives | None,
-        global_top_k: Payload,
-        local: Payload,
-        codec: Codec,
-        spec: BucketSpec,
-    ) -> None:
-        self._ctx = ctx
-        self._background = background
-        self._global_top_k = global_top_k
-        self._local = local
-        self._codec = codec
-        self._spec = spec
+    ctx: Context
+    background: BackgroundCollectives | None
+    global_top_k: Payload
+    local: Payload
+    codec: Codec
+    spec: BucketSpec
 
     def wait(self, out: Tensor) -> None:
-        if self._background is not None:
-            self._background.wait()
-        with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "decode"):
-            self._codec.decode(self._global_top_k, self._spec, out)
+        if self.background is not None:
+            self.background.wait()
+        with self.ctx.trace.span("decompress"), cache_op_costs(self.codec, self.spec, "decode"):
+            self.codec.decode(self.global_top_k, self.spec, out)
 
     def undelivered(self) -> Payload | None:
-        with self._ctx.trace.span("decompress"), cache_op_costs(self._codec, self._spec, "undelivered"):
-            return _values_outside_global_top_k(self._local, self._global_top_k.sent[1])
+        with self.ctx.trace.span("decompress"), cache_op_costs(self.codec, self.spec, "undelivered"):
+            return _values_outside_global_top_k(self.local, self.global_top_k.sent[1])

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from geartrain.common.errors import StrategyError
 from geartrain.training.core.strategy import Strategy
-
-if TYPE_CHECKING:
-    pass
-
 
 StalePolicy = Literal["drop", "block"]
 

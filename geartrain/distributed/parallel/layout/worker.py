@@ -40,6 +40,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.cross_replica_cost import REPLICATE_AXES
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import MeshModelParallelGroup
 from geartrain.distributed.parallel.layer_sharding.base import apply_splits
 from geartrain.distributed.parallel.layout.activation_checkpointing import apply_activation_checkpointing
@@ -80,7 +81,6 @@ from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss, one_if_zero
 
-_REPLICA_AXES = ("dp_replicate",)
 _ParameterGroups = list[tuple[dist.ProcessGroup, list[nn.Parameter]]]
 """Parameters of this rank, each list with the group of ranks that hold copies of them."""
 
@@ -139,7 +139,7 @@ class ParallelWorker(HookedWorker):
 
         # Most of what follows creates process groups, which all ranks must do in the same order.
         self._mesh = MeshProcessGroups(ctx, self._layout)
-        strategy_axes = () if replicate is None else _REPLICA_AXES
+        strategy_axes = () if replicate is None else REPLICATE_AXES
         self._parallelize(strategy_axes)
         self._tied_parameters = self._find_tied_parameters()
         self._optimizer = self._build_optimizer()
@@ -158,7 +158,7 @@ class ParallelWorker(HookedWorker):
 
         totals_axes = layout.axes
         if self._normalizes_per_replica:
-            totals_axes = exclude_axes(layout.axes, _REPLICA_AXES)
+            totals_axes = exclude_axes(layout.axes, REPLICATE_AXES)
         self._totals_group = self._mesh.group(totals_axes)
         # Replicas that another strategy synchronizes may differ, so each evaluates by itself, and rank 0's counts.
         evaluation_axes = exclude_axes(layout.axes, strategy_axes)
@@ -462,7 +462,7 @@ class ParallelWorker(HookedWorker):
         """Attach `strategy` to this rank's shards. It sees them as a whole model, and the replicas as its workers."""
         if isinstance(self._optimizer, GatheringOptimizerStep) and self._optimizer.gathers:
             raise StrategyError(f"replicate={strategy.name} cannot run Muon on shards.\n  use fsdp or hsdp")
-        ctx = replica_context(self._ctx, self._layout.groups(_REPLICA_AXES))
+        ctx = replica_context(self._ctx, self._layout.groups(REPLICATE_AXES))
         shards = self._optimizer.shards
         buffers = {name: buffer for name, buffer in self.model.named_buffers() if self._stage_holds_tensor(name)}
         loop = TaskLoop(

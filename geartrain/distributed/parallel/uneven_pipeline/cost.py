@@ -79,11 +79,12 @@ class WorkloadStageCostModel:
         self.num_blocks = len(workload.blocks)
         self.num_devices = placement.num_workers
         self._parameters_by_blocks: dict[tuple[int, ...], ParameterCount] = {}
-        users = chunks_by_parameter(workload, [range(block, block + 1) for block in range(self.num_blocks)])
-        self._blocks_by_parameter = users
+        single_blocks = [range(block, block + 1) for block in range(self.num_blocks)]
+        self._blocks_by_parameter = chunks_by_parameter(workload, single_blocks)
         for parameter in workload.parameters:
-            count = self._parameters_by_blocks.get(users[parameter.name], ParameterCount())
-            self._parameters_by_blocks[users[parameter.name]] = count + ParameterCount(parameter.numel, 1)
+            users = self._blocks_by_parameter[parameter.name]
+            count = self._parameters_by_blocks.get(users, ParameterCount())
+            self._parameters_by_blocks[users] = count + ParameterCount(parameter.numel, 1)
         self._activation_bytes = self._prefix_sums_by_block([layer.activation for layer in workload.layers])
         # Searches ask for the same values many times.
         self.count_parameters = cache(self._count_parameters)

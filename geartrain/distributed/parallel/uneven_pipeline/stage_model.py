@@ -103,7 +103,10 @@ class SimulatedStageModel(StageModel):
             if parameter.requires_grad and chunk in self.chunks_of[name]:
                 parameters[name] = parameter
         # Only replicas need each gradient at the right time, for their all-reduce. One function is faster to simulate.
-        first_segment, *segments = _split_at_parameters(layers) if len(self.layout.ranks[chunk]) > 1 else [layers]
+        first_segment = layers
+        segments: list[list[Layer]] = []
+        if len(self.layout.ranks[chunk]) > 1:
+            first_segment, *segments = _split_at_parameters(layers)
         later_parameters = []
         for segment in segments:
             names = [spec.name for spec in segment[0].parameters]
