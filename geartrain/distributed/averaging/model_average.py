@@ -105,12 +105,6 @@ class _FlatParameterGroup:
     parameters: tuple[nn.Parameter, ...]
     flat: Tensor
 
-    def param_views(self, flat: Tensor) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Yield each parameter with its view of `flat`, shaped like the parameter."""
-        parts = flat.split([parameter.numel() for parameter in self.parameters])
-        for parameter, view in zip(self.parameters, parts, strict=True):
-            yield parameter, view.view(parameter.shape)
-
 
 class FlatTensors:
     """Flat buffers that hold one tensor per parameter.
@@ -144,12 +138,11 @@ class FlatTensors:
     @torch.no_grad()
     def pack_gradients(self) -> None:
         """Copy the gradients into the flat buffers, with zeros for missing ones."""
-        for flat_group in self._groups:
-            for parameter, view in flat_group.param_views(flat_group.flat):
-                if parameter.grad is None:
-                    view.zero_()
-                else:
-                    view.copy_(parameter.grad)
+        for parameter, view in self.param_views():
+            if parameter.grad is None:
+                view.zero_()
+            else:
+                view.copy_(parameter.grad)
 
     @torch.no_grad()
     def unpack_gradients(self) -> None:
@@ -172,12 +165,12 @@ class FlatTensors:
         for buffer, flat in zip(self.flats, flats, strict=True):
             buffer.copy_(flat)
 
-    def param_views(self, flats: Sequence[Tensor] | None = None) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Yield each parameter with its view of `flats`, which defaults to this object's buffers."""
-        if flats is None:
-            flats = self.flats
-        for flat_group, flat in zip(self._groups, flats, strict=True):
-            yield from flat_group.param_views(flat)
+    def param_views(self) -> Iterator[tuple[nn.Parameter, Tensor]]:
+        """Yield each parameter with its view of the buffers, shaped like the parameter."""
+        for flat_group in self._groups:
+            parts = flat_group.flat.split([parameter.numel() for parameter in flat_group.parameters])
+            for parameter, view in zip(flat_group.parameters, parts, strict=True):
+                yield parameter, view.view(parameter.shape)
 
 
 class FlatAllReduce(FlatTensors):
