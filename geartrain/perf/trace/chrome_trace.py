@@ -23,13 +23,14 @@ from typing import Any
 
 from geartrain.perf.trace.intervals import Interval, subtract_intervals
 from geartrain.perf.trace.rank_log import CommOp, RankLog, RunRecord
-from geartrain.perf.trace.time_breakdown import RankBreakdown, RunBreakdown
+from geartrain.perf.trace.time_breakdown import RankBreakdown, RunBreakdown, stall_label
 
 MAX_TRACE_STEPS = 10
 MAX_TRACE_EVENTS = 200_000
 
 ChromeEvent = dict[str, Any]
 _TimelineSlice = tuple[float, float, str, str, dict[str, Any]]
+"""(begin, end, thread, name, arguments) of an event."""
 
 
 def chrome_trace(record: RunRecord, breakdown: RunBreakdown) -> dict[str, Any]:
@@ -75,12 +76,15 @@ def _first_busy_step(breakdown: RunBreakdown, steps: Sequence[int]) -> int | Non
 
 def _exported_time_window(record: RunRecord, breakdown: RunBreakdown, steps: Sequence[int]) -> Interval:
     """Return the time range of as many of `steps` as `MAX_TRACE_EVENTS` allows."""
-    num_steps = len(steps)
-    last = max((rank.total.end for rank in breakdown.ranks), default=0.0)
-    begin, end = _time_range_of_steps(breakdown, set(steps[:num_steps])) if num_steps else (0.0, last)
-    while end > begin and _count_events(record, breakdown, (begin, end)) > MAX_TRACE_EVENTS and num_steps != 1:
-        num_steps //= 2
-        end = _time_range_of_steps(breakdown, set(steps[:num_steps]))[1] if num_steps else begin + (end - begin) / 2
+    if not steps:  # a script logs none
+        end = max((rank.total.end for rank in breakdown.ranks), default=0.0)
+        while _count_events(record, breakdown, (0.0, end)) > MAX_TRACE_EVENTS:
+            end /= 2
+        return 0.0, end
+    begin, end = _time_range_of_steps(breakdown, set(steps))
+    while len(steps) > 1 and _count_events(record, breakdown, (begin, end)) > MAX_TRACE_EVENTS:
+        steps = steps[: len(steps) // 2]
+        _, end = _time_range_of_steps(breakdown, set(steps))
     return begin, end
 
 
@@ -103,13 +107,16 @@ def _count_events(record: RunRecord, breakdown: RunBreakdown, window: Interval) 
 def _rank_events(
     log: RankLog, rank: RankBreakdown, window: Interval, faults: Sequence[_TimelineSlice]
 ) -> Iterator[ChromeEvent]:
-    task_names = sorted({b.task_name for b in log.blocked} | {span.task_name for span in log.spans} - {""})
+    task_names = sorted({b.task_name for b in log.blocked} | {span.task_name for span in log.spans})
     rows = _assign_transfers_to_timeline_rows(_comm_ops_in_window(log, rank, window))
     names = ["steps", "compute", "wait", "exposed communication"]
     names += ["communication" if row == 0 else f"communication {row + 1}" for row in range(len(rows))]
-    names += [f"background task {name}" for name in task_names if name] + (["faults"] if faults else [])
+    names += [f"background task {name}" for name in task_names if name]
+    if faults:
+        names.append("faults")
     host_slices = list(_host_activity_timeline_slices(log))
-    names += ["host"] if host_slices else []
+    if host_slices:
+        names.append("host")
     tids = {name: tid for tid, name in enumerate(names)}
     yield _metadata_event(rank.rank, "process_name", {"name": f"rank {rank.rank} ({rank.role})"})
     yield _metadata_event(rank.rank, "process_sort_index", {"sort_index": rank.rank})
@@ -126,10 +133,9 @@ def _rank_events(
         for begin, end, op in transfers:
             args = {"bytes": op.nbytes, "messages": op.messages, "size": op.size, "ranks": len(op.peers)}
             if len(op.peers) <= 16:
-                args = {**args, "with": ", ".join(str(peer) for peer in op.peers)}
-            yield _duration_event(
-                rank.rank, tids["communication"] + row, begin, end, op.kind, {**args, "posted": op.posted}
-            )
+                args["with"] = ", ".join(str(peer) for peer in op.peers)
+            args["posted"] = op.posted
+            yield _duration_event(rank.rank, tids["communication"] + row, begin, end, op.kind, args)
 
 
 def _main_thread_timeline_slices(log: RankLog, rank: RankBreakdown) -> Iterator[_TimelineSlice]:
@@ -148,7 +154,7 @@ def _main_thread_timeline_slices(log: RankLog, rank: RankBreakdown) -> Iterator[
             yield begin, end, "compute", "compute", {}
     for stall in rank.stalls:
         thread = "wait" if stall.kind == "wait" else "exposed communication"
-        yield stall.begin, stall.end, thread, _stall_label(stall.reason, stall.peer, stall.kind), {}
+        yield stall.begin, stall.end, thread, stall_label(stall.reason, stall.peer, stall.kind), {}
 
 
 def _host_activity_timeline_slices(log: RankLog) -> Iterator[_TimelineSlice]:
@@ -164,22 +170,11 @@ def _background_task_timeline_slices(log: RankLog) -> Iterator[_TimelineSlice]:
     for blocked in log.blocked:
         if blocked.task_name:
             what = blocked.reason if blocked.key is None else kinds.get(blocked.key, blocked.reason)
-            yield (
-                blocked.begin,
-                blocked.end,
-                f"background task {blocked.task_name}",
-                f"waits in {what or 'something else'}",
-                {},
-            )
+            label = f"waits in {what or 'something else'}"
+            yield blocked.begin, blocked.end, f"background task {blocked.task_name}", label, {}
     for span in log.spans:
         if span.task_name:
             yield span.begin, span.end, f"background task {span.task_name}", span.name, {}
-
-
-def _stall_label(what: str, peer: int | None, kind: str) -> str:
-    if peer is None:
-        return what
-    return f"{what} for rank {peer}" if kind == "wait" else f"{what} with rank {peer}"
 
 
 _Transfer = tuple[float, float, CommOp]

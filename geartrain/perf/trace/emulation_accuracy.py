@@ -24,22 +24,21 @@ def describe_emulation_accuracy(emulation: dict[str, Any]) -> list[str]:
         f"{format_time(ping['median'])} measured"
         for ping in delay["pings"]
     ]
-    delay_text = (
-        "delay: none added; the host's own latency is about as large"
-        if delay["method"] == "none"
-        else f"delay added by {delay['method']}"
-    )
-    lines = [f"{delay_text}; {'; '.join(pings)}"] if pings else []
+    lines = []
+    if pings:
+        method = f"delay added by {delay['method']}"
+        if delay["method"] == "none":
+            method = "delay: none added; the host's own latency is about as large"
+        lines.append("; ".join([method, *pings]))
     if delay["relay"] and delay["relay"]["frames"]:
         relay = delay["relay"]
         lateness = f"{format_time(relay['mean_lag'])} late on average, {format_time(relay['max_lag'])} at most"
         lines.append(
             f"relay: {relay['frames']} frames, {lateness}, {relay['lost']} lost, {relay['busy']:.0%} of a core"
         )
-    lines.append(
-        f"host: {busy:.0%} of all cores in use"
-        + ("; the times may reflect the host, not the network" * (busy > MAX_HOST_CPU_UTILIZATION))
-    )
+    lines.append(f"host: {busy:.0%} of all cores in use")
+    if busy > MAX_HOST_CPU_UTILIZATION:
+        lines[-1] += "; the times may reflect the host, not the network"
     if emulation["host_steal"] > MAX_HOST_STEAL_FRACTION:
         lines.append(
             f"hypervisor: this virtual machine waited for its cores {emulation['host_steal']:.0%} of the time, "

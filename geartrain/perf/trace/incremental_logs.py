@@ -113,23 +113,19 @@ def _merge_rank_log(last: RankLog, segments: Sequence[LogSegment], since: float)
     pending: tuple[CommOp, ...] = ()
     for process, group in groupby(segments, key=lambda segment: segment.process):
         process_segments = list(group)
-        counts = process_segments[-1].log.counts
-        log = RankLog(last.rank, last.role, counts=counts)
+        start_time = process_segments[0].since
+        final = process_segments[-1]
+        log = RankLog(last.rank, last.role, counts=final.log.counts)
         for segment in process_segments:
             log.ops += segment.log.ops
             log.blocked += segment.log.blocked
             log.spans += segment.log.spans
             log.steps += segment.log.steps
-        original_times = _start_times_of_reissued_comm(
-            [*log.ops, *process_segments[-1].pending], process_segments[0].since, pending
-        )
-        _append_log(merged_log, log, process, process_segments[0].since, original_times)
-        pending = tuple(
-            replace(op, posted=original_times.get(op.key, op.posted)) for op in process_segments[-1].pending
-        )
-    _append_log(
-        merged_log, last, segments[-1].process + 1, since, _start_times_of_reissued_comm(last.ops, since, pending)
-    )
+        original_times = _start_times_of_reissued_comm([*log.ops, *final.pending], start_time, pending)
+        _append_log(merged_log, log, process, start_time, original_times)
+        pending = tuple(replace(op, posted=original_times.get(op.key, op.posted)) for op in final.pending)
+    original_times = _start_times_of_reissued_comm(last.ops, since, pending)
+    _append_log(merged_log, last, segments[-1].process + 1, since, original_times)
     return merged_log
 
 
@@ -166,9 +162,8 @@ def _start_times_of_reissued_comm(ops: Sequence[CommOp], since: float, pending: 
     post_times: dict[OpKey, float] = {}
     for original in pending:
         signature = (original.kind, original.task_name, original.size)
-        match = next(
-            (op for op in reposted if (op.kind, op.task_name, op.size) == signature and op.key not in post_times), None
-        )
-        if match is not None:
-            post_times[match.key] = original.posted
+        for op in reposted:
+            if (op.kind, op.task_name, op.size) == signature and op.key not in post_times:
+                post_times[op.key] = original.posted
+                break
     return post_times

@@ -1,11 +1,10 @@
-"""Union, difference and measurement of sorted, disjoint time intervals.
-
-Sums run in time order and restart for each window, so an empty window measures exactly 0.
-"""
+"""Union, difference and measurement of sorted, disjoint time intervals."""
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 
 Interval = tuple[float, float]
 """(begin, end) in seconds."""
@@ -43,17 +42,18 @@ def subtract_intervals(intervals: Sequence[Interval], holes: Sequence[Interval])
     return rest
 
 
-def overlap_per_window(intervals: Sequence[Interval], windows: Sequence[Interval]) -> list[float]:
-    """Return how many seconds of each time window `intervals` cover. Both lists must be sorted and non-overlapping."""
-    lengths: list[float] = []
-    first = 0
-    for begin, end in windows:
-        while first < len(intervals) and intervals[first][1] <= begin:
-            first += 1
-        length = 0.0
-        index = first
-        while index < len(intervals) and intervals[index][0] < end:
-            length += min(intervals[index][1], end) - max(intervals[index][0], begin)
-            index += 1
-        lengths.append(length)
-    return lengths
+def clip_intervals(intervals: Sequence[Interval], begin: float, end: float) -> list[Interval]:
+    """Return the parts of `intervals` between `begin` and `end`. They must be sorted and disjoint."""
+    if end <= begin:
+        return []
+    first = bisect_right(intervals, begin, key=itemgetter(1))
+    stop = bisect_left(intervals, end, key=itemgetter(0))
+    return [(max(begin, low), min(end, high)) for low, high in intervals[first:stop]]
+
+
+def covered_seconds(intervals: Sequence[Interval], begin: float, end: float) -> float:
+    """Return how much of the time from `begin` to `end` is in `intervals`. They must be sorted and disjoint."""
+    seconds = 0.0
+    for low, high in clip_intervals(intervals, begin, end):
+        seconds += high - low  # `sum` rounds differently since Python 3.12
+    return seconds

@@ -72,9 +72,8 @@ def merge_elastic_run_records(generations: Sequence[RestartGeneration], num_work
         lost |= {number(rank): cause for rank, cause in generation.record.lost.items()}
         if next_start < inf:
             for rank, merged_log in logs.items():
-                _record_restart_downtime(
-                    merged_log, generation, next_start, rank >= num_workers or rank in generation.workers
-                )
+                is_present = rank >= num_workers or rank in generation.workers  # services never leave
+                _record_restart_downtime(merged_log, generation, next_start, is_present)
     number = _original_rank_mapping(last.workers, num_workers)
     results = {number(rank): result for rank, result in enumerate(last.record.results)}
     end = max(log.end for log in last.record.logs)
@@ -104,9 +103,8 @@ def _append_log(
 ) -> None:
     """Append the entries of a rank's log that were not lost to a restart."""
     for op in log.ops:
-        if generation.start_time <= op.posted < generation.work_lost_after and (
-            generation.work_lost_after == inf or 0 <= op.done <= generation.work_lost_after
-        ):
+        is_kept = generation.work_lost_after == inf or 0 <= op.done <= generation.work_lost_after
+        if generation.start_time <= op.posted < generation.work_lost_after and is_kept:
             peers = tuple(to_run_rank(peer) for peer in op.peers)
             merged_log.ops.append(replace(op, key=(position, *op.key), peers=peers))
     for blocked in log.blocked:
@@ -129,14 +127,15 @@ def _append_log(
 def _record_restart_downtime(
     merged_log: RankLog, generation: RestartGeneration, next_start: float, present: bool
 ) -> None:
-    """Log a rank's time from the last checkpoint until training resumes: as lost work and restart, or as node
-    absence.
-    """
-    parts = [
-        (generation.work_lost_after, generation.interrupted_at, LOST_WORK),
-        (generation.interrupted_at, next_start, RESTART),
-    ]
-    for begin, end, reason in parts if present else [(generation.start_time, next_start, NODE_ABSENT)]:
+    """Log a rank's time until training resumes: as lost work and restart, or as the absence of its node."""
+    if present:
+        parts = [
+            (generation.work_lost_after, generation.interrupted_at, LOST_WORK),
+            (generation.interrupted_at, next_start, RESTART),
+        ]
+    else:
+        parts = [(generation.start_time, next_start, NODE_ABSENT)]
+    for begin, end, reason in parts:
         if end > begin:
             merged_log.blocked.append(BlockedInterval(begin, end, None, "", reason))
     merged_log.end = next_start

@@ -76,9 +76,7 @@ def software_versions() -> dict[str, str]:
 
 
 def sorted_wait_times(breakdown: RunBreakdown) -> list[tuple[tuple[int, int | None], float]]:
-    """Return sorted `((waiting rank, awaited rank), seconds)` pairs. The awaited rank is None, and first, if
-    unknown.
-    """
+    """Return sorted `((waiting rank, awaited rank), seconds)` pairs. An unknown rank is None, and comes first."""
     return sorted(
         breakdown.wait_seconds_by_rank_pair().items(),
         key=lambda item: (item[0][0], -1 if item[0][1] is None else item[0][1]),

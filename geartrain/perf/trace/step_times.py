@@ -104,9 +104,7 @@ def busiest_rank_bytes(
 
 
 def _steps_after_warmup(finished: Iterable[int], warm_up: int, period: int) -> list[int]:
-    """Return the steps to average: those after warmup, minus the first few so that they fill whole `period`-step
-    cycles.
-    """
+    """Return the steps after warmup, without the first few if the rest then fills whole periods."""
     steps = list(finished)
     steps = steps[warm_up:] or steps[WARMUP_STEPS:] or steps
     return steps[len(steps) % period :] or steps

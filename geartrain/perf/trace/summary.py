@@ -12,7 +12,7 @@ from rich.table import Table
 from geartrain.common.units import format_size, format_time
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.table_format import format_table_time
-from geartrain.perf.trace.time_breakdown import RankBreakdown, RunBreakdown
+from geartrain.perf.trace.time_breakdown import RankBreakdown, RunBreakdown, stall_label
 
 MAX_RANK_ROWS = 16
 """Maximum number of ranks listed individually. Larger runs show minimum, median and maximum."""
@@ -115,14 +115,9 @@ def _describe_slowest_rank(breakdown: RunBreakdown, slowest: RankBreakdown) -> s
         end = "it never waited"
     else:
         longest = reasons["stalls"][0]
-        duration = format_time(longest["seconds"])
-        reason = longest["what"]
-        if longest["kind"] == "communication":
-            other = "" if longest["on"] is None else f" with rank {longest['on']}"
-            end = f"longest stall {duration}, in {reason}{other}"
-        else:
-            other = "" if longest["on"] is None else f" for rank {longest['on']}"
-            end = f"longest wait {duration}, in {reason}{other}"
+        noun = "wait" if longest["kind"] == "wait" else "stall"
+        cause = stall_label(longest["what"], longest["on"], longest["kind"])
+        end = f"longest {noun} {format_time(longest['seconds'])}, in {cause}"
     if reasons["waited_for"] > 0:
         end += f"; others waited {format_time(reasons['waited_for'])} in total for it"
     return f"{begin}; {end}."

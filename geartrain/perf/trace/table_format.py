@@ -88,27 +88,31 @@ def print_table(console: Console, table: Table) -> None:
 
     if table.title:
         print_lines([wrap_text(str(table.title))])
-    for part, columns in enumerate(_split_columns_to_fit_width(table) if table.columns else ()):
+    if not table.columns:
+        return
+    for part, columns in enumerate(_split_columns_to_fit_width(table)):
         if part or table.title:
             console.print()
         print_lines(_format_row(columns, 0), "bold")
         print_lines([("-" if console.options.ascii_only else "─") * _total_width(columns)], "dim")
         for index, row in enumerate(table.rows, start=1):
-            print_lines([*_format_row(columns, index), *[""] * row.end_section])
+            print_lines(_format_row(columns, index))
+            if row.end_section:
+                console.print()
 
 
 def _split_columns_to_fit_width(table: Table) -> list[list[_TextColumn]]:
     """Split a table that is too wide for the terminal into several, and return the columns of each."""
     for max_width in range(TERMINAL_WIDTH, _MIN_WRAPPED_WIDTH - 1, -1):
-        if _total_width(columns := _wrap_columns(table, max_width)) <= TERMINAL_WIDTH:
+        columns = _wrap_columns(table, max_width)
+        if _total_width(columns) <= TERMINAL_WIDTH:
             return [columns]
     columns = _wrap_columns(table, _MAX_WIDTH_IN_SPLIT_TABLE)
     num_labels = max(1, next((i for i, column in enumerate(columns) if not column.is_label), 1))
     repeated = columns[:num_labels]
     others = columns[num_labels:]
-    if _total_width(repeated) > _MAX_REPEATED_WIDTH or any(
-        _total_width([*repeated, c]) > TERMINAL_WIDTH for c in others
-    ):
+    each_fits = all(_total_width([*repeated, column]) <= TERMINAL_WIDTH for column in others)
+    if _total_width(repeated) > _MAX_REPEATED_WIDTH or not each_fits:
         row_numbers = _TextColumn([["#"], *([str(index + 1)] for index in range(table.row_count))], is_label=True)
         repeated = [row_numbers]
         others = columns

@@ -33,7 +33,13 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter, itemgetter
 from typing import Any, Literal
 
-from geartrain.perf.trace.intervals import Interval, merge_intervals, overlap_per_window, subtract_intervals
+from geartrain.perf.trace.intervals import (
+    Interval,
+    clip_intervals,
+    covered_seconds,
+    merge_intervals,
+    subtract_intervals,
+)
 from geartrain.perf.trace.rank_log import CommOp, OpKey, RankLog, RunRecord
 from geartrain.perf.trace.restarts import LOST_WORK, NODE_ABSENT, RESTART
 
@@ -70,6 +76,13 @@ class Stall:
     reason: str
     peer: int | None = None
     key: OpKey | None = None
+
+
+def stall_label(reason: str, peer: int | None, kind: str) -> str:
+    """Describe the cause of a `Stall`, as in "all_reduce for rank 3"."""
+    if peer is None:
+        return reason
+    return f"{reason} for rank {peer}" if kind == "wait" else f"{reason} with rank {peer}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,8 +181,11 @@ def compute_run_time_breakdown(record: RunRecord) -> RunBreakdown:
         entries.sort()
     ready = [{op.key: _last_participant_arrival(op, posts[op.key]) for op in log.ops} for log in record.logs]
     in_flight = _in_flight_sends(record.logs, ready)
-    ranks = (_rank_time_breakdown(log, ready[i], in_flight.get(log.rank, [])) for i, log in enumerate(record.logs))
-    return RunBreakdown(tuple(replace(rank, missed_steps=_steps_missed_by_worker(record, rank)) for rank in ranks))
+    ranks = []
+    for log, ready_times in zip(record.logs, ready, strict=True):
+        rank = _rank_time_breakdown(log, ready_times, in_flight.get(log.rank, []))
+        ranks.append(replace(rank, missed_steps=_steps_missed_by_worker(record, rank)))
+    return RunBreakdown(tuple(ranks))
 
 
 def _steps_missed_by_worker(record: RunRecord, rank: RankBreakdown) -> tuple[tuple[int, float], ...]:
@@ -179,30 +195,65 @@ def _steps_missed_by_worker(record: RunRecord, rank: RankBreakdown) -> tuple[tup
     return ((max((step.step for step in rank.steps), default=-1) + 1, float("inf")),)
 
 
+@dataclass(frozen=True, kw_only=True)
+class _RankTimeline:
+    """The sorted, disjoint intervals that a rank spent in each category of `TimeBreakdown`."""
+
+    waits: list[Interval]
+    exposed: list[Interval]
+    hidden: list[Interval]
+    communication: list[Interval]
+    codec: list[Interval]
+
+    def measure(self, begin: float, end: float, ops: Sequence[CommOp]) -> TimeBreakdown:
+        """Return the breakdown of the time from `begin` to `end`, in which the rank posted `ops`."""
+        return TimeBreakdown(
+            begin=begin,
+            end=end,
+            wait=covered_seconds(self.waits, begin, end),
+            exposed_communication=covered_seconds(self.exposed, begin, end),
+            hidden_communication=covered_seconds(self.hidden, begin, end),
+            communication=covered_seconds(self.communication, begin, end),
+            codec=covered_seconds(self.codec, begin, end),
+            bytes_sent=sum(op.nbytes for op in ops),
+            messages=sum(op.messages for op in ops),
+        )
+
+
 def _rank_time_breakdown(log: RankLog, ready: _ReadyTimeByOp, in_flight: _InFlightSends) -> RankBreakdown:
     end = log.end or _last_timestamp(log)
-    stall = tuple(_reclassify_waits_during_sends(log.rank, _classify_stalls(log, ready, end), in_flight))
-    waits = [(part.begin, part.end) for part in stall if part.kind == "wait"]
-    exposed = [(part.begin, part.end) for part in stall if part.kind == "communication"]
-    flights = merge_intervals((ready[op.key][0], op.done if op.done >= 0 else end) for op in log.ops)
-    hidden = subtract_intervals(flights, merge_intervals([*waits, *exposed]))
-    comm = merge_intervals([*flights, *exposed])
-    marks = sorted((mark for mark in log.steps if mark.end >= mark.begin), key=_BEGIN_TIME_KEY)
-    windows = [(mark.begin, mark.end) for mark in marks]
-    spans = merge_intervals(
+    stalls = _reclassify_waits_during_sends(log.rank, _classify_stalls(log, ready, end), in_flight)
+    waits = [(stall.begin, stall.end) for stall in stalls if stall.kind == "wait"]
+    exposed = [(stall.begin, stall.end) for stall in stalls if stall.kind == "communication"]
+    blocked = merge_intervals([*waits, *exposed])
+    transfers = merge_intervals((ready[op.key][0], op.done if op.done >= 0 else end) for op in log.ops)
+    compression = merge_intervals(
         (span.begin, span.end) for span in log.spans if span.task_name == "" and span.name in _COMPRESSION_SPAN_NAMES
     )
-    codec = subtract_intervals(spans, merge_intervals([*waits, *exposed]))
-    steps = _time_breakdown_per_window(windows, waits, exposed, hidden, comm, codec, log.ops)
-    total = _time_breakdown_per_window([(0.0, end)], waits, exposed, hidden, comm, codec, log.ops)[0]
-    total = replace(total, bytes_sent=sum(op.nbytes for op in log.ops), messages=sum(op.messages for op in log.ops))
+    timeline = _RankTimeline(
+        waits=waits,
+        exposed=exposed,
+        hidden=subtract_intervals(transfers, blocked),
+        communication=merge_intervals([*transfers, *exposed]),
+        codec=subtract_intervals(compression, blocked),
+    )
+
+    ops = sorted(log.ops, key=_POST_TIME_KEY)
+    steps = []
+    stop = 0  # if steps overlap, an operation counts for the earliest only
+    for entry in sorted(log.steps, key=_BEGIN_TIME_KEY):
+        if entry.end >= entry.begin:
+            first = bisect_left(ops, entry.begin, lo=stop, key=_POST_TIME_KEY)
+            stop = bisect_left(ops, entry.end, lo=first, key=_POST_TIME_KEY)
+            times = timeline.measure(entry.begin, entry.end, ops[first:stop])
+            steps.append(StepBreakdown(entry.step, times, entry.values))
     return RankBreakdown(
-        log.rank,
-        log.role,
-        total,
-        tuple(StepBreakdown(mark.step, times, mark.values) for mark, times in zip(marks, steps, strict=True)),
-        stall,
-        {key: ready_time for key, (ready_time, _) in ready.items()},
+        rank=log.rank,
+        role=log.role,
+        total=timeline.measure(0.0, end, ops),
+        steps=tuple(steps),
+        stalls=tuple(stalls),
+        op_ready_times={key: ready_time for key, (ready_time, _) in ready.items()},
     )
 
 
@@ -230,22 +281,19 @@ def _in_flight_sends(logs: Sequence[RankLog], ready: Sequence[_ReadyTimeByOp]) -
         }
         for op in late:
             rank, send = sends[op.key]
-            by_rank[rank] += [
-                (*piece, send) for piece in _clip_sorted_intervals(flights[op.task_name], send.done, op.done)
-            ]
+            for begin, end in clip_intervals(flights[op.task_name], send.done, op.done):
+                by_rank[rank].append((begin, end, send))
     return {rank: _trim_overlapping_sends(pieces) for rank, pieces in by_rank.items()}
 
 
 def _transfer_stalls(log: RankLog, task_name: str, ready: _ReadyTimeByOp) -> list[Interval]:
     """Return the intervals in which a thread blocked on communication that all peers had entered."""
-    blocked = (interval for interval in log.blocked if interval.task_name == task_name and interval.key in ready)
-    return merge_intervals((max(interval.begin, ready[interval.key or ()][0]), interval.end) for interval in blocked)
-
-
-def _clip_sorted_intervals(intervals: list[Interval], begin: float, end: float) -> list[Interval]:
-    """Clip sorted, disjoint intervals to the range from `begin` to `end`."""
-    first = bisect_right(intervals, begin, key=itemgetter(1))
-    return _clip_intervals(intervals[first : bisect_left(intervals, end, key=itemgetter(0))], begin, end)
+    stalls = []
+    for blocked in log.blocked:
+        if blocked.task_name == task_name and blocked.key is not None and blocked.key in ready:
+            ready_time, _ = ready[blocked.key]
+            stalls.append((max(blocked.begin, ready_time), blocked.end))
+    return merge_intervals(stalls)
 
 
 def _trim_overlapping_sends(pieces: _InFlightSends) -> _InFlightSends:
@@ -271,11 +319,15 @@ def _reclassify_waits_during_sends(rank: int, parts: Sequence[Stall], in_flight:
         for begin, end, send in in_flight[first : bisect_left(in_flight, part.end, key=itemgetter(0))]:
             piece = max(begin, part.begin), min(end, part.end)
             holes.append(piece)
-            result.append(Stall(*piece, "communication", send.kind, send.peers[send.peers[0] == rank], send.key))
+            result.append(Stall(*piece, "communication", send.kind, _other_peer(send, rank), send.key))
         result += [
             replace(part, begin=begin, end=end) for begin, end in subtract_intervals([(part.begin, part.end)], holes)
         ]
     return sorted(result, key=_BEGIN_TIME_KEY)
+
+
+def _other_peer(op: CommOp, rank: int) -> int:
+    return op.peers[1] if op.peers[0] == rank else op.peers[0]
 
 
 def _classify_stalls(log: RankLog, ready: _ReadyTimeByOp, end: float) -> list[Stall]:
@@ -293,13 +345,11 @@ def _classify_stalls(log: RankLog, ready: _ReadyTimeByOp, end: float) -> list[St
         op = None if blocked.key is None else ops.get(blocked.key)
         if op is not None:
             parts.extend(_split_stall_into_wait_and_comm(log.rank, op, begin, stop, *ready[op.key]))
+        elif blocked.reason in _NON_COMM_STALL_REASONS:
+            parts.append(Stall(begin, stop, "wait", blocked.reason))
         else:
             reason = blocked.reason or "something else"
-            parts.extend(
-                _attribute_stall_to_background_comm(
-                    log.rank, begin, stop, reason, [] if reason in _NON_COMM_STALL_REASONS else background_ops, ready
-                )
-            )
+            parts.extend(_attribute_stall_to_background_comm(log.rank, begin, stop, reason, background_ops, ready))
     return parts
 
 
@@ -314,7 +364,7 @@ def _split_stall_into_wait_and_comm(
     if middle > begin:
         parts.append(Stall(begin, middle, "wait", op.kind, last, op.key))
     if end > middle:
-        other = op.peers[op.peers[0] == rank] if len(op.peers) == 2 else None
+        other = _other_peer(op, rank) if len(op.peers) == 2 else None
         parts.append(Stall(middle, end, "communication", op.kind, other, op.key))
     return parts
 
@@ -331,58 +381,11 @@ def _attribute_stall_to_background_comm(
     parts = []
     first = bisect_right(background_ops, begin, key=_COMPLETION_TIME_KEY)
     for op in reversed(background_ops[first : bisect_right(background_ops, end, key=_COMPLETION_TIME_KEY)]):
-        for piece in _clip_intervals(rest, op.posted, op.done):
+        for piece in clip_intervals(rest, op.posted, op.done):
             parts.extend(_split_stall_into_wait_and_comm(rank, op, *piece, *ready[op.key]))
         rest = subtract_intervals(rest, [(op.posted, op.done)])
     parts.extend(Stall(*piece, "wait", reason) for piece in rest)
     return sorted(parts, key=_BEGIN_TIME_KEY)
-
-
-def _clip_intervals(intervals: list[Interval], begin: float, end: float) -> list[Interval]:
-    both = ((max(begin, interval[0]), min(end, interval[1])) for interval in intervals)
-    return [interval for interval in both if interval[0] < interval[1]]
-
-
-def _time_breakdown_per_window(
-    windows: Sequence[Interval],
-    waits: list[Interval],
-    exposed: list[Interval],
-    hidden: list[Interval],
-    comm: list[Interval],
-    codec: list[Interval],
-    ops: list[CommOp],
-) -> list[TimeBreakdown]:
-    times = zip(*(overlap_per_window(parts, windows) for parts in (waits, exposed, hidden, comm, codec)), strict=True)
-    traffic = _traffic_per_window(windows, ops)
-    return [
-        TimeBreakdown(
-            begin=begin,
-            end=end,
-            wait=wait,
-            exposed_communication=communication,
-            hidden_communication=overlapped,
-            communication=in_flight,
-            bytes_sent=nbytes,
-            messages=messages,
-            codec=codec_time,
-        )
-        for (begin, end), (wait, communication, overlapped, in_flight, codec_time), (nbytes, messages) in zip(
-            windows, times, traffic, strict=True
-        )
-    ]
-
-
-def _traffic_per_window(windows: Sequence[Interval], ops: list[CommOp]) -> list[tuple[int, int]]:
-    """Return the `(bytes, messages)` of the communication that a rank started in each time range `[begin, end)`."""
-    totals = [[0, 0] for _ in windows]
-    index = 0
-    for op in sorted(ops, key=_POST_TIME_KEY):
-        while index < len(windows) and op.posted >= windows[index][1]:
-            index += 1
-        if index < len(windows) and windows[index][0] <= op.posted:
-            totals[index][0] += op.nbytes
-            totals[index][1] += op.messages
-    return [(nbytes, messages) for nbytes, messages in totals]
 
 
 def _last_timestamp(log: RankLog) -> float:

@@ -3,7 +3,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from geartrain.perf.trace.intervals import merge_intervals, overlap_per_window, subtract_intervals
+from geartrain.perf.trace.intervals import covered_seconds, merge_intervals, subtract_intervals
 
 INTERVALS = st.lists(
     st.tuples(st.integers(0, 30), st.integers(0, 30)).map(lambda ends: (min(ends), max(ends))), max_size=8
@@ -32,8 +32,9 @@ def test_subtract_gives_set_difference(pieces, holes):
 def test_overlap_is_measured_per_window(pieces, windows):
     frames = merge_intervals(windows)
     expected = [len(cells(pieces) & cells([frame])) for frame in frames]
-    assert overlap_per_window(merge_intervals(pieces), frames) == expected
+    assert [covered_seconds(merge_intervals(pieces), *frame) for frame in frames] == expected
 
 
 def test_adjacent_windows_do_not_double_count():
-    assert overlap_per_window([(1.0, 3.0)], [(0.0, 2.0), (2.0, 4.0), (4.0, 5.0)]) == [1.0, 1.0, 0.0]
+    windows = [(0.0, 2.0), (2.0, 4.0), (4.0, 5.0)]
+    assert [covered_seconds([(1.0, 3.0)], *window) for window in windows] == [1.0, 1.0, 0.0]
