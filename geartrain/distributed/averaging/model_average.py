@@ -27,6 +27,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.distributed.averaging.elastic_group import ElasticGroup
+from geartrain.distributed.collectives.p2p import wait_all
+from geartrain.distributed.gradient_exchange.all_reduce import start_all_reduce
 from geartrain.perf.gradient_buckets import assign_buckets
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
@@ -103,12 +105,6 @@ class _FlatParameterGroup:
     parameters: tuple[nn.Parameter, ...]
     flat: Tensor
 
-    def param_views(self, flat: Tensor) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Yield each parameter with its view of `flat`, shaped like the parameter."""
-        parts = flat.split([parameter.numel() for parameter in self.parameters])
-        for parameter, view in zip(self.parameters, parts, strict=True):
-            yield parameter, view.view(parameter.shape)
-
 
 class FlatTensors:
     """Flat buffers that hold one tensor per parameter.
@@ -142,12 +138,11 @@ class FlatTensors:
     @torch.no_grad()
     def pack_gradients(self) -> None:
         """Copy the gradients into the flat buffers, with zeros for missing ones."""
-        for flat_group in self._groups:
-            for parameter, view in flat_group.param_views(flat_group.flat):
-                if parameter.grad is None:
-                    view.zero_()
-                else:
-                    view.copy_(parameter.grad)
+        for parameter, view in self.param_views():
+            if parameter.grad is None:
+                view.zero_()
+            else:
+                view.copy_(parameter.grad)
 
     @torch.no_grad()
     def unpack_gradients(self) -> None:
@@ -170,12 +165,12 @@ class FlatTensors:
         for buffer, flat in zip(self.flats, flats, strict=True):
             buffer.copy_(flat)
 
-    def param_views(self, flats: Sequence[Tensor] | None = None) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Yield each parameter with its view of `flats`, which defaults to this object's buffers."""
-        if flats is None:
-            flats = self.flats
-        for flat_group, flat in zip(self._groups, flats, strict=True):
-            yield from flat_group.param_views(flat)
+    def param_views(self) -> Iterator[tuple[nn.Parameter, Tensor]]:
+        """Yield each parameter with its view of the buffers, shaped like the parameter."""
+        for flat_group in self._groups:
+            parts = flat_group.flat.split([parameter.numel() for parameter in flat_group.parameters])
+            for parameter, view in zip(flat_group.parameters, parts, strict=True):
+                yield parameter, view.view(parameter.shape)
 
 
 class FlatAllReduce(FlatTensors):
@@ -229,15 +224,10 @@ class FlatAllReduce(FlatTensors):
                 self._weight_buffer = flat
                 self._weight_carrier = flat_group
                 must_send_weight = False
-            self._start_all_reduce(flat)
+            self._works.append(start_all_reduce(flat, self.members.group, dist.ReduceOp.SUM))
         if must_send_weight:
             self._weight_buffer = torch.full((1,), self._weight, device=self._groups[0].flat.device)
-            self._start_all_reduce(self._weight_buffer)
-
-    def _start_all_reduce(self, tensor: Tensor) -> None:
-        work = dist.all_reduce(tensor, group=self.members.group, async_op=True)
-        assert work is not None, "every worker is in the group"
-        self._works.append(work)
+            self._works.append(start_all_reduce(self._weight_buffer, self.members.group, dist.ReduceOp.SUM))
 
     @torch.no_grad()
     def wait(self, *, confirm: bool = False) -> None:
@@ -263,8 +253,7 @@ class FlatAllReduce(FlatTensors):
         # Clear the list before waiting, so that a failure leaves it empty and the retry starts over.
         works = self._works.copy()
         self._works.clear()
-        for work in works:
-            work.wait()
+        wait_all(works)
 
 
 class ModelAverage:
