@@ -49,12 +49,12 @@ from geartrain.scripts.host_time.checkpoint_writes import time_checkpoint_writes
 from geartrain.scripts.host_time.data_loaders import DataLoaderTiming
 from geartrain.scripts.host_time.garbage_collection import time_garbage_collection
 from geartrain.scripts.host_time.host import SimulatedHost
-from geartrain.scripts.host_time.periodic_work import PeriodicWorkTimer
 from geartrain.scripts.host_time.thread_waits import record_thread_waits
 from geartrain.scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.scripts.memory.lookahead import Lookahead
 from geartrain.scripts.ranks.context import RankSetup, set_current_rank_setup
 from geartrain.scripts.ranks.job import SimulatedJob
+from geartrain.scripts.ranks.periodic_work import PeriodicWorkTimer
 from geartrain.scripts.ranks.process_group import BACKEND, patch_ddp_join_work_lifetime
 from geartrain.scripts.ranks.scheduler_client import (
     SchedulerClient,

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
+from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.side_effects import preserved_buffers
 from geartrain.perf.capture.compute_accounting import add_simulated_op_time, is_on_simulated_device
 from geartrain.perf.compute.host_work import host_device_copy_cost
@@ -82,12 +83,14 @@ def _checkpointed_forward(block: nn.Module, changed_buffers: Sequence[str], *, s
 
     @functools.wraps(block.forward)
     def run(*args: Any, **kwargs: Any) -> Any:
+        if not torch.is_grad_enabled():  # nothing is recomputed, and generation needs its cache
+            return inner.forward(*args, **kwargs)
         # `checkpoint` passes only positional tensors to the hooks that offload them, so activations that are given by
         # keyword travel as extra positional arguments.
         names = [key for key, value in kwargs.items() if isinstance(value, Tensor) and value.requires_grad]
         inputs = [kwargs.pop(name) for name in names]
-        inputs += [_drop_kv_cache(value) for value in args]
-        other_kwargs = {key: _drop_kv_cache(value) for key, value in kwargs.items()}
+        inputs += [_drop_kv_cache(value, block) for value in args]
+        other_kwargs = {key: _drop_kv_cache(value, block) for key, value in kwargs.items()}
 
         def call_block(*values: Any) -> Any:
             activations = dict(zip(names, values, strict=False))
@@ -128,6 +131,18 @@ class _RecomputationContext(AbstractContextManager[None]):
         self._current.__exit__(*error)
 
 
-def _drop_kv_cache(value: Any) -> Any:
+def _drop_kv_cache(value: Any, block: nn.Module) -> Any:
     """Replace a Transformers key/value cache by None, as its own checkpointing does: it would be filled twice."""
-    return None if hasattr(value, "get_seq_length") else value
+    if not hasattr(value, "get_seq_length"):
+        return value
+    # Earlier blocks that are not checkpointed have filled their own layers of the cache.
+    own_layers = {getattr(module, "layer_idx", None) for module in block.modules()}
+    cache = getattr(value, "self_attention_cache", value)
+    for index, layer in enumerate(getattr(cache, "layers", ())):
+        keys = getattr(layer, "keys", None)
+        if index in own_layers and isinstance(keys, Tensor) and keys.numel():
+            raise StrategyError(
+                "activation checkpointing would drop the keys and values in the model's cache, as in prefix tuning\n"
+                "  train this model with activation_checkpoint=none"
+            )
+    return None
