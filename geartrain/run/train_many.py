@@ -30,6 +30,7 @@ from geartrain.run.engines import EngineFactory, create_engines
 from geartrain.run.execute import begin_output, initial_result, keep_model, save_result, with_worker_result
 from geartrain.run.options import RunOptions, as_folder, initial_steps
 from geartrain.run.preparation import describe_run, prepare
+from geartrain.run.resume import describe_interruption
 from geartrain.run.run import Run
 from geartrain.run.train import checkpoint_interval, default_num_workers, open_training
 from geartrain.training.callbacks import DEFAULT_LOG_EVERY
@@ -131,7 +132,8 @@ def train_many(
     Raises:
         ConfigurationError: If an argument is invalid, or if `out` holds runs that would be lost.
         RunError: If a rank fails or hangs. The checkpoints in `out` are kept.
-        PreemptedError: After SIGTERM or SIGUSR1, unless `layer_groups` is given. Call again with `resume=True`.
+        PreemptedError: After SIGTERM or SIGUSR1. Call again with `resume=True`.
+        KeyboardInterrupt: After Ctrl-C, once the checkpoints are saved.
     """
     arguments = dict(locals())
     _check_task_names(tasks)
@@ -311,7 +313,10 @@ def _train_models(
             Option("resume", True),
         )
     if record.interrupted:
-        raise KeyboardInterrupt(record.interrupted)
+        if options.out is None:
+            raise KeyboardInterrupt(describe_interruption(None))
+        lines = [f"{model.options.name}: {describe_interruption(model.folder)}" for model in models]
+        raise KeyboardInterrupt("\n".join(lines))
     records: list[WorkRecord] = []
     for rank_records in record.results:
         records += rank_records

@@ -69,6 +69,11 @@ class MultiModelTrainer:
 
     trainers: Sequence[Trainer]
 
+    @property
+    def saves_on_preemption(self) -> bool:
+        """See `Trainer.saves_on_preemption`."""
+        return all(trainer.saves_on_preemption for trainer in self.trainers)
+
     def __call__(self, ctx: Context) -> list[WorkRecord]:
         single_rank = single_rank_context(ctx)
         log = ctx.control_plane.open_coordination_log("job queue")
@@ -76,7 +81,7 @@ class MultiModelTrainer:
         requests: list[Any] = []
         step_numbers = count()
         save_requests = ctx.control_plane.open_coordination_log(SAVE_REQUEST_LOG_NAME)
-        while [SAVE_AND_EXIT] not in save_requests.read():
+        while [SAVE_AND_EXIT] not in save_requests.read() and not ctx.control_plane.is_preempted():
             # All ranks read the log in the same order, so the n-th request gets the n-th model without a coordinator.
             request = [ctx.rank, len(records)]
             log.post(request)
@@ -104,7 +109,7 @@ def single_rank_context(ctx: Context) -> Context:
 class _ModelSaveRequests(CoordinationLog):
     """One model's log of save requests. It also carries the engine's request, and this rank's answer to that."""
 
-    def __init__(self, model_log: CoordinationLog, run_log: CoordinationLog, run_rank: int) -> None:
+    def __init__(self, model_log: CoordinationLog, run_log: CoordinationLog, run_rank: int | None) -> None:
         self._model_log = model_log
         self._run_log = run_log
         self._run_rank = run_rank
@@ -112,7 +117,7 @@ class _ModelSaveRequests(CoordinationLog):
 
     def post(self, entry: CoordinationMessage) -> None:
         self._model_log.post(entry)
-        if self._is_preempted:
+        if self._is_preempted and self._run_rank is not None:
             self._run_log.post([entry[0], self._run_rank, *entry[2:]])
 
     def read(self) -> list[CoordinationMessage]:
@@ -132,19 +137,32 @@ class SingleRankContext:
         parent: See `single_rank_context`.
         model: Index of the model.
         step_numbers: Numbers the steps of all models in the rank's trace. None if they overlap and are left out.
-        run_rank: This rank in the whole run, under which it answers a pre-emption.
+        run_rank: This rank in the whole run, under which it answers a pre-emption. None sends no answer.
     """
 
-    def __init__(self, parent: Context, model: int, step_numbers: Iterator[int] | None, run_rank: int = 0) -> None:
+    def __init__(
+        self, parent: Context, model: int, step_numbers: Iterator[int] | None, run_rank: int | None = None
+    ) -> None:
         self._run_rank = run_rank
         self._parent = parent
         self._step_numbers = step_numbers
         self._step_number = 0
         self._log = RankLog(0, "worker")
         self._model = model
+        self._checked_steps = 0
+        self._is_preempted = False
         self.control_plane = cast("Any", copy.copy(parent.control_plane))
         self.control_plane.open_coordination_log = self._open_log
         self.control_plane.current_rank_log = lambda: self._log
+        self.control_plane.is_preempted_after = self._is_preempted_after
+
+    def _is_preempted_after(self, steps: int) -> bool:
+        # Models are at different steps, so each stops after its own. The trainer asks before it saves and again before
+        # it exits, and a signal in between must not change the answer.
+        if steps > self._checked_steps:
+            self._checked_steps = steps
+            self._is_preempted = self._parent.control_plane.is_preempted()
+        return self._is_preempted
 
     def _open_log(self, name: str) -> CoordinationLog:
         open_log = self._parent.control_plane.open_coordination_log

@@ -45,7 +45,7 @@ from geartrain.engines.launch.rank_exits import LaunchOutcome
 from geartrain.engines.launch.rank_process import LaunchProgram, RankJob
 from geartrain.engines.launch.restart_tracker import RestartTracker
 from geartrain.engines.launch.signals import raise_on_signals, save_on_signals
-from geartrain.engines.real.engine import FunctionProgram, ScriptProgram, saves_on_preemption
+from geartrain.engines.real.engine import FunctionProgram, ScriptProgram
 from geartrain.perf.cluster.fault_schedule import FaultSchedule, list_fault_events
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
@@ -53,6 +53,7 @@ from geartrain.perf.cluster.topology import SWITCH_NODE_INDEX
 from geartrain.perf.compute.host_work import host_resources_per_rank
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.training.checkpoint.requests import saves_on_preemption
 from geartrain.training.core.context import Context
 
 _PRELOADED_MODULES = (

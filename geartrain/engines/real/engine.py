@@ -59,8 +59,8 @@ from geartrain.engines.real.script_context import clear_script_context, set_rank
 from geartrain.perf.cluster.placement import Placement, ServicePlacement
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.training.checkpoint.requests import saves_on_preemption
 from geartrain.training.core.context import Context
-from geartrain.training.multi_model_trainer import MultiModelTrainer
 from geartrain.training.trainer import Trainer
 
 DeviceType = Literal["cpu", "cuda"]
@@ -157,13 +157,6 @@ def has_gpu_per_worker(num_workers: int) -> bool:
 def _visible_devices() -> tuple[str, ...]:
     """The CUDA devices of this machine."""
     return tuple(map(str, range(torch.cuda.device_count()))) if torch.cuda.is_available() else ()
-
-
-def saves_on_preemption(main: Callable[[Context], Any]) -> bool:
-    """Return whether `main` saves a checkpoint when its job is pre-empted."""
-    if isinstance(main, MultiModelTrainer):
-        return all(trainer.saves_on_preemption for trainer in main.trainers)
-    return isinstance(main, Trainer) and main.saves_on_preemption
 
 
 def launch_kwargs(

@@ -83,6 +83,9 @@ class SimulatedControlPlane(ControlPlane):
     def limit_rank_log(self, max_entries: int) -> None:
         self._state.max_log_entries = max_entries
 
+    def is_preempted(self) -> bool:
+        return self._simulation.preemption.is_requested
+
     def is_preempted_after(self, steps: int) -> bool:
         return self._simulation.preemption.exits_after(steps)
 

@@ -63,6 +63,7 @@ from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.contention import with_contention
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.rank_log import RunRecord, Span, StepLogEntry
+from geartrain.training.checkpoint.requests import saves_on_preemption
 from geartrain.training.core.context import BackgroundTask, Context, Queue, Waitable
 from geartrain.training.core.control_plane import MEMBERSHIP_CHANGE, PROGRESS_LOG_NAME
 from geartrain.training.core.datagrams import DatagramEndpoint
@@ -208,12 +209,11 @@ class SimulatedEngine(Engine):
 
             return run_main
 
-        is_preemptible = isinstance(main, Trainer) and main.saves_on_preemption
         with (
             configure_process_for_simulation(),
             host_gpus_hidden() if accelerator_costs is None else including_generator_of(device),
             intercept_os_exit(lambda: current_sim_thread() is not None),
-            save_on_signals(simulation.preemption.request_save) if is_preemptible else nullcontext(),
+            save_on_signals(simulation.preemption.request_save) if saves_on_preemption(main) else nullcontext(),
         ):
             for rank in range(simulation.placement.num_ranks):
                 ranks.start(rank, simulation.placement.role(rank), body(rank))

@@ -38,6 +38,11 @@ _IDLE_POLL_SECONDS = 0.2
 _BUSY_POLL_SECONDS = 0.01
 
 
+def saves_on_preemption(program: object) -> bool:
+    """Return whether what an engine runs on its ranks saves a checkpoint on a signal. Trainers declare that."""
+    return bool(getattr(program, "saves_on_preemption", False))
+
+
 @dataclass
 class _Request:
     exits: bool

@@ -113,6 +113,10 @@ class ControlPlane(ABC):
         """End this rank's trace after `max_entries`. A process also moves its log out of memory."""
         return
 
+    def is_preempted(self) -> bool:
+        """Return whether a signal has asked ranks that share a process to save and exit. It may come at any time."""
+        return False
+
     def is_preempted_after(self, steps: int) -> bool:
         """Return whether all workers save and exit after `steps` steps. Call after every step.
 

@@ -165,6 +165,53 @@ def test_a_signal_saves_every_model_in_training_and_begins_no_other(tmp_path):
         torch.testing.assert_close(resumed[name].model.state_dict(), resumed["c"].model.state_dict())
 
 
+def layered_task(marker, signum):
+    """Like `signalling_task`, but without `after_step`, which layer groups cannot run."""
+    pid = os.getpid()
+
+    def lr_factor(step):
+        if step == 2:
+            with suppress(FileExistsError):
+                marker.touch(exist_ok=False)
+                os.kill(pid, signum)
+        if step >= 2 and not marker.with_name("resumed").exists():
+            time.sleep(0.3)
+        return 1.0
+
+    return gt.Task(
+        model=lambda: torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1)),
+        train_data=list(torch.linspace(-1, 1, 64).view(16, 4)),
+        loss=lambda model, batch: model(batch).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9),
+        lr_scheduler=lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, lr_factor),
+    )
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("engine", "layer_groups", "signum"),
+    [
+        ("simulated", None, signal.SIGINT),
+        ("simulated", 2, signal.SIGTERM),
+        pytest.param("real", 2, signal.SIGTERM, marks=pytest.mark.multi),
+    ],
+)
+def test_a_signal_saves_several_models_that_are_simulated_or_in_layer_groups(tmp_path, engine, layer_groups, signum):
+    task = layered_task(tmp_path / "signalled", signum)
+    tasks = dict.fromkeys("abc", task)
+    simulated = {"engine": "simulated", "cluster": "dgx-a100"}
+    options = {"steps": 20, "batch": 4, "workers": 2, "layer_groups": layer_groups, "out": tmp_path / "run"}
+    with pytest.raises(KeyboardInterrupt if signum == signal.SIGINT else PreemptedError):
+        gt.train_many(tasks, **options, **(simulated if engine == "simulated" else {}))
+    (tmp_path / "resumed").touch()
+    resumed = gt.train_many(tasks, **options, **simulated, resume=True).results
+    saved = [name for name, result in resumed.items() if result.resumed_from in range(1, 20)]
+    assert saved == (["a", "b", "c"] if layer_groups else ["a", "b"])
+    whole = gt.train(task, steps=20, batch=4, **simulated)
+    for result in resumed.values():
+        torch.testing.assert_close(result.model.state_dict(), whole.model.state_dict(), rtol=0, atol=0)
+
+
 @pytest.mark.multi
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "code"), [("command SIGTERM", 75), ("command SIGINT", 130)])

@@ -20,8 +20,10 @@ from geartrain.distributed.parallel.layout.deferred_init import reject_gradient_
 from geartrain.distributed.parallel.multi_model_offload.offloaded_model import OffloadedModel, StepInProgress
 from geartrain.distributed.parallel.multi_model_offload.scheduler import LongestRemainingTimeScheduler, WorkItem
 from geartrain.perf.capture.compute_accounting import HOST_SYNC, add_simulated_op_time, uncharged
+from geartrain.training.checkpoint.requests import LEFT_LOOP
 from geartrain.training.core.backward import step_optimizer_on_host
 from geartrain.training.core.context import Context
+from geartrain.training.core.control_plane import SAVE_REQUEST_LOG_NAME
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.multi_model_trainer import ModelResult, SingleRankContext, WorkRecord, single_rank_context
@@ -51,7 +53,16 @@ class MultiModelOffloadTrainer:
     num_groups: int
     folder: Path
 
+    @property
+    def saves_on_preemption(self) -> bool:
+        """See `Trainer.saves_on_preemption`."""
+        return all(trainer.saves_on_preemption for trainer in self.trainers)
+
     def __call__(self, ctx: Context) -> list[WorkRecord]:
+        if not ctx.control_plane.has_virtual_clock:
+            # A pre-empted engine must not expect a timely answer: a rank may own no model, and a model's step lasts as
+            # long as others hold the devices or write their checkpoints.
+            ctx.control_plane.open_coordination_log(SAVE_REQUEST_LOG_NAME).post([LEFT_LOOP, ctx.rank])
         with closing(_WorkItemRunner(ctx, self)) as runner:
             for work_item, following in self._work_assigned_to_rank(ctx):
                 if work_item.phase == "update":
