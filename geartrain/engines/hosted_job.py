@@ -19,6 +19,10 @@ class HostedJob(Protocol):
 
     size: int
 
+    @property
+    def shapes_only(self) -> bool:
+        """Whether large tensors hold no data, so that there are no weights to save."""
+
     def run_command(self, command: Callable[[], T]) -> T:
         """Call `command` in the first process, and return its result in all. Every process must call this."""
 

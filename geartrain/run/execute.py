@@ -37,7 +37,7 @@ from geartrain.run.options import RunOptions
 from geartrain.run.preparation import describe_run, engine_for, is_exact_special_case, prepare, with_analytical_model
 from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
 from geartrain.run.run import Run, unchecked_copy
-from geartrain.run.trained_model import SavedModel
+from geartrain.run.trained_model import SavedModel, UntrainedModel
 from geartrain.training.checkpoint.files import merge_earlier_logs
 from geartrain.training.checkpoint.final_model import (
     BEST_MODEL_DIR,
@@ -112,13 +112,14 @@ def _train_and_measure(
         result = result.replace(exact_as=str(trainer.strategy))
     begin_output(options)  # only now, so that an invalid request changes nothing
 
+    writes_weights = options.keep_model and not options.shapes_only
     record: RunRecord | None
     with (
         open_progress_display(options.progress, result.notes) as display,
         callbacks.attach(trainer, result, display) as trainer,
     ):
         try:
-            record = _run_ranks(run, trainer, engine, folder if options.keep_model else None)
+            record = _run_ranks(run, trainer, engine, folder if writes_weights else None)
         except RunError as error:
             record = error.record if isinstance(error.record, RunRecord) else None
             interrupted = record is not None and record.interrupted == str(error)
@@ -260,6 +261,9 @@ def keep_model(
 
     With `at_target`, they are those of the evaluation that met the targets, instead of the final ones.
     """
+    if options.shapes_only:
+        untrained = UntrainedModel(trainer.task, options.seed)
+        return result.with_model(untrained).with_best_model(untrained)
     weights = folder / WEIGHTS_DIR
     if at_target:
         weights = folder.absolute() / TARGET_WEIGHTS_DIR

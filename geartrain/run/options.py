@@ -34,6 +34,7 @@ class RunOptions:
         seed_varies: Whether a comparison repeats the run with other seeds.
         lr_scale: A multiple of the task's learning rate, or None to leave it.
         keep_model: Collect the model at the end, and save it if there is a folder.
+        shapes_only: The weights are placeholders, so the result gets an `UntrainedModel` instead.
         out: The folder for this run's files, which may be a URL. The caller creates and locks it.
         start: The checkpoint to resume from; see `with_resume_point`.
         notes: Warnings that were found before the run, to show and keep with it.
@@ -59,6 +60,7 @@ class RunOptions:
     out: Path | None = None
     config: str | None = None
     keep_model: bool = False
+    shapes_only: bool = False
     checkpoint_every: int | str = 0
     keep_checkpoints: int = DEFAULT_KEEP_LAST
     keep_best: str | None = None

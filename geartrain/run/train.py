@@ -210,6 +210,9 @@ def open_training(run: Run, options: RunOptions, arguments: Mapping[str, Any]) -
     if isinstance(task, TimingOnlyTask):
         raise ConfigurationError(f"{task.name} is a workload, which has no weights or data; give a task")
     options.check(run)
+    job = current_hosted_job()
+    if job is not None and job.shapes_only:
+        options = _for_shapes_only(options)
     leader = current_coordinator()
     # One that replaces a lost leader finds its own number of workers and its own checkpoint.
     is_successor = leader is not None and leader.membership is not None
@@ -254,6 +257,23 @@ def open_training(run: Run, options: RunOptions, arguments: Mapping[str, Any]) -
         options = replace(options, config=format_config(arguments, run))
         timeout = options.timeout or DEFAULT_TRAIN_TIMEOUT
         yield run, replace(options, notes=(*options.notes, *strategy_notes), warnings=warnings, timeout=timeout)
+
+
+def _for_shapes_only(options: RunOptions) -> RunOptions:
+    """Return the options without files or trackers. Made-up weights and losses must not replace those of a real run."""
+    note = "only shapes are simulated, so nothing is resumed or saved, and the returned model is untrained"
+    return replace(
+        options,
+        shapes_only=True,
+        out=None,
+        checkpoint_every=0,
+        keep_checkpoints=DEFAULT_KEEP_LAST,
+        keep_best=None,
+        resume=False,
+        overwrite=False,
+        log_to=(),
+        notes=(*options.notes, note),
+    )
 
 
 def _with_saved_keep_best(options: RunOptions) -> RunOptions:

@@ -250,9 +250,11 @@ def _prepare_model(name: str, run: Run, options: RunOptions, engines: EngineFact
     """Build a model's trainer. Its temporary folders last until `stack` closes."""
     prepared = prepare(run, options, engines)
     folder = options.out or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="geartrain-")))
-    # The weights are staged, since it is only known after the run which of the models have finished.
-    staging = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".weights-", dir=folder)))
-    trainer = replace(prepared.trainer, weights_folder=staging.absolute())
+    trainer = prepared.trainer
+    if not options.shapes_only:
+        # The weights are staged, since it is only known after the run which of the models have finished.
+        staging = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".weights-", dir=folder)))
+        trainer = replace(trainer, weights_folder=staging.absolute())
     # The tasks may all have the same name. Their own subjects keep a report from ranking them like strategies.
     setup = describe_run(run, options, engines).model_copy(update={"subject": name})
     callbacks = stack.enter_context(closing(RunCallbacks(run, options)))
@@ -342,9 +344,9 @@ def _check_not_preempted(records: Sequence[WorkRecord], num_models: int) -> None
 
 def _finish_model(model: _Model, trained: TrainedModel) -> RunResult:
     """Move a trained model's weights to their final path, and build its result."""
-    assert model.trainer.weights_folder is not None, "set by _prepare_model"
-    with atomic_output_folder(model.folder / WEIGHTS_DIR) as folder:
-        model.trainer.weights_folder.replace(folder)
+    if model.trainer.weights_folder is not None:
+        with atomic_output_folder(model.folder / WEIGHTS_DIR) as folder:
+            model.trainer.weights_folder.replace(folder)
     worker = trained.worker_result
     steps = model.options.steps
     first_logged_step = steps + 1 - len(worker.losses)

@@ -71,6 +71,10 @@ class SimulatedJob:
         self._num_requests = 0
         self._in_command = False
 
+    @property
+    def shapes_only(self) -> bool:
+        return get_client().shared.shapes_only
+
     def run_command(self, command: Callable[[], T]) -> T:
         if self._in_command:
             return command()

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+import geartrain as gt
 from geartrain.common.errors import NonFiniteLossError, RunError
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.training.checkpoint.files import latest_checkpoint, read_checkpoint_metadata
@@ -90,3 +91,22 @@ for loss in (cross_entropy, needs_gpu):
     report(UNCOUNTED_LABELS_NOTE in train(loss, steps=1).notes)
 """)
     assert warned == [True, True]
+
+
+@pytest.mark.extended
+def test_training_on_shapes_only_runs_to_its_end_and_leaves_an_earlier_run_alone(run, tmp_path):
+    gt.train("digits", steps=1, engine="simulated", cluster=CLUSTER, evaluate=False, out=tmp_path / "run")
+
+    def read_files():
+        return {path: path.read_bytes() for path in (tmp_path / "run").rglob("*") if path.is_file()}
+
+    before = read_files()
+    text = """
+for options in ({}, {"out": "run", "overwrite": True, "checkpoint_every": 1}):
+    result = train(steps=2, **options)
+    result.save_model("run/model")
+    report([result.steps, *result.model[0].weight.shape])
+report(gt.train_many({"model": "digits"}, steps=1, evaluate=False, out="run").results["model"].steps)
+"""
+    assert run(text, shapes_only=True, share_ranks=False, steps=10) == [[2, 8, 4], [2, 8, 4], 1]
+    assert read_files() == before
