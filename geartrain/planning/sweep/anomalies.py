@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 
 from geartrain.perf.compute.models import Roofline
 from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, SWEEPABLE_RUN_PARAMETERS, AxisValue, SweepAxis
-from geartrain.planning.sweep.grid import SweepGrid, SweepPoint
+from geartrain.planning.sweep.grid import SweepGrid
 from geartrain.run.predict.prediction import Prediction
 from geartrain.training.core.strategy_format import format_options
 
@@ -46,7 +47,7 @@ def find_anomalies(grid: SweepGrid) -> Iterator[str]:
     """
     for axis_index, axis in enumerate(grid.axes):
         slices_by_message: dict[str, list[Mapping[str, AxisValue]]] = {}
-        for fixed, points in _slices_along_axis(grid, axis_index):
+        for fixed, points in grid.curves_along(axis_index):
             for index, name in enumerate(grid.strategies):
                 curve = [(point.coords[axis.key], point.predictions[index]) for point in points]
                 valid = [(value, prediction) for value, prediction in curve if isinstance(prediction, Prediction)]
@@ -54,16 +55,6 @@ def find_anomalies(grid: SweepGrid) -> Iterator[str]:
                     slices_by_message.setdefault(message, []).append(fixed)
         for message, slices in slices_by_message.items():
             yield message + _describe_other_axis_values(grid, axis_index, slices)
-
-
-def _slices_along_axis(grid: SweepGrid, axis_index: int) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
-    """Split a sweep into curves along axis `axis_index`; yield (fixed value of the other parameter, points)."""
-    others = [axis for index, axis in enumerate(grid.axes) if index != axis_index]
-    if not others:
-        yield {}, list(grid.points)
-        return
-    for value in others[0].values:
-        yield {others[0].key: value}, [point for point in grid.points if point.coords[others[0].key] == value]
 
 
 def _describe_other_axis_values(grid: SweepGrid, axis_index: int, slices: Sequence[Mapping[str, AxisValue]]) -> str:
@@ -91,7 +82,7 @@ def _curve_anomalies(
     start = _plateau_start(times) if report_plateau and axis.key not in SWEEPABLE_RUN_PARAMETERS else None
     if start is not None:
         value, prediction = curve[start]
-        reason = _explain_plateau(axis, prediction)
+        reason = _explain_plateau(prediction)
         yield f"above {axis.key} {axis.format_value(value)}, {name} hardly changes: {reason}"
     direction = _EXPECTED_STEP_TIME_TREND.get(axis.key)
     if direction is not None:
@@ -107,7 +98,8 @@ def _plateau_start(times: Sequence[float]) -> int | None:
     index = len(times)
     while index > 0 and _relative_range(times[index - 1 :]) < _PLATEAU_TOLERANCE:
         index -= 1
-    return index if 0 < index <= len(times) - max(2, -(-len(times) // 3)) else None
+    min_length = max(2, math.ceil(len(times) / 3))
+    return index if 0 < index <= len(times) - min_length else None
 
 
 def _describe_unexpected_trend(
@@ -117,8 +109,9 @@ def _describe_unexpected_trend(
 
     Also names the part of the step, such as compute or communication, that changed most.
     """
-    pairs = [(curve[index], curve[index + 1]) for index in range(len(curve) - 1)]
-    (low, before), (high, after) = max(pairs, key=lambda pair: -direction * _relative_change(pair[0][1], pair[1][1]))
+    worst = max(range(1, len(curve)), key=lambda end: -direction * _relative_change(curve[end - 1][1], curve[end][1]))
+    low, before = curve[worst - 1]
+    high, after = curve[worst]
     change = _relative_change(before, after)
     if -direction * change < _UNEXPECTED_TREND_TOLERANCE:
         return
@@ -163,7 +156,7 @@ def _explain_why_parameter_has_no_effect(axis: SweepAxis, curve: Sequence[Predic
     return "its step does not depend on it"
 
 
-def _explain_plateau(axis: SweepAxis, prediction: Prediction) -> str:
+def _explain_plateau(prediction: Prediction) -> str:
     fractions = {phase: getattr(prediction, phase) / prediction.step_time for phase in _STEP_TIME_COMPONENTS}
     largest = max(fractions, key=lambda phase: fractions[phase])
     exposed = fractions["exposed_communication"]

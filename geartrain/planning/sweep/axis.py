@@ -174,8 +174,8 @@ def _check_parameter_name(key: str) -> None:
 def _parse_range(key: str, text: str) -> SweepAxis:
     ends, _, count = text.partition(":")
     low_text, _, high_text = ends.partition("..")
-    (low, low_quantity) = _parse_value(low_text.strip(), key)
-    (high, high_quantity) = _parse_value(high_text.strip(), key)
+    low, low_quantity = _parse_value(low_text.strip(), key)
+    high, high_quantity = _parse_value(high_text.strip(), key)
     quantity = _common_unit_kind(key, text, [low_quantity, high_quantity])
     if isinstance(low, str) or isinstance(high, str):
         raise ConfigurationError("{}: a range goes from a number to a number", Option("vary", f"{key}={text}"))
@@ -216,12 +216,12 @@ def _spaced_values(low: float, high: float, count: int) -> list[float]:
 
 
 def _doubling_values(low: int, high: int) -> tuple[int, ...]:
-    values = []
+    values = [low] if low < 1 else []
     value = max(low, 1)
     while value < high:
         values.append(value)
         value *= 2
-    return (*([low] if low < 1 else []), *values, high)
+    return (*values, high)
 
 
 def _parse_value(text: str, key: str) -> tuple[AxisValue, QuantityName | None]:
@@ -247,13 +247,12 @@ def _common_unit_kind(key: str, text: str, quantities: Sequence[QuantityName | N
     Raises `UnitError` if their units differ in kind or do not suit the parameter.
     """
     expected = _UNIT_KIND_BY_PARAMETER.get(key)
-    if key in CLUSTER_SETTERS or key in SWEEPABLE_RUN_PARAMETERS:
-        wrong = next((quantity for quantity in quantities if quantity != expected), expected)
-        if wrong != expected or (None in quantities and expected):
-            requirement = (
-                f"a {expected} with its unit, like {QUANTITIES[expected].example!r}" if expected else "plain numbers"
-            )
-            raise UnitError("{}: {} takes {}", Option("vary", f"{key}={text}"), key, requirement)
+    has_known_unit = key in CLUSTER_SETTERS or key in SWEEPABLE_RUN_PARAMETERS
+    if has_known_unit and any(quantity != expected for quantity in quantities):
+        requirement = "plain numbers"
+        if expected:
+            requirement = f"a {expected} with its unit, like {QUANTITIES[expected].example!r}"
+        raise UnitError("{}: {} takes {}", Option("vary", f"{key}={text}"), key, requirement)
     if len(set(quantities)) > 1:
         raise UnitError("{}: the values are of different kinds", Option("vary", f"{key}={text}"))
     return quantities[0]
@@ -270,8 +269,7 @@ def _validate_values(axis: SweepAxis) -> SweepAxis:
         )
     if axis.key in CLUSTER_SETTERS and not axis.is_numeric:
         raise ConfigurationError("{}: takes numbers, not {!r}", Option("vary", axis.key), axis.values[0])
-    if (
-        axis.key in CLUSTER_SETTERS and axis.quantity is None
-    ):  # a scale factor is continuous even if its values are integers
+    if axis.key in CLUSTER_SETTERS and axis.quantity is None:
+        # A scale factor is continuous even if its values are integers.
         return replace(axis, values=tuple(float(value) for value in axis.values))
     return axis

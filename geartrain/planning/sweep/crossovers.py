@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 
-from geartrain.common.errors import GeartrainError
+from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.planning.sweep.axis import AxisValue, SweepAxis
 from geartrain.planning.sweep.grid import (
     SINGLE_NODE_LABEL,
@@ -14,9 +15,10 @@ from geartrain.planning.sweep.grid import (
     SweepGrid,
     SweepPoint,
     apply_sweep_values,
+    predict_one_node,
+    ranking_key,
 )
 from geartrain.run.predict.analytical import predict
-from geartrain.run.predict.bottleneck import single_node_spec
 from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.run_spec import RunSpec
 
@@ -24,9 +26,6 @@ _MAX_BISECTIONS = 20
 
 _BISECTION_STOP_RATIO = 1.0005
 """Bisection stops when the ratio of the upper to the lower bound falls below this value."""
-
-AxisPredictor = Callable[[AxisValue], Prediction]
-"""A function that predicts a training step for a given value of the first swept parameter."""
 
 
 def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling: bool) -> Iterator[StrategyCrossover]:
@@ -39,59 +38,72 @@ def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling
         base_specs: The run to vary, once for each strategy.
         weak_scaling: Whether the global batch size grows with the number of ranks.
     """
-    axis = grid.axes[0]
-    if not axis.is_numeric:
+    if not grid.axes[0].is_numeric:
         return
-    for fixed, points in grid.curves_along_first_axis():
-        predictors = [_strategy_predictor(spec, grid.axes, fixed, weak_scaling) for spec in base_specs]
+    for fixed, points in grid.curves_along(0):
+        curve = _Curve(grid, base_specs, fixed, weak_scaling)
         for before, after in pairwise(points):
-            yield from _strategy_crossovers(grid, axis, fixed, before, after, predictors)
-        baseline = _one_node_predictor(base_specs[0], grid.axes, fixed, weak_scaling)
-        for index, name in enumerate(grid.strategies):
+            yield from curve.strategy_crossovers(before, after)
+        for index in range(len(grid.strategies)):
             for before, after in pairwise(points):
-                yield from _single_node_break_even_points(
-                    axis, fixed, (before, after), (index, name), (baseline, predictors[index])
-                )
+                yield from curve.break_even_points(index, before, after)
 
 
-def _strategy_crossovers(
-    grid: SweepGrid,
-    axis: SweepAxis,
-    fixed: Mapping[str, AxisValue],
-    before: SweepPoint,
-    after: SweepPoint,
-    predictors: Sequence[AxisPredictor],
-) -> Iterator[StrategyCrossover]:
-    first = before.fastest_strategy_index
-    second = after.fastest_strategy_index
-    if first is None or second is None or first == second:
-        return
+@dataclass(frozen=True)
+class _Curve:
+    """The runs along the first axis, at the value `fixed` of the other. Strategies go by their index."""
 
-    def order_unchanged(value: AxisValue) -> bool:
-        return _ranking_key(predictors[first](value)) >= _ranking_key(predictors[second](value))
+    grid: SweepGrid
+    base_specs: Sequence[RunSpec]
+    fixed: Mapping[str, AxisValue]
+    weak_scaling: bool
 
-    position = _bisect(axis, before, after, order_unchanged)
-    yield StrategyCrossover(axis.key, position, grid.strategies[first], grid.strategies[second], fixed)
+    @property
+    def axis(self) -> SweepAxis:
+        return self.grid.axes[0]
 
+    def spec_at(self, index: int, value: AxisValue) -> RunSpec:
+        coords = {self.axis.key: value, **self.fixed}
+        return apply_sweep_values(self.base_specs[index], self.grid.axes, coords, self.weak_scaling)
 
-def _single_node_break_even_points(
-    axis: SweepAxis,
-    fixed: Mapping[str, AxisValue],
-    endpoints: tuple[SweepPoint, SweepPoint],
-    strategy: tuple[int, str],
-    predictors: tuple[AxisPredictor, AxisPredictor],
-) -> Iterator[StrategyCrossover]:
-    index, name = strategy
-    is_faster = [_is_faster_than_single_node(point, index) for point in endpoints]
-    if None in is_faster or is_faster[0] == is_faster[1]:
-        return
-    baseline, predictor = predictors
+    def strategy_crossovers(self, before: SweepPoint, after: SweepPoint) -> Iterator[StrategyCrossover]:
+        first = before.fastest_strategy_index
+        second = after.fastest_strategy_index
+        if first is None or second is None or first == second:
+            return
 
-    def order_unchanged(value: AxisValue) -> bool:
-        return (predictor(value).throughput > baseline(value).throughput) == is_faster[0]
+        def order_unchanged(value: AxisValue) -> bool:
+            return ranking_key(predict(self.spec_at(first, value))) >= ranking_key(predict(self.spec_at(second, value)))
 
-    names = (name, SINGLE_NODE_LABEL) if is_faster[0] else (SINGLE_NODE_LABEL, name)
-    yield StrategyCrossover(axis.key, _bisect(axis, *endpoints, order_unchanged), *names, fixed)
+        position = _bisect(self.axis, before, after, order_unchanged)
+        names = self.grid.strategies
+        yield StrategyCrossover(self.axis.key, position, names[first], names[second], self.fixed)
+
+    def break_even_points(self, index: int, before: SweepPoint, after: SweepPoint) -> Iterator[StrategyCrossover]:
+        was_faster = _is_faster_than_single_node(before, index)
+        is_faster = _is_faster_than_single_node(after, index)
+        if was_faster is None or is_faster is None or was_faster == is_faster:
+            return
+
+        def order_unchanged(value: AxisValue) -> bool:
+            throughput = predict(self.spec_at(index, value)).throughput
+            return (throughput > self.one_node_throughput(before, value)) == was_faster
+
+        position = _bisect(self.axis, before, after, order_unchanged)
+        name = self.grid.strategies[index]
+        if was_faster:
+            yield StrategyCrossover(self.axis.key, position, name, SINGLE_NODE_LABEL, self.fixed)
+        else:
+            yield StrategyCrossover(self.axis.key, position, SINGLE_NODE_LABEL, name, self.fixed)
+
+    def one_node_throughput(self, neighbor: SweepPoint, value: AxisValue) -> float:
+        """Return the baseline's throughput at `value`, with the strategy that `evaluate_point` chose for `neighbor`."""
+        for index, prediction in enumerate(neighbor.predictions):
+            if isinstance(prediction, Prediction):
+                baseline = predict_one_node(self.spec_at(index, value))
+                if baseline is not None:
+                    return baseline.throughput
+        raise ConfigurationError("no strategy runs on one node")
 
 
 def _is_faster_than_single_node(point: SweepPoint, index: int) -> bool | None:
@@ -102,27 +114,6 @@ def _is_faster_than_single_node(point: SweepPoint, index: int) -> bool | None:
     return prediction.throughput > point.single_node_baseline.throughput
 
 
-def _ranking_key(prediction: Prediction) -> tuple[bool, float]:
-    """Return a key that prefers predictions that fit into memory, and then higher throughput."""
-    return prediction.fits, prediction.throughput
-
-
-def _strategy_predictor(
-    spec: RunSpec, axes: Sequence[SweepAxis], fixed: Mapping[str, AxisValue], weak_scaling: bool
-) -> AxisPredictor:
-    return lambda value: predict(apply_sweep_values(spec, axes, {axes[0].key: value, **fixed}, weak_scaling))
-
-
-def _one_node_predictor(
-    spec: RunSpec, axes: Sequence[SweepAxis], fixed: Mapping[str, AxisValue], weak_scaling: bool
-) -> AxisPredictor:
-    def predict_at(value: AxisValue) -> Prediction:
-        point_spec = apply_sweep_values(spec, axes, {axes[0].key: value, **fixed}, weak_scaling)
-        return predict(single_node_spec(point_spec) or point_spec)
-
-    return predict_at
-
-
 def _bisect(
     axis: SweepAxis, before: SweepPoint, after: SweepPoint, order_unchanged: Callable[[AxisValue], bool]
 ) -> float:
@@ -130,13 +121,21 @@ def _bisect(
 
     That is where `order_unchanged` becomes false; for an integer parameter, the first such value.
     """
-    low, high = (float(point.coords[axis.key]) for point in (before, after))
+    low = float(before.coords[axis.key])
+    high = float(after.coords[axis.key])
     try:
         for _ in range(_MAX_BISECTIONS):
-            if high - low <= 1 if axis.is_integer else 0 < high < low * _BISECTION_STOP_RATIO:
+            if axis.is_integer:
+                is_narrow = high - low <= 1
+            else:
+                is_narrow = 0 < high < low * _BISECTION_STOP_RATIO
+            if is_narrow:
                 break
             middle = _midpoint(axis, low, high)
-            low, high = (middle, high) if order_unchanged(int(middle) if axis.is_integer else middle) else (low, middle)
+            if order_unchanged(int(middle) if axis.is_integer else middle):
+                low = middle
+            else:
+                high = middle
     except GeartrainError:  # an intermediate value can be invalid, such as fewer samples than workers
         return high
     return high if axis.is_integer else _midpoint(axis, low, high)

@@ -36,7 +36,7 @@ def sweep_line_charts(grid: SweepGrid) -> list[FigureView]:
     axis = grid.axes[0]
     if not axis.is_numeric:
         return []
-    slices = list(grid.curves_along_first_axis())
+    slices = list(grid.curves_along(0))
     if len(slices) > MAX_PLOTTED_SLICES:
         stride = (len(slices) - 1) / (MAX_PLOTTED_SLICES - 1)
         slices = [slices[round(index * stride)] for index in range(MAX_PLOTTED_SLICES)]
@@ -116,10 +116,9 @@ def fastest_strategy_heatmap(grid: SweepGrid) -> FigureView | None:
 def _fastest_strategy_cell_style(grid: SweepGrid, point: SweepPoint) -> tuple[str, str, str, bool]:
     """Return a heatmap cell's (name, letter, color, fits in memory) for the fastest strategy at a sweep point."""
     index = point.fastest_strategy_index
-    if index is None:
+    best = point.fastest
+    if index is None or best is None:
         return "no prediction", "-", COLORS["grid"], True
-    best = point.predictions[index]
-    assert isinstance(best, Prediction), "a winner has a prediction"
     if point.single_node_baseline and point.single_node_baseline.throughput > best.throughput:
         return SINGLE_NODE_LABEL, "1", PALETTE[GRAY_PALETTE_INDEX], point.single_node_baseline.fits
     return grid.strategies[index], ascii_uppercase[index % 26], PALETTE[index % len(PALETTE)], best.fits

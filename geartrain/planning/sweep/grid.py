@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import product
 
 from geartrain.common.errors import GeartrainError
 from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis
@@ -14,12 +13,20 @@ from geartrain.run.predict.prediction import Prediction
 from geartrain.run.predict.run_spec import RunSpec
 from geartrain.run.predict.what_if import with_cluster_value
 from geartrain.training.core.strategy_format import format_options
-from geartrain.training.core.strategy_parser import build_strategy
+from geartrain.training.core.strategy_parser import with_options
 
 SINGLE_NODE_LABEL = "one node"
 """Name of the single-node baseline in tables and charts."""
 
 PredictFn = Callable[[RunSpec], Prediction]
+
+
+def ranking_key(prediction: Prediction) -> tuple[bool, float]:
+    """Return a key that prefers predictions that fit into memory, and then higher throughput.
+
+    Step times cannot be compared, because some strategies choose their own number of samples per step.
+    """
+    return prediction.fits, prediction.throughput
 
 
 @dataclass(frozen=True)
@@ -40,13 +47,17 @@ class SweepPoint:
     @property
     def fastest_strategy_index(self) -> int | None:
         """Index of the fastest strategy, preferring those that fit into memory. None if all predictions failed."""
-        valid = [
-            (prediction, index)
-            for index, prediction in enumerate(self.predictions)
-            if isinstance(prediction, Prediction)
-        ]
-        fitting = [(prediction, index) for prediction, index in valid if prediction.fits] or valid
-        return min(fitting, key=lambda pair: pair[0].step_time)[1] if fitting else None
+        keys = {}
+        for index, prediction in enumerate(self.predictions):
+            if isinstance(prediction, Prediction):
+                keys[index] = ranking_key(prediction)
+        return max(keys, key=lambda index: keys[index], default=None)
+
+    @property
+    def fastest(self) -> Prediction | None:
+        """The prediction at `fastest_strategy_index`."""
+        valid = [prediction for prediction in self.predictions if isinstance(prediction, Prediction)]
+        return max(valid, key=ranking_key, default=None)
 
 
 @dataclass(frozen=True)
@@ -81,34 +92,14 @@ class SweepGrid:
     crossovers: tuple[StrategyCrossover, ...] = ()
     warnings: tuple[str, ...] = ()
 
-    def curves_along_first_axis(self) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
-        """Yield one curve per value of the second swept parameter, as ({name: value}, points along the first)."""
+    def curves_along(self, axis_index: int) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
+        """Yield one curve per value of the other swept parameter, as ({key: value}, points along this axis)."""
         if len(self.axes) == 1:
             yield {}, list(self.points)
             return
-        other = self.axes[1]
+        other = self.axes[1 - axis_index]
         for value in other.values:
             yield {other.key: value}, [point for point in self.points if point.coords[other.key] == value]
-
-
-def evaluate_grid(
-    base_specs: Sequence[RunSpec],
-    axes: Sequence[SweepAxis],
-    *,
-    predict_fn: PredictFn,
-    weak_scaling: bool,
-    on_point_done: Callable[[], None],
-) -> SweepGrid:
-    """Predict every strategy at every combination of swept parameter values.
-
-    The grid's `crossovers` and `warnings` are left empty. See `run_sweep` for the arguments.
-    """
-    points = []
-    for values in product(*(axis.values for axis in axes)):
-        coords = {axis.key: value for axis, value in zip(axes, values, strict=True)}
-        points.append(_evaluate_point(base_specs, axes, coords, predict_fn, weak_scaling))
-        on_point_done()
-    return SweepGrid(tuple(axes), tuple(str(spec.strategy) for spec in base_specs), tuple(points))
 
 
 def apply_sweep_values(
@@ -139,31 +130,38 @@ def _apply_sweep_value(spec: RunSpec, axis: SweepAxis, value: AxisValue, weak_sc
 
 def _apply_strategy_option(spec: RunSpec, axis: SweepAxis, value: AxisValue) -> RunSpec:
     name = axis.key.removeprefix(STRATEGY_OPTION_PREFIX)
-    options = format_options(spec.strategy)
-    if name not in options:
+    if name not in format_options(spec.strategy):
         return spec
-    return replace(spec, strategy=build_strategy(type(spec.strategy), {**options, name: axis.format_option(value)}))
+    return replace(spec, strategy=with_options(spec.strategy, {name: axis.format_option(value)}))
 
 
-def _evaluate_point(
+def evaluate_point(
     base_specs: Sequence[RunSpec],
     axes: Sequence[SweepAxis],
     coords: Mapping[str, AxisValue],
     predict_fn: PredictFn,
     weak_scaling: bool,
 ) -> SweepPoint:
+    """Predict every strategy at `coords`. The baseline is that of the first strategy that also runs on one node."""
     predictions: list[Prediction | str] = []
     baseline: Prediction | None = None
     for spec in base_specs:
         try:
             point_spec = apply_sweep_values(spec, axes, coords, weak_scaling)
             predictions.append(predict_fn(point_spec))
-            baseline = baseline or _predict_one_node(point_spec)
         except GeartrainError as error:
             predictions.append(str(error))
+        else:
+            baseline = baseline or predict_one_node(point_spec)
     return SweepPoint(coords, tuple(predictions), baseline)
 
 
-def _predict_one_node(spec: RunSpec) -> Prediction | None:
+def predict_one_node(spec: RunSpec) -> Prediction | None:
+    """Return the prediction for the first node of a run alone, or None if it has one node or cannot run on one."""
     baseline_spec = single_node_spec(spec)
-    return predict(baseline_spec) if baseline_spec else None
+    if baseline_spec is None:
+        return None
+    try:
+        return predict(baseline_spec)
+    except GeartrainError:
+        return None

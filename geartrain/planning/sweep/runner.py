@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import product
 
 from geartrain.planning.sweep.anomalies import find_anomalies
 from geartrain.planning.sweep.axis import SweepAxis
 from geartrain.planning.sweep.crossovers import find_crossovers
-from geartrain.planning.sweep.grid import PredictFn, SweepGrid, evaluate_grid
+from geartrain.planning.sweep.grid import PredictFn, SweepGrid, evaluate_point
 from geartrain.run.predict.analytical import predict
 from geartrain.run.predict.run_spec import RunSpec
 
@@ -31,8 +32,11 @@ def run_sweep(
             size does.
         on_point_done: Called after each point.
     """
-    grid = evaluate_grid(
-        base_specs, axes, predict_fn=predict_fn, weak_scaling=weak_scaling, on_point_done=on_point_done
-    )
+    points = []
+    for values in product(*(axis.values for axis in axes)):
+        coords = {axis.key: value for axis, value in zip(axes, values, strict=True)}
+        points.append(evaluate_point(base_specs, axes, coords, predict_fn, weak_scaling))
+        on_point_done()
+    grid = SweepGrid(tuple(axes), tuple(str(spec.strategy) for spec in base_specs), tuple(points))
     crossovers = tuple(find_crossovers(grid, base_specs, weak_scaling))
     return replace(grid, crossovers=crossovers, warnings=tuple(find_anomalies(grid)))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import groupby
+from itertools import pairwise
 
 from geartrain.planning.sweep.axis import AxisValue, SweepAxis
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, StrategyCrossover, SweepGrid, SweepPoint
@@ -15,80 +15,71 @@ MAX_SUMMARIZED_SLICES = 6
 
 def summarize_sweep(grid: SweepGrid) -> list[str]:
     """Return sentences on which strategy is fastest as the first swept parameter varies, and when one node wins."""
-    slices = list(grid.curves_along_first_axis())
-    shown = slices if len(slices) <= MAX_SUMMARIZED_SLICES else [slices[0], slices[len(slices) // 2], slices[-1]]
-    sentences = [sentence for fixed, points in shown for sentence in _summarize_along_first_axis(grid, fixed, points)]
-    winners = [
-        point.predictions[index]
-        for _, points in slices
-        for point in points
-        if (index := point.fastest_strategy_index) is not None
-    ]
-    contested = [run for run in winners if len(grid.strategies) > 1 and not isinstance(run, str)]
-    return [*sentences, *convergence_warnings(contested)]
+    curves = list(grid.curves_along(0))
+    shown = curves
+    if len(curves) > MAX_SUMMARIZED_SLICES:
+        shown = [curves[0], curves[len(curves) // 2], curves[-1]]
+    sentences: list[str] = []
+    for fixed, points in shown:
+        sentences += _summarize_curve(grid, fixed, points)
+    if len(grid.strategies) > 1:
+        sentences += convergence_warnings([point.fastest for point in grid.points if point.fastest is not None])
+    return sentences
 
 
-def _summarize_along_first_axis(
-    grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Sequence[SweepPoint]
-) -> Iterator[str]:
+def _summarize_curve(grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Sequence[SweepPoint]) -> Iterator[str]:
     axis = grid.axes[0]
     prefix = "".join(f"At {other.key} {other.format_value(fixed[other.key])}: " for other in grid.axes[1:])
-    crossovers = [crossover for crossover in grid.crossovers if crossover.other_axis_value == fixed]
-    yield prefix + _describe_fastest_strategies(
-        grid,
-        axis,
-        points,
-        [
-            crossover
-            for crossover in crossovers
-            if SINGLE_NODE_LABEL not in (crossover.faster_below, crossover.faster_above)
-        ],
-    )
-    break_evens = [
-        crossover for crossover in crossovers if SINGLE_NODE_LABEL in (crossover.faster_below, crossover.faster_above)
-    ]
+    between_strategies = []
+    break_evens = []
+    for crossover in grid.crossovers:
+        if crossover.other_axis_value != fixed:
+            continue
+        position = f"{axis.key} {axis.format_value(_as_axis_value(axis, crossover.value))}"
+        if crossover.faster_below == SINGLE_NODE_LABEL:
+            break_evens.append(f"{crossover.faster_above} at {position}")
+        elif crossover.faster_above == SINGLE_NODE_LABEL:
+            break_evens.append(f"{crossover.faster_below} at {position}")
+        else:
+            between_strategies.append(crossover)
+
+    verdict = _describe_fastest_strategies(grid, points, between_strategies)
+    num_too_large = sum(point.fastest is not None and not point.fastest.fits for point in points)
+    if num_too_large:
+        verdict += f"; but nothing fits in memory at {num_too_large} of {len(points)} values"
+    yield f"{prefix}{verdict}."
     if break_evens:
-        clauses = ", ".join(
-            f"{_strategy_name(crossover)} at {axis.key} {axis.format_value(_as_axis_value(axis, crossover.value))}"
-            for crossover in break_evens
-        )
-        yield f"{prefix}break-even with one node: {clauses}."
+        yield f"{prefix}break-even with one node: {', '.join(break_evens)}."
 
 
 def _describe_fastest_strategies(
-    grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint], crossovers: Sequence[StrategyCrossover]
+    grid: SweepGrid, points: Sequence[SweepPoint], crossovers: Sequence[StrategyCrossover]
 ) -> str:
-    winners = [winner for winner, _ in groupby(points, key=lambda point: point.fastest_strategy_index)]
-    if winners == [None]:
-        predicted = any(not isinstance(run, str) for point in points for run in point.predictions)
-        return "nothing fits in memory." if predicted else "nothing could be predicted."
-    names = ["nothing that can be predicted" if index is None else grid.strategies[index] for index in winners]
-    if len(winners) == 1:
-        return f"fastest at every value of {axis.key}: {names[0]}."
-    if len(crossovers) != len(winners) - 1:  # string axes and failed predictions have no crossovers
-        clauses = [
-            f"{name} at {axis.format_value(value)}"
-            for name, value in _fastest_strategy_by_axis_value(grid, axis, points)
-        ]
-        return f"fastest: {', '.join(clauses)}."
-    clauses = [f"{names[0]} up to {axis.key} {axis.format_value(_as_axis_value(axis, crossovers[0].value))}"]
-    clauses += [
-        f"{name} up to {axis.format_value(_as_axis_value(axis, crossover.value))}"
-        for name, crossover in zip(names[1:], crossovers[1:], strict=False)
-    ]
-    return f"fastest: {', '.join(clauses)}, {names[-1]} beyond."
-
-
-def _fastest_strategy_by_axis_value(
-    grid: SweepGrid, axis: SweepAxis, points: Sequence[SweepPoint]
-) -> Iterator[tuple[str, AxisValue]]:
+    axis = grid.axes[0]
+    if all(point.fastest is None for point in points):
+        return "nothing could be predicted"
+    names = []
     for point in points:
-        name = "nothing" if point.fastest_strategy_index is None else grid.strategies[point.fastest_strategy_index]
-        yield name, point.coords[axis.key]
+        index = point.fastest_strategy_index
+        names.append("nothing" if index is None else grid.strategies[index])
+    num_changes = sum(before != after for before, after in pairwise(names))
+    if num_changes == 0:
+        return f"fastest at every value of {axis.key}: {names[0]}"
 
-
-def _strategy_name(crossover: StrategyCrossover) -> str:
-    return crossover.faster_above if crossover.faster_below == SINGLE_NODE_LABEL else crossover.faster_below
+    clauses: list[str] = []
+    if len(crossovers) != num_changes:  # string axes and failed predictions have no crossovers
+        for name, point in zip(names, points, strict=True):
+            clauses.append(f"{name} at {axis.format_value(point.coords[axis.key])}")
+        return f"fastest: {', '.join(clauses)}"
+    for crossover in crossovers:
+        last_value = crossover.value
+        if axis.is_integer and axis.quantity is None:  # at the crossover itself, the next strategy is already faster
+            last_value -= 1
+        limit = axis.format_value(_as_axis_value(axis, last_value))
+        if not clauses:
+            limit = f"{axis.key} {limit}"
+        clauses.append(f"{crossover.faster_below} up to {limit}")
+    return f"fastest: {', '.join(clauses)}, {names[-1]} beyond"
 
 
 def _as_axis_value(axis: SweepAxis, position: float) -> AxisValue:

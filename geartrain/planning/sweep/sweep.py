@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.perf.compute.models import ComputeModel
-from geartrain.perf.trace.progress import ProgressReporter
 from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_sweep_axis
 from geartrain.planning.sweep.result import Sweep
 from geartrain.planning.sweep.runner import run_sweep
@@ -19,7 +17,7 @@ from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike
 from geartrain.run.predict.analytical import predict
 from geartrain.run.predict.run_spec import RunSpec
-from geartrain.run.predict.simulated import simulate
+from geartrain.run.predict.simulated import simulate as predict_by_simulation
 from geartrain.run.run import expand_run_grid, to_run_specs
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import split_name_and_options
@@ -71,90 +69,7 @@ def sweep(
     """
     if workers is not None:
         workers = arguments.resolve_worker_count(workers)
-    prepared_sweep = prepare_sweep(
-        _format_sweep_axes(vary),
-        workload=workload,
-        task=task,
-        cluster=cluster,
-        strategies=strategies,
-        workers=workers,
-        batch=batch,
-        batch_per_worker=batch_per_worker,
-        compute=compute,
-        batch_split=batch_split,
-        framework=framework,
-        simulated=simulate,
-    )
-    with make_progress(progress, prepared_sweep.num_points) as bar:
-        return prepared_sweep.run(bar)
-
-
-@dataclass(frozen=True, kw_only=True)
-class PreparedSweep:
-    """A validated sweep that is ready to run.
-
-    Attributes:
-        base_specs: The base run, once per strategy.
-        axes: The parameters to vary.
-        batch: The global batch size, if it is the same for all worker counts.
-        simulated: Whether to simulate each point.
-    """
-
-    base_specs: Sequence[RunSpec]
-    axes: Sequence[SweepAxis]
-    batch: int | None
-    simulated: bool
-
-    @property
-    def num_points(self) -> int:
-        return _num_points(self.axes)
-
-    def run(self, progress: ProgressReporter) -> Sweep:
-        """Predict every strategy at every point of the sweep."""
-        swept = run_sweep(
-            self.base_specs,
-            self.axes,
-            predict_fn=simulate if self.simulated else predict,
-            weak_scaling=self.batch is None,
-            on_point_done=lambda: progress.done(""),
-        )
-        first = self.base_specs[0]
-        return Sweep(
-            swept,
-            title=f"{first.workload.name} on {first.cluster.name}",
-            setup=self._describe_setup(),
-            estimator="simulated" if self.simulated else "analytical model",
-        )
-
-    def _describe_setup(self) -> str:
-        spec = self.base_specs[0]
-        estimator = "simulated on meta tensors" if self.simulated else "by the analytical model"
-        per_worker = f"{spec.batch // spec.ranks} samples each"
-        samples = per_worker if self.batch is None else f"a global batch of {self.batch}"
-        return (
-            f"{spec.workload.name} on {spec.cluster.name} ({spec.cluster.summary or spec.cluster.source}), "
-            f"{spec.ranks} workers with {samples} unless that is varied; "
-            f"{estimator}, compute model: {spec.compute_model}."
-        )
-
-
-def prepare_sweep(
-    vary: Sequence[str],
-    *,
-    workload: WorkloadLike | None,
-    task: TaskLike | None,
-    cluster: ClusterLike | Iterable[ClusterLike],
-    strategies: StrategyLike | Iterable[StrategyLike],
-    workers: int | None,
-    batch: int | None,
-    batch_per_worker: int | None,
-    compute: str | ComputeModel | None,
-    simulated: bool,
-    batch_split: str | None,
-    framework: str | None = None,
-) -> PreparedSweep:
-    """Validate a sweep's arguments, with `vary` in command-line syntax. Raises `ConfigurationError` if invalid."""
-    axes = [parse_sweep_axis(text) for text in vary]
+    axes = [parse_sweep_axis(text) for text in _format_sweep_axes(vary)]
     _check_axes(axes, batch, batch_per_worker)
     if workers is None:
         workers = DEFAULT_WORKERS
@@ -179,7 +94,32 @@ def prepare_sweep(
     for axis in axes:
         check_axis(axis, base_specs[0].cluster)
         _check_swept_option(axis, base_specs)
-    return PreparedSweep(base_specs=base_specs, axes=axes, batch=batch, simulated=simulated)
+
+    with make_progress(progress, _num_points(axes)) as bar:
+        grid = run_sweep(
+            base_specs,
+            axes,
+            predict_fn=predict_by_simulation if simulate else predict,
+            weak_scaling=batch is None,
+            on_point_done=lambda: bar.done(""),
+        )
+    first = base_specs[0]
+    return Sweep(
+        grid,
+        title=f"{first.workload.name} on {first.cluster.name}",
+        setup=_describe_setup(first, batch, simulate),
+        estimator="simulated" if simulate else "analytical model",
+    )
+
+
+def _describe_setup(spec: RunSpec, batch: int | None, simulated: bool) -> str:
+    estimator = "simulated on meta tensors" if simulated else "by the analytical model"
+    samples = f"{spec.batch // spec.ranks} samples each" if batch is None else f"a global batch of {batch}"
+    return (
+        f"{spec.workload.name} on {spec.cluster.name} ({spec.cluster.summary or spec.cluster.source}), "
+        f"{spec.ranks} workers with {samples} unless that is varied; "
+        f"{estimator}, compute model: {spec.compute_model}."
+    )
 
 
 def _format_sweep_axes(vary: str | list[str] | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:

@@ -1,10 +1,13 @@
 """Test sweeps on a model that is simple enough to derive its crossover points by hand."""
 
+import re
 from dataclasses import replace
 
 import pytest
 
+from geartrain.common.errors import StrategyError
 from geartrain.common.units import format_bandwidth
+from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.compute.models import ConstantCompute
 from geartrain.planning.sweep.axis import parse_sweep_axis
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL
@@ -133,3 +136,40 @@ def test_change_in_the_wrong_direction_warns():
     )
     (line,) = [line for line in grid.warnings if "which is unexpected" in line]
     assert "links.bandwidth from 1 Gbit/s to 2 Gbit/s" in line and "its wait grows" in line
+
+
+def test_strategy_that_takes_more_samples_in_a_longer_step_is_ranked_by_throughput():
+    (point,) = sweep_small_model("links.bandwidth=100Mbit/s", strategies=("local_sgd:period=2", "abs_sgd")).points
+    fixed_batch, dynamic_batch = point.predictions
+    assert dynamic_batch.step_time > fixed_batch.step_time and dynamic_batch.throughput > fixed_batch.throughput
+    assert point.fastest_strategy_index == 1
+
+
+def test_summary_of_an_integer_axis_names_the_last_value_at_which_a_strategy_wins():
+    options = {"strategies": (PLAIN, "local_sgd:period=2"), "cluster": cluster(rate=1e9, memory_bandwidth=1e9)}
+    grid = sweep_small_model("strategy.period=1..256", **options)
+    last = int(re.search(r"strategy.period (\d+)", summarize_sweep(grid)[0])[1])
+    around = sweep_small_model(f"strategy.period={last},{last + 1}", **options)
+    assert [point.fastest_strategy_index for point in around.points] == [0, 1]
+
+
+@pytest.mark.parametrize(("memory", "all_fit"), [("1GiB,2GiB", False), ("1GiB,64GiB", False), ("64GiB,80GiB", True)])
+def test_first_line_says_if_the_fastest_strategy_does_not_fit(memory, all_fit):
+    grid = sweep_small_model(f"device.memory={memory}", workload=workload(activation=1e9))
+    assert ("fits" not in summarize_sweep(grid)[0]) == all_fit
+
+
+def test_break_even_does_not_depend_on_a_first_strategy_that_cannot_run():
+    vary = "links.bandwidth=10Mbit/s..10000Gbit/s:3"
+    options = {"cluster": load_cluster("dgx-a100"), "ranks": 16}
+    (expected,) = sweep_small_model(vary, **options).crossovers
+    assert sweep_small_model(vary, strategies=("single", PLAIN), **options).crossovers == (expected,)
+
+
+def test_failed_baseline_does_not_shift_the_predictions(monkeypatch):
+    def fail(spec):
+        raise StrategyError("needs more ranks")
+
+    monkeypatch.setattr("geartrain.planning.sweep.grid.predict", fail)
+    grid = sweep_small_model("links.bandwidth=1Gbit/s", strategies=(PLAIN, "dear"))
+    assert tuple(str(prediction.spec.strategy) for prediction in grid.points[0].predictions) == grid.strategies
