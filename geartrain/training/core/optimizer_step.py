@@ -200,6 +200,7 @@ class OptimizerStep:
         self._step_schedule()
 
     def _step_schedule(self) -> None:
+        # Subclasses override `advance_lr_schedule` to change when it advances, which a replay must bypass.
         self._schedule_steps += 1
         if self.scheduler:
             # Some schedulers modify the current rate and others overwrite it, so they must see the unscaled one.

@@ -24,8 +24,9 @@ def checked_metrics(values: Mapping[str, Any]) -> dict[str, Any]:
             raise StrategyError(f"the strategy logs a metric named {name!r}, as geartrain does; give it another name")
         if isinstance(value, Tensor) and value.numel() != 1:
             raise StrategyError(f"the strategy's metric {name!r} has the shape {tuple(value.shape)}; log one number")
-        if not isinstance(value, Tensor | np.generic):
-            metrics[name] = value
-        elif not (isinstance(value, Tensor) and value.is_meta):
-            metrics[name] = value.item()
+        if isinstance(value, Tensor) and value.is_meta:
+            continue
+        if isinstance(value, Tensor | np.generic):
+            value = value.item()
+        metrics[name] = value
     return metrics

@@ -60,7 +60,7 @@ def validate_task(
     notes: tuple[str, ...] = ()
 
     def not_checked(reason: str) -> tuple[str, ...]:
-        return (*notes, NOT_CHECKED_NOTE.format(reason)) if checks_split else ()
+        return (*notes, NOT_CHECKED_NOTE.format(reason)) if checks_split else notes
 
     with fork_rng(seed), ExitStack() as stack:
         with _wrap_task_argument_errors("train_data"):

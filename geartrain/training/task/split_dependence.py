@@ -66,7 +66,8 @@ def split_dependence_notes(task: Task, model: nn.Module, batch: Batch, *, has_mi
         if isinstance(module, _BATCH_NORMS + _DROPOUTS):
             module.eval()
     hooked = [name for name, parameter in model.named_parameters() if has_gradient_hooks(parameter)]
-    notes += [GRADIENT_HOOK_NOTE.format(name) for name in hooked[:1]]
+    if hooked:
+        notes.append(GRADIENT_HOOK_NOTE.format(hooked[0]))
     try:
         trial = _Trial(task, model, _first_samples(task, batch).to(next(model.parameters()).device))
         notes += trial.buffer_notes(has_microbatches)

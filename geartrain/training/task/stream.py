@@ -219,6 +219,7 @@ class StreamShard:
 
     Attributes:
         batch_range: The positions within a global batch that this shard fills.
+        epoch: The epoch of the last sample that was read, from 0.
         position: The latest position that was recorded, or loaded from a checkpoint.
         notes: What the user should know about the resume.
     """
@@ -235,15 +236,10 @@ class StreamShard:
         self._dataset: Any = None
         self._stream: _Epoch | None = None
         self._rng_state: dict[str, Any] | None = None
-        self._epoch = 0
+        self.epoch = 0
         self._index = -1
         self._samples: list[Any] = []
         self._error: Exception | None = None
-
-    @property
-    def epoch(self) -> int:
-        """The epoch of the last sample that was read, from 0."""
-        return self._epoch
 
     def read(self, index: int, *, record: bool = False) -> list[Any]:
         """Return the samples for global batch `index`. With `record`, also update `position` if they are new."""
@@ -273,7 +269,7 @@ class StreamShard:
         if self._stream is not None:
             with uncharged(), self._view.applied():
                 state = self._stream.state_dict()
-        self.position = StreamPosition(self._index + 1, self._epoch, state, self._rng_state)
+        self.position = StreamPosition(self._index + 1, self.epoch, state, self._rng_state)
         self._advance()
         self.position = replace(self.position, checksums=self._checksums())
 
@@ -322,14 +318,14 @@ class StreamShard:
                 self._dataset = _select_files(self._dataset, self._shard, self._split.num_shards)
         self._stream = None
         self._rng_state = None
-        self._epoch = 0
+        self.epoch = 0
         self._index = -1
 
     def _jump(self, position: StreamPosition) -> list[int]:
         """Load the dataset's state, read the samples that follow, and return their fingerprint."""
         self._stream = None
         self._rng_state = position.rng_state
-        self._epoch = position.epoch
+        self.epoch = position.epoch
         self._index = position.index - 1
         if position.dataset_state is not None:
             with uncharged(), fork_rng(0), self._view.applied():
@@ -360,12 +356,12 @@ class StreamShard:
 
     def _next_epoch(self) -> Iterator[Any]:
         if self._stream is not None:
-            self._epoch += 1
+            self.epoch += 1
         if self._split.num_shards > 1:
             # A stream may shuffle before it shards itself, so all its shards need the same random numbers.
             rng_stream = self._shard if self._split.by_files else 0
-            seed_rng(derive_seed(self._seed, rng_stream, f"epoch {self._epoch}"))
-        self._stream = _Epoch(self._dataset, self._epoch)
+            seed_rng(derive_seed(self._seed, rng_stream, f"epoch {self.epoch}"))
+        self._stream = _Epoch(self._dataset, self.epoch)
         return self._stream
 
     def _read_within_epoch(self, count: int) -> list[Any]:
@@ -374,7 +370,7 @@ class StreamShard:
             samples = list(itertools.islice(self._next_epoch(), count))
         if len(samples) < count:
             raise TaskError(
-                f"train_data yields {len(samples)} sample(s) in epoch {self._epoch}, fewer than the global batch of "
+                f"train_data yields {len(samples)} sample(s) in epoch {self.epoch}, fewer than the global batch of "
                 f"{count}; give a smaller batch or more data"
             )
         return samples
@@ -386,7 +382,7 @@ class StreamShard:
             if not more:
                 raise TaskError(
                     f"shard {self._shard} of {self._split.num_shards} of train_data yields no samples in epoch "
-                    f"{self._epoch}; give every shard some data, or use fewer workers"
+                    f"{self.epoch}; give every shard some data, or use fewer workers"
                 )
             samples += more
         return samples
