@@ -112,14 +112,13 @@ def _train_and_measure(
         result = result.replace(exact_as=str(trainer.strategy))
     begin_output(options)  # only now, so that an invalid request changes nothing
 
-    writes_weights = options.keep_model and not options.shapes_only
     record: RunRecord | None
     with (
         open_progress_display(options.progress, result.notes) as display,
         callbacks.attach(trainer, result, display) as trainer,
     ):
         try:
-            record = _run_ranks(run, trainer, engine, folder if writes_weights else None)
+            record = _run_ranks(run, trainer, engine, folder if options.keep_model else None)
         except RunError as error:
             record = error.record if isinstance(error.record, RunRecord) else None
             interrupted = record is not None and record.interrupted == str(error)
@@ -158,7 +157,9 @@ def _train_and_measure(
     result = with_evaluation_times(result, record)
     result = with_analytical_model(result, run, prepared, engines)
 
-    if options.keep_model and folder is not None and not result.error:
+    if options.shapes_only:
+        result = with_untrained_model(result, trainer)
+    elif options.keep_model and folder is not None and not result.error:
         result = keep_model(result, trainer, options, folder, at_target=meets_target_early)
     if options.in_comparison and run.cluster.events and not result.interrupted:
         result = _with_fault_free_times(result, run, options, engines)
@@ -261,9 +262,6 @@ def keep_model(
 
     With `at_target`, they are those of the evaluation that met the targets, instead of the final ones.
     """
-    if options.shapes_only:
-        untrained = UntrainedModel(trainer.task, options.seed)
-        return result.with_model(untrained).with_best_model(untrained)
     weights = folder / WEIGHTS_DIR
     if at_target:
         weights = folder.absolute() / TARGET_WEIGHTS_DIR
@@ -281,6 +279,12 @@ def keep_model(
     result = result.with_warnings([*loss_warnings(result.losses, result.metrics.get("loss")), *warnings])
     result = _keep_best_model(result, trainer, options, folder)
     return result.with_model(SavedModel(trainer.task, options.seed, weights, in_memory=options.out is None))
+
+
+def with_untrained_model(result: RunResult, trainer: Trainer) -> RunResult:
+    """Attach a stand-in for the final and the best model of a training on placeholders."""
+    untrained = UntrainedModel(trainer.task, trainer.seed)
+    return result.with_model(untrained).with_best_model(untrained)
 
 
 def _convert_weights(trainer: Trainer, source: Path, target: Path | None) -> list[str]:

@@ -265,6 +265,7 @@ def _for_shapes_only(options: RunOptions) -> RunOptions:
     return replace(
         options,
         shapes_only=True,
+        keep_model=False,
         out=None,
         checkpoint_every=0,
         keep_checkpoints=DEFAULT_KEEP_LAST,

@@ -27,7 +27,14 @@ from geartrain.report.training_progress import open_progress_display
 from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int
 from geartrain.run.callbacks import RunCallbacks, as_trackers
 from geartrain.run.engines import EngineFactory, create_engines
-from geartrain.run.execute import begin_output, initial_result, keep_model, save_result, with_worker_result
+from geartrain.run.execute import (
+    begin_output,
+    initial_result,
+    keep_model,
+    save_result,
+    with_untrained_model,
+    with_worker_result,
+)
 from geartrain.run.options import RunOptions, as_folder, initial_steps
 from geartrain.run.preparation import describe_run, prepare
 from geartrain.run.resume import describe_interruption
@@ -358,5 +365,8 @@ def _finish_model(model: _Model, trained: TrainedModel) -> RunResult:
     )
     result = result.replace(notes=(*result.notes, *worker.data_notes))
     result = with_worker_result(result, worker)
-    result = keep_model(result, model.trainer, model.options, model.folder)
+    if model.options.shapes_only:
+        result = with_untrained_model(result, model.trainer)
+    else:
+        result = keep_model(result, model.trainer, model.options, model.folder)
     return model.callbacks.finish(save_result(result, model.options, {}))
