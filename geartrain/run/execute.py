@@ -37,7 +37,7 @@ from geartrain.run.options import RunOptions
 from geartrain.run.preparation import describe_run, engine_for, is_exact_special_case, prepare, with_analytical_model
 from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
 from geartrain.run.run import Run, unchecked_copy
-from geartrain.run.trained_model import SavedModel
+from geartrain.run.trained_model import SavedModel, UntrainedModel
 from geartrain.training.checkpoint.files import merge_earlier_logs
 from geartrain.training.checkpoint.final_model import (
     BEST_MODEL_DIR,
@@ -157,7 +157,9 @@ def _train_and_measure(
     result = with_evaluation_times(result, record)
     result = with_analytical_model(result, run, prepared, engines)
 
-    if options.keep_model and folder is not None and not result.error:
+    if options.shapes_only:
+        result = with_untrained_model(result, trainer)
+    elif options.keep_model and folder is not None and not result.error:
         result = keep_model(result, trainer, options, folder, at_target=meets_target_early)
     if options.in_comparison and run.cluster.events and not result.interrupted:
         result = _with_fault_free_times(result, run, options, engines)
@@ -277,6 +279,12 @@ def keep_model(
     result = result.with_warnings([*loss_warnings(result.losses, result.metrics.get("loss")), *warnings])
     result = _keep_best_model(result, trainer, options, folder)
     return result.with_model(SavedModel(trainer.task, options.seed, weights, in_memory=options.out is None))
+
+
+def with_untrained_model(result: RunResult, trainer: Trainer) -> RunResult:
+    """Attach a stand-in for the final and the best model of a training on placeholders."""
+    untrained = UntrainedModel(trainer.task, trainer.seed)
+    return result.with_model(untrained).with_best_model(untrained)
 
 
 def _convert_weights(trainer: Trainer, source: Path, target: Path | None) -> list[str]:

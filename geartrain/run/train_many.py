@@ -27,9 +27,17 @@ from geartrain.report.training_progress import open_progress_display
 from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, argument_type_error, require_int
 from geartrain.run.callbacks import RunCallbacks, as_trackers
 from geartrain.run.engines import EngineFactory, create_engines
-from geartrain.run.execute import begin_output, initial_result, keep_model, save_result, with_worker_result
+from geartrain.run.execute import (
+    begin_output,
+    initial_result,
+    keep_model,
+    save_result,
+    with_untrained_model,
+    with_worker_result,
+)
 from geartrain.run.options import RunOptions, as_folder, initial_steps
 from geartrain.run.preparation import describe_run, prepare
+from geartrain.run.resume import describe_interruption
 from geartrain.run.run import Run
 from geartrain.run.train import checkpoint_interval, default_num_workers, open_training
 from geartrain.training.callbacks import DEFAULT_LOG_EVERY
@@ -131,7 +139,8 @@ def train_many(
     Raises:
         ConfigurationError: If an argument is invalid, or if `out` holds runs that would be lost.
         RunError: If a rank fails or hangs. The checkpoints in `out` are kept.
-        PreemptedError: After SIGTERM or SIGUSR1, unless `layer_groups` is given. Call again with `resume=True`.
+        PreemptedError: After SIGTERM or SIGUSR1. Call again with `resume=True`.
+        KeyboardInterrupt: After Ctrl-C, once the checkpoints are saved.
     """
     arguments = dict(locals())
     _check_task_names(tasks)
@@ -248,9 +257,11 @@ def _prepare_model(name: str, run: Run, options: RunOptions, engines: EngineFact
     """Build a model's trainer. Its temporary folders last until `stack` closes."""
     prepared = prepare(run, options, engines)
     folder = options.out or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="geartrain-")))
-    # The weights are staged, since it is only known after the run which of the models have finished.
-    staging = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".weights-", dir=folder)))
-    trainer = replace(prepared.trainer, weights_folder=staging.absolute())
+    trainer = prepared.trainer
+    if not options.shapes_only:
+        # The weights are staged, since it is only known after the run which of the models have finished.
+        staging = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=".weights-", dir=folder)))
+        trainer = replace(trainer, weights_folder=staging.absolute())
     # The tasks may all have the same name. Their own subjects keep a report from ranking them like strategies.
     setup = describe_run(run, options, engines).model_copy(update={"subject": name})
     callbacks = stack.enter_context(closing(RunCallbacks(run, options)))
@@ -311,7 +322,10 @@ def _train_models(
             Option("resume", True),
         )
     if record.interrupted:
-        raise KeyboardInterrupt(record.interrupted)
+        if options.out is None:
+            raise KeyboardInterrupt(describe_interruption(None))
+        lines = [f"{model.options.name}: {describe_interruption(model.folder)}" for model in models]
+        raise KeyboardInterrupt("\n".join(lines))
     records: list[WorkRecord] = []
     for rank_records in record.results:
         records += rank_records
@@ -337,9 +351,9 @@ def _check_not_preempted(records: Sequence[WorkRecord], num_models: int) -> None
 
 def _finish_model(model: _Model, trained: TrainedModel) -> RunResult:
     """Move a trained model's weights to their final path, and build its result."""
-    assert model.trainer.weights_folder is not None, "set by _prepare_model"
-    with atomic_output_folder(model.folder / WEIGHTS_DIR) as folder:
-        model.trainer.weights_folder.replace(folder)
+    if model.trainer.weights_folder is not None:
+        with atomic_output_folder(model.folder / WEIGHTS_DIR) as folder:
+            model.trainer.weights_folder.replace(folder)
     worker = trained.worker_result
     steps = model.options.steps
     first_logged_step = steps + 1 - len(worker.losses)
@@ -351,5 +365,8 @@ def _finish_model(model: _Model, trained: TrainedModel) -> RunResult:
     )
     result = result.replace(notes=(*result.notes, *worker.data_notes))
     result = with_worker_result(result, worker)
-    result = keep_model(result, model.trainer, model.options, model.folder)
+    if model.options.shapes_only:
+        result = with_untrained_model(result, model.trainer)
+    else:
+        result = keep_model(result, model.trainer, model.options, model.folder)
     return model.callbacks.finish(save_result(result, model.options, {}))
