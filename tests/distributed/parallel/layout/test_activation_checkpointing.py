@@ -7,7 +7,7 @@ import torch
 
 from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.layout.activation_checkpointing import apply_activation_checkpointing
-from geartrain.perf.layout import BlockPlan, ParallelLayout, tuple
+from geartrain.perf.layout import BlockPlan, ParallelLayout
 
 pytestmark = pytest.mark.extended
 
@@ -21,7 +21,7 @@ def plain_and_checkpointed_llama():
     )
     plain = transformers.LlamaModel(config)
     checkpointed = copy.deepcopy(plain)
-    layout = ParallelLayout(mesh=tuple(), default=BlockPlan(activation_checkpoint="full"))
+    layout = ParallelLayout(mesh=(("dp", 1),), default=BlockPlan(activation_checkpoint="full"))
     apply_activation_checkpointing(checkpointed, ["layers.1"], layout, changed_buffers=())
     return plain, checkpointed
 
