@@ -36,15 +36,15 @@ def test_a_cache_that_only_earlier_blocks_filled_changes_no_gradient():
 
 def test_a_prefix_in_the_cache_is_rejected_rather_than_dropped():
     plain, checkpointed = plain_and_checkpointed_llama()
-    prefix = plain(TOKENS, use_cache=True).past_key_values
+    prefix = plain(TOKENS, use_cache=True).cache
     with pytest.raises(StrategyError):
-        checkpointed(TOKENS[:, :1], past_key_values=prefix)
+        checkpointed(TOKENS[:, :1], cache=prefix)
 
 
 @torch.no_grad()
 def test_generation_keeps_its_cache():
     outputs = []
     for model in plain_and_checkpointed_llama():
-        cache = model(TOKENS, use_cache=True).past_key_values
-        outputs.append(model(TOKENS[:, :1], past_key_values=cache).last_hidden_state)
+        cache = model(TOKENS, use_cache=True).cache
+        outputs.append(model(TOKENS[:, :1], cache=cache).last_hidden_state)
     torch.testing.assert_close(*outputs)
