@@ -312,3 +312,18 @@ def test_period_seconds_rejects_meta_tensors_and_zero():
     with pytest.raises(StrategyError, match="period_seconds="):
         parse("kaldi_ng_sgd:period_seconds=0")
     assert len(train(ENGINE, parse("kaldi_ng_sgd"), CurveFitTask(), 1)) == 1
+
+
+@pytest.mark.parametrize("shape", [(20, 6), (4, 5, 6)])
+def test_in_place_activation_does_not_change_natural_gradients(shape):
+    initial = nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 2)).double()
+
+    def gradients(inplace):
+        model = copy.deepcopy(initial)
+        model[1].inplace = inplace
+        optimizer = NaturalGradient(torch.optim.SGD(model.parameters(), lr=0.1), model)
+        model(random_values(*shape)).square().mean().backward()
+        optimizer.close()
+        return [parameter.grad for parameter in model.parameters()]
+
+    torch.testing.assert_close(gradients(inplace=True), gradients(inplace=False), **EXACT)

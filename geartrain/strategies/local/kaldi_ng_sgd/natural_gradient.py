@@ -30,6 +30,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import StrategyError
+from geartrain.common.torch_compat.modules import is_view
+from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
 
 # Lower bounds on d and rho. The second is relative to the largest s.
@@ -210,10 +212,16 @@ class _LinearPreconditioner:
             self._hooks.append(module.bias.register_hook(self._precondition_bias_gradient))
         _preconditioned_layers.add(module)
 
-    def _on_forward(self, module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> None:
+    def _on_forward(self, module: nn.Module, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
         self._held.clear()
-        if output.requires_grad:
-            output.register_hook(partial(self._collect_inputs_and_grads, inputs[0].detach()))
+        if not output.requires_grad:
+            return output
+        # The output for a batch of sequences is a view, which loses its hooks if the next layer works in place.
+        if is_view(output):
+            with uncharged():
+                output = output.clone()
+        output.register_hook(partial(self._collect_inputs_and_grads, inputs[0].detach()))
+        return output
 
     def _collect_inputs_and_grads(self, x: Tensor, v: Tensor) -> None:
         x = x.reshape(-1, x.shape[-1]).to(self._compute_dtype)
