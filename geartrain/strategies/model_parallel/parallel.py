@@ -318,7 +318,7 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
         if ctx.uses_meta_tensors and self.replicate:
             return ShardedReplicasReplayWorker(ctx, task, layout, self.framework, self.replicate)
         if ctx.uses_meta_tensors:
-            return StepGraphReplayWorker(ctx, task, layout, self.framework)
+            return StepGraphReplayWorker(ctx, task, layout, self.framework_for_layout)
         # Import lazily: FSDP and pipelining take as long to load as PyTorch, and predictions do not need them.
         from geartrain.distributed.parallel.layout.worker import ParallelWorker
 
@@ -341,6 +341,10 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
     @property
     def steps_per_period(self) -> int:
         return self.replicate.steps_per_period if self.replicate else 1
+
+    @property
+    def profiling_steps(self) -> int:
+        return self.replicate.profiling_steps if self.replicate else 0
 
     def equivalences(self) -> Sequence[Equivalence]:
         return (

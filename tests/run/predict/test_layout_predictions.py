@@ -99,3 +99,17 @@ def test_plan_considers_tensor_parallelism_and_diloco_over_shards():
     assert "parallel:dp_shard=8,replicate=diloco" in {
         str(item.strategy) for item in (*result.faster_inexact_candidates, *result.slower_inexact_candidates)
     }
+
+
+def test_one_worker_simulates_its_own_zero_stage():
+    options = {"workload": "gpt2", "workers": 1, "framework": "deepspeed"}
+    predicted = predict("zero2:cpu_offload=true", **options)
+    simulated = predict("zero2:cpu_offload=true", simulate=True, **options)
+    assert simulated.step_time == pytest.approx(predicted.step_time, rel=1e-4)
+
+
+def test_warm_up_between_replicas_is_not_timed():
+    options = {"workload": "alexnet", "cluster": "ethernet-1g", "workers": 2, "simulate": True}
+    steady = predict("parallel:replicate=local_sgd:period=2", **options)
+    warmed_up = predict("parallel:replicate=local_sgd:period=2:warmup=4", **options)
+    assert warmed_up.step_time == pytest.approx(steady.step_time, rel=1e-4)
