@@ -22,6 +22,7 @@ from geartrain.common.torch_compat import all_gather_single
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
 from geartrain.perf.cluster.batch_split import shard_range
 from geartrain.strategies.model_parallel.cached_gear.cache import ItemCache, ItemsToEncode
+from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.task_backward import TaskBackward
 from geartrain.training.strategy_api import Batch, Batches, Context, StepResult, Task, Worker
@@ -78,6 +79,7 @@ class CachedGearWorker(Worker):
         self._runs_encoder = ctx.rank in self._encoder_ranks
 
         self.model = task.build_model(ctx.seed).to(ctx.device)
+        check_same_weights(nn.ParameterList(self.model.parameters()), ctx)  # buffers may hold all items' features
         self._encoder = task.unwrap(ItemEncoderTask).find_encoder(self.model)
         self._encode: Callable[[Tensor], Tensor] = self._encoder.forward
         self._no_encodings: Tensor | None = None

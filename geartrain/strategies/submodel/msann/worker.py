@@ -16,6 +16,7 @@ from geartrain.strategies.submodel.msann.multiresolution_weight import MultiReso
 from geartrain.strategies.submodel.msann.options import ProlongationKind
 from geartrain.training.core.backward import first_element
 from geartrain.training.core.buckets import find_nonfinite_flag_param
+from geartrain.training.core.initial_sync import check_same_weights
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.strategy_api import Batches, Context, StepResult, Task, TaskWorker, Worker
 
@@ -57,6 +58,7 @@ class MultigridWorker(Worker):
         self._nonfinite_flag = torch.zeros(1, device=ctx.device)
         self.model = task.build_model(ctx.seed).to(ctx.device)
         model = task.build_model(ctx.seed).to(ctx.device)
+        check_same_weights(nn.ParameterList(model.parameters()), ctx)
         self._multilevel_model = model
 
         # Each level maps the name of a parameter to its variable at that resolution.
