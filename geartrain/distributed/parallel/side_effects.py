@@ -1,8 +1,8 @@
-"""Runs a model for analysis without lasting changes to its buffers and counters."""
+"""Runs a model without lasting changes to its attributes, buffers and counters."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -11,6 +11,20 @@ from torch import Tensor, nn
 
 from geartrain.perf.capture.block_tracer import ForwardTrace, trace_forward
 from geartrain.perf.capture.memory_tracker import tensor_storages_in
+
+
+@contextmanager
+def override_attributes(module: nn.Module, values: Mapping[str, Any]) -> Iterator[None]:
+    """Temporarily shadow attributes or parameters of `module`, leaving its registered parameters untouched."""
+    attributes = vars(module)
+    previous = {name: attributes[name] for name in values if name in attributes}
+    attributes.update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            del attributes[name]
+        attributes.update(previous)
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from geartrain.common.errors import StrategyError
+from geartrain.distributed.parallel.side_effects import override_attributes
 from geartrain.models.tasks.graph.networks import import_graph_library
 
 _SUM_OR_MEAN_AGGREGATIONS = ("add", "sum", "mean")
@@ -144,22 +145,8 @@ def patch_layers_for_subgraph(
         for layer in model.modules():
             if isinstance(layer, import_graph_library().nn.MessagePassing):
                 patches = _MessagePassingAdapter(layer, subgraph, reducer).layer_attribute_patches()
-                undo.enter_context(_override_attributes(layer, patches))
+                undo.enter_context(override_attributes(layer, patches))
         yield
-
-
-@contextmanager
-def _override_attributes(layer: nn.Module, overrides: dict[str, Any]) -> Iterator[None]:
-    """Set instance attributes, which also hide methods of the class, and restore the old ones on exit."""
-    attributes = vars(layer)
-    originals = {name: attributes[name] for name in overrides if name in attributes}
-    attributes.update(overrides)
-    try:
-        yield
-    finally:
-        for name in overrides:
-            del attributes[name]
-        attributes.update(originals)
 
 
 @dataclass

@@ -63,20 +63,6 @@ def wrap_forward(module: nn.Module, wrapper: Forward) -> None:
     module.forward = functools.update_wrapper(functools.partial(wrapper, module.forward), module.forward)
 
 
-@contextmanager
-def override_attributes(module: nn.Module, values: Mapping[str, Any]) -> Iterator[None]:
-    """Temporarily shadow attributes or parameters of `module`, leaving its registered parameters untouched."""
-    attributes = vars(module)
-    previous = {name: attributes[name] for name in values if name in attributes}
-    attributes.update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            del attributes[name]
-        attributes.update(previous)
-
-
 def local_parameter(module: nn.Module, name: str) -> Any:
     """Return this rank's part of a parameter as a differentiable plain tensor, or None if the parameter is None."""
     value = getattr(module, name)

@@ -21,10 +21,10 @@ from geartrain.distributed.parallel.layer_sharding.base import (
     Forward,
     ModuleSplit,
     local_parameter,
-    override_attributes,
     wrap_forward,
 )
 from geartrain.distributed.parallel.layer_sharding.vocab_parallel import local_embedding_shard
+from geartrain.distributed.parallel.side_effects import override_attributes
 
 
 def count_experts(module: nn.Module) -> int:

@@ -21,10 +21,10 @@ from geartrain.distributed.parallel.layer_sharding.base import (
     first_tensor_argument,
     local_parameter,
     map_arguments,
-    override_attributes,
     seeded_rng,
     wrap_forward,
 )
+from geartrain.distributed.parallel.side_effects import override_attributes
 from geartrain.perf.capture.tp_analysis import output_dim
 
 

@@ -19,10 +19,10 @@ from geartrain.distributed.parallel.layer_sharding.base import (
     ModuleSplit,
     local_parameter,
     map_arguments,
-    override_attributes,
     wrap_forward,
 )
 from geartrain.distributed.parallel.layer_sharding.tensor_parallel import local_linear, shard_output_features
+from geartrain.distributed.parallel.side_effects import override_attributes
 
 
 class VocabEmbeddingSplit(ModuleSplit):

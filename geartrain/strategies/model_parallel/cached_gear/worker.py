@@ -7,8 +7,7 @@ head workers may call the encoder a different number of times. All messages are 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
@@ -19,6 +18,7 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import all_gather_single
+from geartrain.distributed.parallel.side_effects import override_attributes
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
 from geartrain.perf.cluster.batch_split import shard_range
 from geartrain.strategies.model_parallel.cached_gear.cache import ItemCache, ItemsToEncode
@@ -118,7 +118,7 @@ class CachedGearWorker(Worker):
         loss = None
         if self._runs_head:
             batch = batch.to(self._ctx.device)
-            with _replaced_forward(self._encoder, self._look_up):
+            with override_attributes(self._encoder, {"forward": self._look_up}):
                 loss = self._task.compute_loss(self.model, batch)
         while self._run_round(None):
             pass
@@ -223,7 +223,7 @@ class CachedGearWorker(Worker):
 
     def _backward_head(self, loss: BatchLoss, batch: Batch) -> None:
         self._backward.count_loss_items(loss, batch)
-        with _replaced_forward(self._encoder, _reject_recomputation):
+        with override_attributes(self._encoder, {"forward": _reject_recomputation}):
             self._backward.backward(loss, batch, batch.weight)
         for rows, encodings in self._work.reads:
             if encodings.grad is not None:
@@ -303,19 +303,6 @@ def _shard(items: list[int], num_shards: int, index: int) -> list[int]:
     return items[shard.start : shard.stop]
 
 
-@contextmanager
-def _replaced_forward(module: nn.Module, forward: Callable[..., Tensor]) -> Iterator[None]:
-    original = module.forward
-    had_own_forward = "forward" in vars(module)
-    vars(module)["forward"] = forward
-    try:
-        yield
-    finally:
-        del vars(module)["forward"]
-        if had_own_forward:
-            vars(module)["forward"] = original
-
-
 def _item_ids(args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor:
     """Return the ids of a call of the encoder. Raises `StrategyError` if it has other arguments."""
     arguments = [*args, *kwargs.values()]
@@ -357,11 +344,11 @@ def check_encoder_is_separable(task: Task) -> None:
         return detached
 
     with fork_rng(0), torch.enable_grad():
-        with _replaced_forward(encoder, encode_detached):
+        with override_attributes(encoder, {"forward": encode_detached}):
             loss = task.compute_loss(model, task.example_batch(_TRIAL_BATCH_SIZE))
         if not calls:
             raise StrategyError("the task's loss does not call its encoder, so cached_gear has nothing to cache")
-        with _replaced_forward(encoder, _reject_recomputation):
+        with override_attributes(encoder, {"forward": _reject_recomputation}):
             loss.mean.backward()
         _reject_gradients(dict(encoder.named_parameters(prefix=task.unwrap(ItemEncoderTask).encoder)))
         with torch.no_grad(), task.autocast_context(torch.device("cpu")):
