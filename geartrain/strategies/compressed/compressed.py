@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from geartrain.common.errors import IncompatibleComponents
 from geartrain.distributed.gradient_exchange.compressed_strategy import CompressedStrategy
 from geartrain.distributed.gradient_exchange.compression_options import CodecName, ErrorFeedbackMode, ExchangeName
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
 from geartrain.training.core.strategy_options import Proportion, Range, Size
@@ -77,7 +78,7 @@ class Compressed(CompressedStrategy):
     exchange: ExchangeName = "all_reduce"
     error_feedback: bool = False
     momentum_correction: bool = False
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     overlap: bool = True
 
     def __post_init__(self) -> None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from geartrain.distributed.gradient_exchange.compressed_strategy import CompressedStrategy
 from geartrain.distributed.gradient_exchange.compression_options import ErrorFeedbackMode
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
 from geartrain.training.core.strategy_options import Proportion, Size
@@ -71,7 +72,7 @@ class GTopK(CompressedStrategy):
 
     density: Proportion = 0.01
     feedback: ErrorFeedbackMode = "error_feedback"
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     overlap: bool = True
 
     @property

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
 from geartrain.distributed.gradient_exchange.compressed_strategy import CompressedStrategy
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Count, Range, Size
 
@@ -57,7 +58,7 @@ class QSGD(CompressedStrategy):
 
     levels: Annotated[int, Range(1, 127)] = 7
     block_size: Count = 512
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     overlap: bool = True
 
     @property

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from geartrain.distributed.gradient_exchange.compressed_strategy import CompressedStrategy
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.strategy import Paper, Requirements
 from geartrain.training.core.strategy_options import Size
 
@@ -60,7 +61,7 @@ class SignSGD(CompressedStrategy):
     requirements = Requirements(attachable=True)
 
     kind: Literal["error_feedback", "majority"] = "error_feedback"
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     overlap: bool = True
 
     @property

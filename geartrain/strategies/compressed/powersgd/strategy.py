@@ -11,6 +11,7 @@ from geartrain.common.cache import LRUCache
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.distributed.gradient_exchange.cost import BucketCost, Shapes, bucketed_step_cost
 from geartrain.perf.compute.models import ComputeTimeFn
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
 from geartrain.training.core.strategy_options import Count, Size
 
@@ -77,7 +78,7 @@ class PowerSGD(Strategy):
     warm_start: bool = True
     error_feedback: bool = True
     min_ratio: float = 2.0
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     overlap: bool = True
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Literal
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, OpCost, Placement, Workload
 from geartrain.perf.comm.transfer_times import native_collective_cost
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.perf.step_cost import sum_traffic_by_rank
 from geartrain.strategies.data_parallel.ddp import DDP, AllReduceAlgorithm
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
@@ -77,7 +78,7 @@ class AdaScale(Strategy):
     accumulation: Literal["mean", "sum"] = "mean"
     scale: Positive | None = None
     exchange: AllReduceAlgorithm = "native"
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     overlap: bool = True
 
     @property

@@ -45,6 +45,7 @@ from geartrain.distributed.gradient_exchange.deferred_update_cost import (
     bucket_parameters_by_module,
     layer_indices_by_bucket,
 )
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
 from geartrain.perf.step_cost import sum_traffic_by_rank
 from geartrain.strategies.checkpointing import CheckpointingStrategy
@@ -64,7 +65,6 @@ from geartrain.training.core.strategy_options import Count, Size
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
 
-_DEFAULT_BUCKET_BYTES = 25 * 2**20
 _MIN_TUNED_BUCKET_BYTES = 10**6
 _MAX_TUNED_BUCKET_BYTES = 10**8
 
@@ -118,14 +118,14 @@ class DeAR(CheckpointingStrategy):
         "exchange": ("native", "ring"),
     }
 
-    bucket_size: Size | None = _DEFAULT_BUCKET_BYTES
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     modules_per_bucket: Count | None = None
     exchange: DeARExchange = "native"
     tune: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self.modules_per_bucket is not None and (self.bucket_size != _DEFAULT_BUCKET_BYTES or self.tune):
+        if self.modules_per_bucket is not None and (self.bucket_size != DEFAULT_BUCKET_SIZE or self.tune):
             raise StrategyError(
                 f"dear: modules_per_bucket={self.modules_per_bucket} cannot be combined with bucket_size or tune.\n"
                 "  give either modules_per_bucket, or bucket_size and tune"

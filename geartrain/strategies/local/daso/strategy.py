@@ -9,6 +9,7 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.node_groups import intra_node_collective_cost, node_average_cost
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload, sum_traffic
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.local.dasgd import DaSGD
 from geartrain.strategies.local.daso.schedule import LossAdaptiveSyncSchedule
@@ -93,7 +94,7 @@ class DASO(Strategy):
     cooldown: int = 0
     steps_per_epoch: int = 0
     max_period: Count = 8
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -33,6 +33,7 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.cluster.spec import Matrix
+from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.servers.switchml.cost import SwitchPath, aggregation_time
 from geartrain.strategies.servers.switchml.protocol.config import ProtocolConfig
@@ -116,7 +117,7 @@ class SwitchML(Strategy):
     timeout: Positive = 0.01
     packet_loss: Annotated[float, Range(0, 0.5)] = 0.0
     burst: Count = 16
-    bucket_size: Size | None = 25 * 2**20
+    bucket_size: Size | None = DEFAULT_BUCKET_SIZE
     overlap: bool = True
 
     def __post_init__(self) -> None:
