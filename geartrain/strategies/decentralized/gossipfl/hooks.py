@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 import torch
 
 from geartrain.distributed.averaging.model_average import FlatTensors
@@ -18,33 +16,20 @@ from geartrain.training.strategy_api import (
 )
 
 
-class GossipFLOptions(Protocol):
-    """The options of `GossipFL` that training reads."""
-
-    @property
-    def density(self) -> float: ...
-    @property
-    def order(self) -> str: ...
-    @property
-    def fast_fraction(self) -> float: ...
-    @property
-    def window(self) -> int: ...
-
-
 class GossipFLHooks(StepHooks):
     """Averages random elements of the model with one peer, before or after the optimizer's step."""
 
     saved = ("_step", "_peers")
 
-    def __init__(self, strategy: GossipFLOptions, ctx: Context, loop: TrainingLoop) -> None:
+    def __init__(
+        self, ctx: Context, loop: TrainingLoop, *, density: float, order: str, fast_fraction: float, window: int
+    ) -> None:
         self._ctx = ctx
         self._model = loop.model
-        self._combines_first = strategy.order == "combine_then_adapt"
+        self._combines_first = order == "combine_then_adapt"
         self._copy = FlatTensors(trainable_parameters(loop.model))
-        self._codec = RandomK(density=strategy.density)
-        self._peers = PeerSelector.from_measurement(
-            ctx, self._copy.flats, strategy.density, strategy.fast_fraction, window=strategy.window
-        )
+        self._codec = RandomK(density=density)
+        self._peers = PeerSelector.from_measurement(ctx, self._copy.flats, density, fast_fraction, window=window)
         self._step = 0
 
     def before_step(self) -> None:

@@ -81,7 +81,9 @@ class GossipFL(Strategy):
 
         if ctx.num_workers == 1:
             return NoOpHooks()
-        return GossipFLHooks(self, ctx, loop)
+        return GossipFLHooks(
+            ctx, loop, density=self.density, order=self.order, fast_fraction=self.fast_fraction, window=self.window
+        )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (

@@ -2,35 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from geartrain.distributed.averaging.periodic_hooks import AveragingHooks
 from geartrain.distributed.gradient_exchange.sync_schedule import PeriodicSchedule
 from geartrain.training.strategy_api import Context, TrainingLoop
 
 
-class DaSGDOptions(Protocol):
-    """The options of `DaSGD` that training reads."""
-
-    @property
-    def period(self) -> int: ...
-    @property
-    def delay(self) -> int: ...
-    @property
-    def local_weight(self) -> float: ...
-    @property
-    def merge(self) -> str: ...
-
-
 class DaSGDHooks(AveragingHooks):
     """Starts a model average at the end of each period, and merges it `delay` steps later."""
 
-    def __init__(self, strategy: DaSGDOptions, ctx: Context, loop: TrainingLoop) -> None:
-        self._local_weight = strategy.local_weight
-        self._blends = strategy.merge == "blend"
-        schedule = PeriodicSchedule(period=strategy.period, delay=strategy.delay)
+    def __init__(
+        self, ctx: Context, loop: TrainingLoop, *, period: int, delay: int, local_weight: float, merge: str
+    ) -> None:
+        self._local_weight = local_weight
+        self._blends = merge == "blend"
+        schedule = PeriodicSchedule(period=period, delay=delay)
         super().__init__(ctx, loop, schedule, keep_sent=not self._blends)
-        self._merge_makes_models_equal = strategy.delay == 0 and strategy.local_weight == 0
+        self._merge_makes_models_equal = delay == 0 and local_weight == 0
 
     def after_step(self) -> None:
         super().after_step()

@@ -84,7 +84,9 @@ class DaSGD(ModelAveraging):
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.strategies.local.dasgd.hooks import DaSGDHooks
 
-        return DaSGDHooks(self, ctx, loop)
+        return DaSGDHooks(
+            ctx, loop, period=self.period, delay=self.delay, local_weight=self.local_weight, merge=self.merge
+        )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         fully_delayed = DaSGD(period=5, delay=5, local_weight=0.0, merge="displacement")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -21,41 +21,24 @@ from geartrain.training.strategy_api import (
 )
 
 
-class KaldiNGSGDOptions(Protocol):
-    """The options of `KaldiNGSGD` that training reads."""
-
-    @property
-    def period(self) -> int: ...
-    @property
-    def period_seconds(self) -> float | None: ...
-    @property
-    def natural_gradient(self) -> bool: ...
-    @property
-    def rank_in(self) -> int: ...
-    @property
-    def rank_out(self) -> int: ...
-    @property
-    def alpha(self) -> float: ...
-    @property
-    def max_change(self) -> float | None: ...
-
-
 class KaldiNGSGDHooks(AveragingHooks):
     """Averages the models when the timer says so. The preconditioner works by itself, in autograd hooks."""
 
     saved = (*AveragingHooks.saved, "_timer", "_preconditioner")
 
-    def __init__(self, strategy: KaldiNGSGDOptions, ctx: Context, loop: TrainingLoop) -> None:
-        super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period))
-        self._timer = ModelAveragingTimer(ctx, self._average.members, strategy.period, strategy.period_seconds)
+    def __init__(
+        self,
+        ctx: Context,
+        loop: TrainingLoop,
+        *,
+        period: int,
+        period_seconds: float | None,
+        options: NaturalGradientOptions | None,
+    ) -> None:
+        super().__init__(ctx, loop, PeriodicSchedule(period=period))
+        self._timer = ModelAveragingTimer(ctx, self._average.members, period, period_seconds)
         self._preconditioner: ModelPreconditioner | None = None
-        if strategy.natural_gradient:
-            options = NaturalGradientOptions(
-                rank_in=strategy.rank_in,
-                rank_out=strategy.rank_out,
-                alpha=strategy.alpha,
-                max_change=strategy.max_change,
-            )
+        if options is not None:
             self._preconditioner = ModelPreconditioner(loop.model, loop.optimizer, options)
 
     def after_step(self) -> None:

@@ -167,10 +167,10 @@ class OnlineFisherEstimate:
 class NaturalGradientOptions:
     """Options of the preconditioner. See `NaturalGradient` for their meaning."""
 
-    rank_in: int = 20
-    rank_out: int = 80
-    alpha: float = 4.0
-    max_change: float | None = 0.075
+    rank_in: int
+    rank_out: int
+    alpha: float
+    max_change: float | None
 
 
 @dataclass(frozen=True)

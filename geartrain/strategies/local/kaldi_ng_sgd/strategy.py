@@ -82,6 +82,7 @@ class KaldiNGSGD(ModelAveraging):
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.strategies.local.kaldi_ng_sgd.hooks import KaldiNGSGDHooks
+        from geartrain.strategies.local.kaldi_ng_sgd.natural_gradient import NaturalGradientOptions
 
         if self.period_seconds is not None and ctx.uses_meta_tensors:
             raise StrategyError(
@@ -90,7 +91,12 @@ class KaldiNGSGD(ModelAveraging):
                 str(self),
                 Option("task"),
             )
-        return KaldiNGSGDHooks(self, ctx, loop)
+        options = None
+        if self.natural_gradient:
+            options = NaturalGradientOptions(
+                rank_in=self.rank_in, rank_out=self.rank_out, alpha=self.alpha, max_change=self.max_change
+            )
+        return KaldiNGSGDHooks(ctx, loop, period=self.period, period_seconds=self.period_seconds, options=options)
 
     def check_task(self, task: Task, num_workers: int) -> None:
         import torch

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Any
 
 from geartrain.distributed.averaging.periodic_hooks import AveragingHooks
 from geartrain.distributed.averaging.synchronous_start import SynchronousStart
@@ -10,25 +10,14 @@ from geartrain.distributed.gradient_exchange.sync_schedule import PeriodicSchedu
 from geartrain.training.strategy_api import Context, TrainingLoop
 
 
-class LocalSGDOptions(Protocol):
-    """The options of `LocalSGD` that training reads."""
-
-    @property
-    def period(self) -> int: ...
-    @property
-    def warmup(self) -> int: ...
-    @property
-    def weights(self) -> str: ...
-
-
 class LocalSGDHooks(AveragingHooks):
     """All-reduces the gradients during warm-up, and afterwards averages the models periodically."""
 
-    def __init__(self, strategy: LocalSGDOptions, ctx: Context, loop: TrainingLoop) -> None:
-        super().__init__(ctx, loop, PeriodicSchedule(period=strategy.period, start=strategy.warmup))
-        self._has_equal_weights = strategy.weights == "equal"
+    def __init__(self, ctx: Context, loop: TrainingLoop, *, period: int, warmup: int, weights: str) -> None:
+        super().__init__(ctx, loop, PeriodicSchedule(period=period, start=warmup))
+        self._has_equal_weights = weights == "equal"
         self._num_workers = ctx.num_workers
-        self._start = SynchronousStart(ctx, loop, strategy.warmup)
+        self._start = SynchronousStart(ctx, loop, warmup)
 
     def after_backward(self) -> None:
         if self._has_equal_weights:

@@ -74,7 +74,7 @@ class LocalSGD(ModelAveraging):
 
         if ctx.num_workers == 1:
             return NoOpHooks()
-        return LocalSGDHooks(self, ctx, loop)
+        return LocalSGDHooks(ctx, loop, period=self.period, warmup=self.warmup, weights=self.weights)
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (
