@@ -88,14 +88,14 @@ _STRATEGY_SUMMARIES = {
     "model_parallel.megatron": "Megatron-LM's layout: tensor, sequence and pipeline parallel with a sharded optimizer",
     "model_parallel.parallel": "any combination of data, sharded, tensor, pipeline, context and expert parallelism",
     "model_parallel.one_weird_trick": "data-parallel convolutions, with the final linear layers sharded",
-    "model_parallel.osdp": ("replicates or shards each operator, to be fastest within a memory limit"),
+    "model_parallel.osdp": "replicates or shards each operator, to be fastest within a memory limit",
     "model_parallel.paro": (
         "shards parameters, gradients and optimizer state each within nodes, globally or not at all"
     ),
     "model_parallel.galvatron": "searches data, sharded, tensor and pipeline parallelism, with a plan for each layer",
     "model_parallel.dt_fm": "places pipeline stages and replicas on a network with unequal links",
     "servers.parameter_server": "workers push gradients to servers and pull parameters",
-    "servers.pbox": ("parameter servers in each rack: workers push to those of their rack, racks exchange only sums"),
+    "servers.pbox": "parameter servers in each rack: workers push to those of their rack, racks exchange only sums",
     "data_parallel.peer_to_peer": "every worker sends its gradients to every other worker, in shards or whole",
     "data_parallel.abs_sgd": (
         "fast workers compute more samples while the previous gradients are summed; applied one round late"
@@ -108,7 +108,7 @@ _STRATEGY_SUMMARIES = {
     "local.local_sgd": "workers train alone and average their models every few steps (FedAvg, post-local SGD)",
     "local.cocod_sgd": "local SGD that averages models in the background of the next period",
     "data_parallel.pipe_sgd": "all-reduce of gradients in the background of the next step, applied one step late",
-    "local.dasgd": ("local SGD that averages in the background and applies the average some steps later"),
+    "local.dasgd": "local SGD that averages in the background and applies the average some steps later",
     "local.daso": (
         "gradients are averaged inside each machine, models between machines every few steps in the background"
     ),
@@ -125,18 +125,18 @@ _STRATEGY_SUMMARIES = {
     "decentralized.streams": (
         "streaming data that arrives faster than it can be processed; gradients averaged by all-reduce or gossip"
     ),
-    "decentralized.pc_asgd": ("non-blocking gossip: stale models of neighbours are predicted or dropped"),
+    "decentralized.pc_asgd": "non-blocking gossip: stale models of neighbours are predicted or dropped",
     "servers.async_sgd": "asynchronous parameter server: gradients are applied as they arrive",
     "servers.dpsgd_hybrid": (
         "workers of a machine share one model without locks (HOGWILD!), machines use a parameter server"
     ),
     "servers.apam": "asynchronous parameter server with AMSGrad",
-    "data_parallel.mg_wfbp": ("all-reduce during backward, with bucket sizes computed from the network's latency"),
+    "data_parallel.mg_wfbp": "all-reduce during backward, with bucket sizes computed from the network's latency",
     "model_parallel.gear": "a model split into parts that are updated at different rates",
     "model_parallel.cached_gear": "an encoder's outputs are cached for recurring items, and their gradients summed",
     "model_parallel.ampnet": "asynchronous messages between submodules, for sequences, trees and graphs",
     "model_parallel.inter_op": "independent operators run at the same time, on CUDA streams or threads",
-    "submodel.msfusion": ("workers of unequal capacity each train a sliding slice of every layer, without a server"),
+    "submodel.msfusion": "workers of unequal capacity each train a sliding slice of every layer, without a server",
     "submodel.msann": "multigrid training: each step updates and all-reduces one resolution of the weights",
     "compressed.compressed": "all-reduce of compressed gradients: any codec with any exchange that fits it",
     "compressed.top_k": "sends only the largest gradient values, the rest later (error feedback)",
@@ -266,8 +266,10 @@ def _strategy_from_toml_file(path: Path, options: Mapping[str, str]) -> Strategy
         validate_data(_PlanFile, table, repr(str(path)), "plan", StrategyError)
     try:
         if "strategy" in table:
-            for key in sorted(table.keys() - _PlanFile.__optional_keys__):
-                raise UnknownNameError("top-level key of a plan file", key, _PlanFile.__optional_keys__ - {"strategy"})
+            known_keys = _PlanFile.__optional_keys__
+            unknown_keys = sorted(table.keys() - known_keys)
+            if unknown_keys:
+                raise UnknownNameError("top-level key of a plan file", unknown_keys[0], known_keys - {"strategy"})
             table = table["strategy"]
         return from_table({**table, **options})
     except (StrategyError, UnknownNameError) as error:

@@ -38,7 +38,10 @@ def task_with_muon(task: Task) -> Task:
         keys = ["params"]
         if _has_transferable_options(original):
             keys += ["lr", "weight_decay", "betas", "eps"]
-        return MuonWithAdamW(model, [{key: group[key] for key in keys} for group in original.param_groups])
+        groups = []
+        for group in original.param_groups:
+            groups.append({key: group[key] for key in keys})
+        return MuonWithAdamW(model, groups)
 
     changed = copy.copy(task)
     object.__setattr__(changed, "build_optimizer", build_optimizer)  # a subclass may be frozen
@@ -54,7 +57,10 @@ def check_muon_fits(task: Task, strategy: str) -> None:
     model = task.build_model(0)
     reject_sparse_gradients(model, strategy)
     optimizer = task_with_muon(task).build_optimizer(model)
-    matrices = [parameter for group in optimizer.param_groups if group["use_muon"] for parameter in group["params"]]
+    matrices: list[nn.Parameter] = []
+    for group in optimizer.param_groups:
+        if group["use_muon"]:
+            matrices += group["params"]
     if not any(parameter.requires_grad for parameter in matrices):
         raise StrategyError(
             f"{strategy}: the model trains no matrices besides embeddings and its output layer, so Muon would update "

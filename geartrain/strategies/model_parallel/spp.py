@@ -243,8 +243,13 @@ class SPP(UnevenPipelineStrategy):
     def _search_microbatches(self, costs_for: _CostsByMicrobatchCount, plan: StagePlan) -> _TimedPlan:
         """Double the number of micro-batches while that shortens the step of `plan`, unless their number is given."""
         requested = self._requested_num_microbatches
-        smallest = len(plan.stages) if self.schedule == "interleaved" else 1  # that needs a multiple of the stages
-        first, *larger = [requested] if requested else [smallest * count for count in _SEARCHED_MICROBATCH_COUNTS]
+        if requested:
+            counts = [requested]
+        elif self.schedule == "interleaved":  # it needs a multiple of the stages
+            counts = [len(plan.stages) * count for count in _SEARCHED_MICROBATCH_COUNTS]
+        else:
+            counts = list(_SEARCHED_MICROBATCH_COUNTS)
+        first, *larger = counts
         costs = costs_for(first)
         max_replicas = max(len(stage.ranks) for stage in plan.stages)
         if max_replicas * first > costs.batch:

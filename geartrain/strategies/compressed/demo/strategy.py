@@ -129,7 +129,14 @@ class DeMo(Strategy):
         compute = cost_terms.slowest_worker_compute(idle, placement, batch, compute_model, buckets=False)
         everything = [index for index, parameter in enumerate(workload.parameters) if parameter.numel]
         return step_cost_for_bucket_assignment(
-            idle, placement, compute, compute_model, [everything], False, bucket_cost, optimizer_fraction=0.0
+            idle,
+            placement,
+            compute,
+            compute_model,
+            [everything],
+            overlap=False,
+            bucket_cost=bucket_cost,
+            optimizer_fraction=0.0,
         )
 
 

@@ -25,7 +25,7 @@ DeARExchange = Literal["native", "ring", "measured"]
 _MAX_RING_TO_NATIVE_TIME_RATIO = 0.95
 """Ring collectives replace the backend's if they take less than this fraction of its time.
 
-The margin is our timings, to allow for timing noise.
+The margin is our choice, to allow for timing noise.
 """
 
 

@@ -30,6 +30,7 @@ from geartrain.common.errors import ConfigurationError
 
 _NUM_CANDIDATE_VALUES = 200
 """Number of candidate values from which Bayesian optimization chooses the next trial."""
+_EXPLORATION_MARGIN = 0.1  # xi, in standard deviations of the times
 
 
 class BayesianTuner:
@@ -40,7 +41,6 @@ class BayesianTuner:
         start: The first value to try.
         trials: Number of values to try.
         window: Steps per trial, at least 2.
-        xi: Exploration margin of the expected improvement, in standard deviations of the times.
 
     Raises:
         ConfigurationError: If scikit-learn is not installed.
@@ -51,9 +51,7 @@ class BayesianTuner:
             tuner.set_current_value(tuner.propose())     # with several workers, use worker 0's proposal
     """
 
-    def __init__(
-        self, low: float, high: float, start: float, *, trials: int = 10, window: int = 5, xi: float = 0.1
-    ) -> None:
+    def __init__(self, low: float, high: float, start: float, *, trials: int = 10, window: int = 5) -> None:
         if find_spec("sklearn") is None:
             raise ConfigurationError(
                 "tuning needs scikit-learn, which is not installed: "
@@ -61,7 +59,6 @@ class BayesianTuner:
             )
         self._low = low
         self._high = high
-        self._xi = xi
         self._trials = trials
         self._window = window
         self._seconds: list[float] = []
@@ -112,7 +109,7 @@ class BayesianTuner:
             warnings.simplefilter("ignore", ConvergenceWarning)
             process.fit(points[:, None], times)
         mean, deviation = process.predict(grid[:, None], return_std=True)
-        gain = _expected_improvement(mean, deviation, times.min() - self._xi * times.std())
+        gain = _expected_improvement(mean, deviation, times.min() - _EXPLORATION_MARGIN * times.std())
         best_point = float(grid[int(np.argmax(gain))])
         return self._low * math.exp(best_point * math.log(self._high / self._low))  # The inverse of `_normalize`.
 

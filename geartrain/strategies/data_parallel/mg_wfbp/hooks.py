@@ -99,25 +99,6 @@ class _SkipEmptyBucketsReducer(AsyncGradReducer):
             super().start(flat)
 
 
-def _buckets_to_parameter_indices(
-    layouts: Sequence[BucketLayout], parameters: Sequence[nn.Parameter]
-) -> list[list[int]]:
-    index_of = {parameter: index for index, parameter in enumerate(parameters)}
-    groups = []
-    for layout in layouts:
-        groups.append([index_of[parameter] for parameter in layout.parameters])
-    return groups
-
-
-def _buckets_from_parameter_indices(
-    groups: Sequence[Sequence[int]], parameters: Sequence[nn.Parameter]
-) -> list[BucketLayout]:
-    layouts = []
-    for group in groups:
-        layouts.append(_single_bucket_layout([parameters[index] for index in group]))
-    return layouts
-
-
 class MGWFBPHooks(StepHooks):
     """Delegates to `GradientSyncHooks`, which are rebuilt with new buckets after each profiled step."""
 
@@ -129,7 +110,6 @@ class MGWFBPHooks(StepHooks):
         self._parameters = trainable_parameters(loop.model)
         self._profiler = _GradientFusionProfiler(ctx, self._parameters)
         self._steps = 0
-        self._merged = False
         self._set_bucket_layouts(bucket_layouts(self._parameters, None), overlap=False)
 
     def _set_bucket_layouts(self, layouts: Sequence[BucketLayout], *, overlap: bool) -> None:
@@ -158,16 +138,22 @@ class MGWFBPHooks(StepHooks):
 
     def state_dict(self) -> dict[str, Any]:
         # The groups depend on measured times, so a resumed run could not derive the same ones.
-        groups = None
+        groups: list[list[int]] | None = None
         if self._merged:
-            groups = _buckets_to_parameter_indices(self._layouts, self._parameters)
+            index_of = {parameter: index for index, parameter in enumerate(self._parameters)}
+            groups = []
+            for layout in self._layouts:
+                groups.append([index_of[parameter] for parameter in layout.parameters])
         return {"steps": self._steps, "groups": groups, "costs": self._profiler.costs}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._steps = state["steps"]
         self._profiler.costs = state["costs"]
         if state["groups"] is not None:
-            self._set_bucket_layouts(_buckets_from_parameter_indices(state["groups"], self._parameters), overlap=True)
+            layouts = []
+            for group in state["groups"]:
+                layouts.append(_single_bucket_layout([self._parameters[index] for index in group]))
+            self._set_bucket_layouts(layouts, overlap=True)
 
     def close(self) -> None:
         self._inner.close()

@@ -4,11 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    pass
-
 
 _PLATEAU_LOSS_RATIO = 0.95
 _PLATEAU_PATIENCE_EPOCHS = 2

@@ -14,10 +14,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    pass
 
 LayerSchedule = list[list[int]]
 """For each step of a period, the layers that are averaged in it, in sending order."""

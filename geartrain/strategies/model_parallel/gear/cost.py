@@ -144,12 +144,12 @@ class MultiratePipelineCost:
             return seconds
 
         forward, backward = costs.forward_backward_times(self._chunks[op.gear], ranks)
+        if op.kind == "forward":
+            return forward
         if op.gear < self._first_trained_gear:
             backward = 0.0
         if op.microbatch not in (0, *update_points):  # adds to the gradients of earlier micro-batches
             backward += costs.elementwise_time(parameters, 3, ranks)
-        if op.kind == "forward":
-            return forward
         return backward
 
     def _steady_state_step_time(self, *, with_network: bool) -> float:

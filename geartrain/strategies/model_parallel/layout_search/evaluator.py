@@ -18,6 +18,8 @@ from geartrain.strategies.model_parallel.search_space import candidate_accumulat
 
 EvaluatedLayout = EvaluatedStrategy[Parallel]
 
+_ASSUMED_PROCESS_GROUPS = 3  # each has communication buffers on the device
+
 
 class LayoutEvaluator:
     """Looks up the layouts that one search proposes in a `CostCache`, and keeps the fastest that fits.
@@ -78,11 +80,11 @@ class LayoutEvaluator:
         return result.fits_with_margin
 
 
-def default_tensor_budget(placement: Placement, num_process_groups: int = 3) -> int:
+def default_tensor_budget(placement: Placement) -> int:
     """Return a cautious estimate of the bytes of tensors that fit on the smallest device, before a layout is known."""
     devices = [placement.device(rank) for rank in placement.representative_ranks]
     smallest = min(devices, key=lambda device: device.memory)
-    return usable_memory(smallest, num_process_groups)
+    return usable_memory(smallest, _ASSUMED_PROCESS_GROUPS)
 
 
 def with_balanced_pipeline_stages(strategy: Parallel, evaluator: LayoutEvaluator) -> Parallel:

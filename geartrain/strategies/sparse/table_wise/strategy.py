@@ -2,7 +2,7 @@
 
 lookup.py   the all-to-alls of indices, pooled vectors and their gradients
 worker.py   training
-cost.py     the analytical model, and its replay on the simulator
+cost.py     the analytical model, which simulated_worker.py replays
 """
 
 from __future__ import annotations

@@ -106,7 +106,8 @@ class SubmodelWorker(Stateful, Worker):
         total_numel = sum(parameter.numel() for parameter in self._trainable.values())
         shares = []
         for part in slices:
-            share = f"{sum(self._submodel_parameter_numels(part)) / total_numel:.0%}"
+            numel = sum(part.shape(name).numel() for name in self._trainable)
+            share = f"{numel / total_numel:.0%}"
             if share not in shares:
                 shares.append(share)
         return f"a worker trains {' or '.join(shares)} of the parameters at a time"
@@ -153,9 +154,6 @@ class SubmodelWorker(Stateful, Worker):
             slices.append(SubmodelSlice(self.model, units))
         self._latest_slices = {round_index: slices}
         return slices
-
-    def _submodel_parameter_numels(self, part: SubmodelSlice) -> list[int]:
-        return [part.shape(name).numel() for name in self._trainable]
 
     @torch.no_grad()
     def _average_and_load_next_slice(self) -> None:
