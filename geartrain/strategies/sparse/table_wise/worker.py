@@ -19,7 +19,7 @@ from geartrain.strategies.sparse.table_wise.cost import embedding_table_specs
 from geartrain.strategies.sparse.table_wise.lookup import RemoteEmbeddingBag, ShardedTableLookups
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import GradientSyncHooks
-from geartrain.training.core.initial_sync import check_same_weights
+from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.shardability import check_optimizer_shardable
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
@@ -109,6 +109,7 @@ class TableWiseWorker(TaskWorker):
 
         # The model is built without storage, so that no rank ever holds the tables of the others.
         deferred = DeferredInitModel(lambda: task.build_model(ctx.seed))
+        check_same_digest(str(deferred.checksum), ctx)
         model = deferred.model
         tables = find_embedding_tables(model)
         self._tables = list(tables.values())
@@ -129,7 +130,6 @@ class TableWiseWorker(TaskWorker):
 
         weights = {table.weight for table in self._tables}
         replicated = [parameter for parameter in trainable_parameters(model) if parameter not in weights]
-        check_same_weights(nn.ParameterList(replicated), ctx)
         # The gradient norm is summed over the ranks, so only rank 0 counts the replicated parameters.
         norm_exclude = replicated if ctx.rank > 0 else ()
         optimizer = OptimizerStep(task, model, norm_group=ctx.workers, norm_exclude=norm_exclude)
