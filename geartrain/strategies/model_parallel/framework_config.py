@@ -6,7 +6,6 @@ layout plainly wrong are errors, and the others are named in a warning.
 
 from __future__ import annotations
 
-import math
 import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -237,7 +236,7 @@ def _read_accelerate(settings: _FlattenedConfig, config: ParsedFrameworkConfig) 
     config.ranks = settings.pop_positive_int("num_processes")
     num_nodes = settings.pop_positive_int("num_machines") or 1
     if config.ranks and num_nodes > 1:
-        config.gpus_per_node = math.ceil(config.ranks / num_nodes)
+        config.gpus_per_node = (config.ranks + num_nodes - 1) // num_nodes
     precision = settings.pop_choice("mixed_precision", None, "no", False, "bf16", "fp16")
     if precision in ("bf16", "fp16"):
         config.options["param_dtype"] = precision
