@@ -19,6 +19,7 @@ from geartrain.strategies.sparse.table_wise.cost import embedding_table_specs
 from geartrain.strategies.sparse.table_wise.lookup import RemoteEmbeddingBag, ShardedTableLookups
 from geartrain.training.core.buckets import bucket_layouts, trainable_parameters
 from geartrain.training.core.hooks import GradientSyncHooks
+from geartrain.training.core.initial_sync import check_same_digest
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.shardability import check_optimizer_shardable
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
@@ -108,6 +109,7 @@ class TableWiseWorker(TaskWorker):
 
         # The model is built without storage, so that no rank ever holds the tables of the others.
         deferred = DeferredInitModel(lambda: task.build_model(ctx.seed))
+        check_same_digest(str(deferred.checksum), ctx)
         model = deferred.model
         tables = find_embedding_tables(model)
         self._tables = list(tables.values())
