@@ -7,6 +7,7 @@ import gc
 import hashlib
 import logging
 import os
+import time
 import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -22,10 +23,14 @@ from geartrain.engines.launch.launcher_env import detect_launcher
 from geartrain.engines.launch.loopback import default_to_loopback
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.launch.rank_process import RankProcess
+from geartrain.engines.launch.watchdog import procfs
 from geartrain.engines.real.context import RankConfig, RealContext
 from geartrain.perf.trace.rank_log import RankLog
 
 logger = logging.getLogger(__name__)
+
+_EXIT_POLL_SECONDS = 0.01
+_MAX_EXIT_WAIT_SECONDS = 5.0
 
 
 @dataclass
@@ -167,3 +172,13 @@ def _on_exit(ctx: RealContext) -> None:
         clear_script_context()
         del ctx.workers, ctx.everyone
         gc.collect()
+    _wait_for_gloo_threads()
+
+
+def _wait_for_gloo_threads() -> None:
+    """Let gloo free its last collective. It does that after waking the caller, and needs the interpreter for it."""
+    threads = procfs.threads_named("pt_gloo_runloop")
+    deadline = time.monotonic() + _MAX_EXIT_WAIT_SECONDS
+    time.sleep(_EXIT_POLL_SECONDS)  # a thread that waits for the GIL does not count as runnable
+    while any(map(procfs.is_runnable, threads)) and time.monotonic() < deadline:
+        time.sleep(_EXIT_POLL_SECONDS)

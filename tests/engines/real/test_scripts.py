@@ -1,9 +1,12 @@
 """Tests of running and recording torchrun scripts."""
 
+import sys
+
 import pytest
 
 from geartrain.common.errors import RankFailed, ScriptError
 from geartrain.engines.real.engine import launch_script
+from tests.torchrun_parity import collect_value_lines
 
 pytestmark = [pytest.mark.multi, pytest.mark.xdist_group("processes")]
 
@@ -61,3 +64,31 @@ def test_nonzero_script_exit_raises(script, capfd):
 def test_missing_script_raises():
     with pytest.raises(ScriptError, match=r"cannot read 'nowhere\.py'"):
         launch_script("nowhere.py", ranks=2)
+
+
+# The threads of gloo run only while the script sleeps, so they still hold the last all-reduce when it ends.
+STARVED_GLOO = """
+import os, torch
+import geartrain as gt
+from geartrain.engines.launch.watchdog.procfs import threads_named
+
+os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+ctx = gt.init()
+threads = threads_named("pt_gloo_runloop")
+for thread in threads:
+    os.sched_setscheduler(thread, os.SCHED_IDLE, os.sched_param(0))
+model = torch.nn.Linear(2, 2)
+os.write(1, f"value {bool(threads)}\\n".encode())
+with gt.attach(gt.DDP(), model, torch.optim.SGD(model.parameters(), lr=0.1), ctx) as optimizer:
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="sets the priority of threads")
+@pytest.mark.parametrize("attempt", range(5))
+def test_a_script_that_ends_right_after_an_all_reduce_does_not_abort(tmp_path, attempt):
+    script = tmp_path / "loop.py"
+    script.write_text(STARVED_GLOO)
+    assert collect_value_lines("torchrun", script, 2, folder=tmp_path) == ["value True"] * 2

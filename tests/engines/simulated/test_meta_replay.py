@@ -216,7 +216,7 @@ def test_256_ranks_match_analytical_model():
     strategy = parse("ddp")
     record = train("ddp", place.cluster, 256, recorded=True, workload=workload, steps=2, batch=256 * 32)
     step = record.logs[0].steps[-1]
-    cost = strategy.cost(workload, place, 256 * 32)
+    cost = strategy.cost(workload, place, 256 * 32, Roofline())
     assert step.end - step.begin == pytest.approx(cost.step_time, rel=0.01)
     assert sum(op.nbytes for op in record.logs[7].ops) == 2 * cost.sent[7].nbytes
 

@@ -42,6 +42,13 @@ def is_runnable(thread: int) -> bool:
     return _read_stat_fields(_PROC_DIR / "self" / "task" / str(thread))[:1] == ["R"]
 
 
+def threads_named(prefix: str) -> list[int]:
+    """Return the threads of this process whose name, as the system knows it, starts with `prefix`."""
+    return [
+        int(task.name) for task in _PROC_DIR.glob("self/task/*") if _read_proc_file(task / "comm").startswith(prefix)
+    ]
+
+
 def io_bytes(thread: int) -> int:
     """Bytes that a thread of this process has read from and written to files and pipes."""
     lines = _read_proc_file(_PROC_DIR / "self" / "task" / str(thread) / "io").splitlines()
