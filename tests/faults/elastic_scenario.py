@@ -61,12 +61,14 @@ class Scenario:
             self.wait_for(lambda: host.exit_code is not None)
         elif action in ("cut", "heal"):
             host.set_link("down" if action == "cut" else "up")
+        elif action == "reserve":  # a position in a coordination log, which is then never written
+            (self.folder / f"reserve-{host.name}").touch()
         elif action == "kill-worker":
             send_signal(host.workers(), signal.SIGKILL)
         else:
             signals = {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP, "thaw": signal.SIGCONT}
             send_signal(host.processes(), signals[action])
-        if action in ("start", "heal", "thaw"):
+        if action in ("start", "heal", "thaw", "reserve"):
             self.healthy.add(host.name)
         else:
             self.healthy.discard(host.name)

@@ -13,6 +13,8 @@ from torch import nn
 from torch.utils.data import IterableDataset, TensorDataset
 
 import geartrain as gt
+from geartrain.engines.launch.control_plane import coordination_log_prefix
+from geartrain.training.core.control_plane import PROGRESS_LOG_NAME
 
 NUM_SAMPLES = 96
 STEP_SECONDS = 0.2
@@ -37,6 +39,11 @@ def log_step(model, step):
     entry = {"host": socket.gethostname(), "pid": os.getpid(), "step": step + 1, "time": time.monotonic(), **seen}
     with (folder / "steps.jsonl").open("a") as file:
         file.write(json.dumps(entry) + "\n")
+    request = folder / f"reserve-{socket.gethostname()}"
+    if request.exists():
+        request.unlink()
+        store = dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+        assert dist.PrefixStore(coordination_log_prefix(PROGRESS_LOG_NAME), store).add("count", 1) > 1
     if not (folder / "hurry").exists():
         time.sleep(STEP_SECONDS if step < SLOW_AFTER_STEPS else 2.0)
 

@@ -95,3 +95,10 @@ def test_other_strategies_that_survive_a_loss(tmp_path, strategy):
     result, exit_codes, _ = run_scenario(tmp_path, strategy, "start 3", "kill 0", "cut 2")
     assert exit_codes == [-9, 0, 1, 0]
     assert sorted(result["lost_workers"]) == ["0", "2"]
+
+
+@pytest.mark.slow
+def test_survivors_do_not_wait_for_an_entry_that_a_lost_worker_began_after_waking_up(tmp_path):
+    result, exit_codes, logged = run_scenario(tmp_path, DILOCO, "cut 2", "reserve 1")
+    assert exit_codes[:2] == [0, 0]
+    check_participants(result, logged)

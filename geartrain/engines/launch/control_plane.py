@@ -43,7 +43,7 @@ def append_coordination_message(store: Any, entry: CoordinationMessage) -> None:
 
 
 def _fill_position(store: Any, number: int, entry: CoordinationMessage) -> bool:
-    """Write an entry at a reserved position of a log. Return False if `announce_lost_worker` has taken it."""
+    """Write an entry at a reserved position of a log. Return False if `fill_reserved_positions` has taken it."""
     text = json.dumps(entry)
     return bool(store.compare_set(str(number), "", text).decode() == text)
 
@@ -62,14 +62,22 @@ def rank_done_key(rank: int) -> str:
 
 def announce_lost_worker(store: Any, rank: int, num_ranks: int) -> None:
     """Tell the ranks that use `store` to continue without `rank`."""
+    fill_reserved_positions(store, rank, num_ranks)
+    for name in CONTROL_LOG_NAMES:
+        append_coordination_message(make_prefix_store(store, coordination_log_prefix(name)), [WORKER_LOST, rank])
+    store.set(rank_done_key(rank), "")
+
+
+def fill_reserved_positions(store: Any, lost_rank: int, num_ranks: int) -> None:
+    """Announce `lost_rank` at each position that is reserved but not written, where readers would wait forever.
+
+    If a live rank was about to write there, it takes another position.
+    """
     for name in CONTROL_LOG_NAMES:
         log = make_prefix_store(store, coordination_log_prefix(name))
-        # It may have been lost between reserving a position and writing it, and readers would wait there forever.
         count = log.add("count", 0)
         for number in range(max(count - _MAX_POSTS_BETWEEN_READS * num_ranks, 0) + 1, count + 1):
-            _fill_position(log, number, [WORKER_LOST, rank])
-        append_coordination_message(log, [WORKER_LOST, rank])
-    store.set(rank_done_key(rank), "")
+            _fill_position(log, number, [WORKER_LOST, lost_rank])
 
 
 def request_regrouping(store: Any, steps_per_period: int) -> None:

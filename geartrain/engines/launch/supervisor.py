@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
+import time
 from contextlib import ExitStack
 from functools import partial
 from multiprocessing.connection import wait
@@ -20,7 +21,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from geartrain.engines.launch.child_processes import ChildProcess, ProcessHandle, stop_processes
-from geartrain.engines.launch.control_plane import announce_lost_worker, request_regrouping
+from geartrain.engines.launch.control_plane import announce_lost_worker, fill_reserved_positions, request_regrouping
 from geartrain.engines.launch.launcher_env import make_torchrun_env
 from geartrain.engines.launch.local_launcher import RankLossPolicy, start_fork_server
 from geartrain.engines.launch.loopback import LOOPBACK_ADDRESS, create_server_store
@@ -40,6 +41,8 @@ from geartrain.engines.launch.watchdog.heartbeat import mark_rank_lost
 from geartrain.training.checkpoint.requests import PREEMPTED
 
 logger = logging.getLogger(__name__)
+
+_LOG_REPAIR_SECONDS = 2.0  # chosen
 
 
 class RegroupingNeeded(Exception):
@@ -177,6 +180,7 @@ class _AttemptRunner:
         preemption = PreemptionMonitor(job.folder, store, job.roles.count("worker"))
         membership = self._hosts.membership
         is_regrouping = False
+        last_repair = time.monotonic()
         while running:
             if preemption.poll():
                 outcome.interrupted = PREEMPTED
@@ -184,6 +188,11 @@ class _AttemptRunner:
             if membership is not None and not is_regrouping and membership.wants_regrouping():
                 is_regrouping = True
                 request_regrouping(store, membership.steps_per_period)
+            # The worker of a lost host may wake up at any time, and be killed in the middle of posting an entry.
+            unreachable = [rank for rank in outcome.lost_worker_exit_codes if not self._hosts.is_reachable(rank)]
+            if unreachable and time.monotonic() - last_repair > _LOG_REPAIR_SECONDS:
+                fill_reserved_positions(store, unreachable[0], len(job.roles))
+                last_repair = time.monotonic()
             wait([process.sentinel for process in running.values()], PREEMPTION_POLL_SECONDS)
             for rank, process in list(running.items()):
                 if (status := process.wait(0)) is None:
