@@ -7,7 +7,7 @@ import importlib.machinery
 import importlib.util
 import sys
 from collections.abc import Callable, Sequence
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 ModulePatch = Callable[[Any], None]
@@ -17,10 +17,31 @@ def patch_on_import(patches: dict[str, ModulePatch]) -> None:
     """Call `patches[name](module)` when each module is imported, or now if it already has been."""
     for name, patch in patches.items():
         if name in sys.modules:
-            patch(sys.modules[name])
+            _patch_imported_module(name, patch)
     pending = {name: patch for name, patch in patches.items() if name not in sys.modules}
     if pending:
         sys.meta_path.insert(0, _PatchingFinder(pending))
+
+
+def _patch_imported_module(name: str, patch: ModulePatch) -> None:
+    """Patch a module, and the other libraries that have already run `from module import function`."""
+    module = sys.modules[name]
+    package = name.partition(".")[0]
+    if package == "torch":  # always imported, and scanning all modules in each rank would copy their memory
+        patch(module)
+        return
+    functions = {key: value for key, value in vars(module).items() if type(value) is FunctionType}
+    patch(module)
+    replacements = {old: getattr(module, key) for key, old in functions.items() if getattr(module, key) is not old}
+    if not replacements:
+        return
+    excluded = {*sys.stdlib_module_names, "geartrain", "torch", package}
+    for importer_name, importer in list(sys.modules.items()):
+        if type(importer) is not ModuleType or importer_name.partition(".")[0] in excluded:
+            continue
+        for alias, value in list(vars(importer).items()):
+            if type(value) is FunctionType and value in replacements:
+                setattr(importer, alias, replacements[value])
 
 
 class _PatchingFinder(importlib.abc.MetaPathFinder):

@@ -93,6 +93,8 @@ def strategies_with_formulas():
     for name, entry in general_strategies().items():
         if not issubclass(entry.kind, LayoutSearch) and entry.kind.cost is not gt.Strategy.cost:
             names.append(name)
+    # Otherwise the hardware would decide how many samples a step has.
+    names[names.index("abs_sgd")] = "abs_sgd:min_microbatches=2,max_microbatches=2"
     return names
 
 

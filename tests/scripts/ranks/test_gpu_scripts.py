@@ -208,6 +208,8 @@ entries, context.tensor_shared_within_node = context.queue(), torch.zeros_like
 log = SimpleNamespace(post=entries.put, wait=lambda: [entries.get()])
 context.control_plane = SimpleNamespace(open_coordination_log=lambda _: log, elastic=False, has_virtual_clock=True)
 context.control_plane.is_preempted_after = lambda steps: False
+context.control_plane.is_preempted = lambda: False
+context.control_plane.loop_time = lambda now, event: now()
 folder = pathlib.Path("{tmp_path}")
 sharp = MultiModelOffloadTrainer(trainers=[trainer], remaining_steps=[3], num_groups=2, folder=folder)
 print(sharp(context)[-1].result.worker_result.losses == trainer(context).losses)
