@@ -142,7 +142,7 @@ def test_restating_the_defaults_changes_nothing(setup, strategy):
     expected = figures(setup.predict_or_reject(strategy))
     restated = with_options(strategy, explicit_defaults(setup, strategy))
     assert restated != strategy
-    assert figures(setup.predict(restated)) == expected
+    assert figures(setup.predict(restated)) == pytest.approx(expected, rel=1e-14, abs=0)  # the last bit may differ
 
 
 @law(setups(workers=(4, 8)), st.sampled_from(list(PRESETS)), shared_options, examples=40)
