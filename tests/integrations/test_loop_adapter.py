@@ -82,13 +82,16 @@ def train_and_save(folder, strategy="diloco:period=3", saved=None, workers=2):
         model, optimizer = make_model_and_optimizer(ctx)
         model.load_state_dict(saved or model.state_dict())
         loop = begin_loop(strategy, model, optimizer)
-        if saved:
-            loop.load_strategy_state(folder)
-        run_steps(model, loop.optimizer, ctx, range(2))
-        with loop.use_synchronized_model():
-            loop.save_strategy_state(folder)
-            state = deepcopy(model.state_dict())
-        loop.detach_strategy()
+        try:
+            if saved:
+                loop.load_strategy_state(folder)
+            run_steps(model, loop.optimizer, ctx, range(2))
+            with loop.use_synchronized_model():
+                loop.save_strategy_state(folder)
+                state = deepcopy(model.state_dict())
+            loop.detach_strategy()
+        finally:
+            loop.abort()  # an open block keeps a global optimizer hook, which later tests would see
         return state, weights(model)
 
     return run(main, workers)

@@ -46,6 +46,8 @@ def simulated(main: Any, workers: int = 2, compute: Any = GPU_COMPUTE) -> Any:
 @pytest.fixture
 def looked_at(monkeypatch):
     """Collect the names of the operators that simulated ranks intercept."""
+    # A global optimizer hook turns caching off. An attached loop that failed keeps one until it is garbage collected.
+    monkeypatch.setattr("geartrain.common.torch_compat.autograd_dispatch._global_optimizer_pre_hooks", {})
     seen: list[str] = []
     look = OpCostCache.__call__
 
