@@ -100,7 +100,7 @@ def run(lab: Lab) -> Findings:
 
     rows = [[str(batch), *(f"{column[batch]:.2f}" for column in (bounds, estimates, joint))] for batch in batches]
     estimate = estimates[TRAINING_BATCH]
-    simulated = _simulated_speedup(lab, lab.pick(short=1, default=TRAINING_BATCH))
+    simulated = _simulated_speedup(lab, lab.pick(short=8, default=TRAINING_BATCH))
     return Findings(
         checks=[
             needs_hardware("overlap of independent cuDNN convolutions", "almost none", "an NVIDIA GPU"),
