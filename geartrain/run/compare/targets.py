@@ -101,6 +101,11 @@ def _batch_mean_warnings(task: Task, model: nn.Module, options: RunOptions) -> l
                 f"The target is judged by the mean {name} of batches, which is not the {name} of all of eval_data. "
                 "Return (mean, count), or set the task's eval_batch_size to the size of eval_data."
             )
+        elif depends is None and is_target_metric and name not in ("accuracy", "loss"):
+            warnings.append(
+                f"The target is judged by the mean {name} of batches. Whether that is its value on all of eval_data "
+                "was not checked, because it is zero, NaN or random for the untrained model."
+            )
     return warnings
 
 

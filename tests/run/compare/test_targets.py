@@ -189,7 +189,7 @@ def squared_error(model, batch):
     ("metric", "eval_batch_size", "num_warnings"),
     [
         (squared_error, 32, 0),
-        (lambda model, batch: squared_error(model, batch) + torch.rand(()), 32, 0),
+        (lambda model, batch: squared_error(model, batch) + torch.rand(()), 32, 1),  # not checked
         (lambda model, batch: squared_error(model, batch).sqrt(), 32, 1),
         (lambda model, batch: squared_error(model, batch).sqrt(), 1, 1),
         (lambda model, batch: squared_error(model, batch).sqrt(), NUM_HELD_OUT, 0),
@@ -253,3 +253,22 @@ def test_single_trains_the_same_batch_on_one_worker_and_resumes(tmp_path):
 def test_step_time_leaves_out_a_synchronous_start(name):
     plain, warmed_up = compare([f"{name}:period=2", f"{name}:period=2,warmup=4"], steps=9).results
     assert warmed_up.bytes_sent == pytest.approx(plain.bytes_sent, rel=0.01)
+
+
+def test_a_metric_that_starts_at_zero_gets_a_warning_if_one_batch_is_refused():
+    def metrics(model, batch):
+        assert len(batch[0]) <= 128
+        return {"f1": 0.0}
+
+    data = torch.utils.data.TensorDataset(torch.ones(512, 4))
+    task = gt.Task(
+        model=lambda: torch.nn.Linear(4, 1),
+        train_data=data,
+        eval_data=data,
+        eval_batch_size=64,
+        loss=lambda model, batch: model(batch[0]).square().mean(),
+        metrics=metrics,
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01),
+    )
+    comparison = gt.compare(task=task, strategies=["ddp"], cluster="ethernet-1g", workers=2, steps=2, target_metric=0.9)
+    assert len(comparison.results[0].warnings) == 1
