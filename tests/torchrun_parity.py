@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.printed_text import assert_same_lines
 
+REFERENCE_RANK = Path(__file__).with_name("reference_rank.py")
 LAUNCH_ARGS = {
     "torchrun": ["-m", "torch.distributed.run", "--nproc-per-node"],
     "geartrain": ["-m", "geartrain", "simulate", "--workers"],
@@ -30,7 +31,7 @@ def collect_value_lines(
 
 def assert_same_values(script: Path, ranks: int, *args: str, folder: Path) -> list[str]:
     """Assert that both runs agree, with a tolerance above two ranks, where gloo sums in another order."""
-    expected = collect_value_lines("torchrun", script, ranks, *args, folder=folder)
+    expected = collect_value_lines("torchrun", REFERENCE_RANK, ranks, str(script), *args, folder=folder)
     found = collect_value_lines("geartrain", script, ranks, *args, folder=folder)
     assert len(expected) >= ranks
     assert_same_lines(found, expected, rtol=0.0 if ranks == 2 else 1e-4)
