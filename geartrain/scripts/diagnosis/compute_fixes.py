@@ -9,8 +9,8 @@ from dataclasses import replace
 from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.perf.trace.script_events import ActivityEvent, SourceLine, TimeCategory
 from geartrain.scripts.diagnosis.candidate_fix import CandidateFix, TimeByRankAndLine
-from geartrain.scripts.diagnosis.recorded_run import RecordedRun
-from geartrain.scripts.diagnosis.recosting import OperatorRewrite
+from geartrain.scripts.diagnosis.recorded_run import RecordedRank, RecordedRun
+from geartrain.scripts.diagnosis.recosting import OperatorRewrite, launches_operator
 from geartrain.scripts.diagnosis.replay import WhatIfChange
 from geartrain.scripts.diagnosis.rewrites.attention import fuse_attention, use_causal_kernels
 from geartrain.scripts.diagnosis.rewrites.batch_size import ScaleBatch
@@ -38,6 +38,7 @@ _PER_SAMPLE_CATEGORIES = (
 )
 """Host work that is taken to grow with the batch. Where it does not, a larger batch gains more than estimated."""
 _ACTIVATION_ORIGINS = ("tensor_parallel", "pipeline")
+_HostWork = tuple[SourceLine | None, TimeCategory]
 
 
 def propose_compute_fixes(run: RecordedRun) -> Iterator[CandidateFix | None]:
@@ -137,7 +138,40 @@ def _propose_fewer_evaluations(run: RecordedRun) -> CandidateFix | None:
     candidate = _propose(run, remove_evaluations, "periodic_work", "evaluation or inference", fix, in_loop=True)
     if candidate is None:
         return None
-    return replace(candidate, upper_bound=True)
+    fractions = {rank.rank: _fractions_in_evaluations(run, rank) for rank in run.ranks}
+
+    def remove_host_work(rank: int, _step: int, event: ActivityEvent) -> ActivityEvent:
+        if launches_operator(event):
+            return event
+        remaining = 1 - fractions[rank].get((event.line, event.category), 0.0)
+        return event._replace(host=event.host * remaining, device=event.device * remaining)
+
+    return replace(candidate, change=replace(candidate.change, rewrite=remove_host_work), upper_bound=True)
+
+
+def _fractions_in_evaluations(run: RecordedRun, rank: RecordedRank) -> dict[_HostWork, float]:
+    """Return which fraction of each line's loading, copying and Python time lies between kernels of an evaluation."""
+    total: dict[_HostWork, float] = defaultdict(float)
+    inside: dict[_HostWork, float] = defaultdict(float)
+    for step, operators in enumerate(rank.operators):
+        if step not in run.window or rank.timer is None:
+            continue
+        rewritten = rank.timer.rewrite(operators, [remove_evaluations])
+        training_positions = {operator.position for operator in rewritten}
+        was_evaluating = False
+        since_last_kernel: list[ActivityEvent] = []
+        for event in rank.steps[step]:
+            if not launches_operator(event):
+                total[event.line, event.category] += event.host + event.device
+                since_last_kernel.append(event)
+                continue
+            is_evaluating = rewritten is not operators and event.ref not in training_positions
+            if was_evaluating and is_evaluating:
+                for work in since_last_kernel:
+                    inside[work.line, work.category] += work.host + work.device
+            was_evaluating = is_evaluating
+            since_last_kernel.clear()
+    return {work: seconds / total[work] for work, seconds in inside.items() if seconds}
 
 
 def _propose_sparse_embeddings(run: RecordedRun) -> CandidateFix | None:

@@ -85,7 +85,7 @@ class StepTimer:
             return events
         # The ratio of recorded to nominal time holds the GPU's speed and its jitter in this step.
         nominal = sum(kernel.device for kernel in self.kernels(step))
-        recorded = sum(event.device for event in events if _launches_operator(event))
+        recorded = sum(event.device for event in events if launches_operator(event))
         slowdown = recorded / nominal if nominal else 1.0
         host = [0.0] * (len(step) + 1)
         device = [0.0] * (len(step) + 1)
@@ -98,7 +98,7 @@ class StepTimer:
         retimed = []
         done = 0
         for event in events:
-            if not _launches_operator(event):
+            if not launches_operator(event):
                 retimed.append(event)
             elif done <= event.ref < len(step):
                 end = event.ref + 1
@@ -141,5 +141,6 @@ class StepTimer:
         return seconds
 
 
-def _launches_operator(event: ActivityEvent) -> bool:
+def launches_operator(event: ActivityEvent) -> bool:
+    """Return whether `event` is the kernel of a recorded operator, and not, for example, a copy from the host."""
     return event.action == "kernel" and event.ref is not None

@@ -379,6 +379,28 @@ def test_evaluation_in_training_mode_is_a_delay(simulate):
     assert diagnosis.causes[0].gain == pytest.approx(diagnosis.step_time / 2, rel=0.05)
 
 
+FED_EVALUATIONS = """\
+def load():
+    time.sleep(0.1)
+    return torch.ones(1024, 8192, dtype=torch.bfloat16).cuda()
+for _ in range(4):
+    model.eval()
+    for _ in range(int(sys.argv[1])):
+        with torch.no_grad():
+            model(load())
+    model.train()
+    update(load())
+"""
+
+
+@pytest.mark.extended
+def test_the_gain_of_fewer_evaluations_includes_their_input(simulate):
+    diagnosis = simulate(FED_EVALUATIONS, "30", steps=4).diagnosis
+    repaired = simulate(FED_EVALUATIONS, "0", steps=4).diagnosis
+    gains = {cause.kind: cause.gain for cause in diagnosis.causes}
+    assert gains["periodic_work"] == pytest.approx(diagnosis.step_time - repaired.step_time, rel=0.05)
+
+
 def test_setup_is_not_taken_for_a_delay(simulate):
     diagnosis = simulate("time.sleep(1); update()").diagnosis
     assert diagnosis.causes
