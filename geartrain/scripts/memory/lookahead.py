@@ -12,7 +12,6 @@ The work is counted in operators, not seconds, so that it is the same in every r
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import io
 import linecache
@@ -23,7 +22,6 @@ import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any, NoReturn
 
@@ -48,6 +46,7 @@ from geartrain.scripts.memory.progress import OuterLoop, step_that_fills_buffers
 from geartrain.scripts.memory.rank_differences import find_rank_difference
 from geartrain.scripts.memory.side_effects import SideEffectGuard
 from geartrain.scripts.memory.verdict import growth_per_step, num_rises
+from geartrain.scripts.placeholder_files import PlaceholderFiles
 
 _OPERATOR_BUDGET = 20_000
 """GPU operators for waiting on something that may never come, and again for an evaluation: a few CPU seconds each."""
@@ -67,6 +66,7 @@ class Lookahead:
     """Tracks a rank's `ScriptCoverage`, and once started, steers the script and decides when it ends.
 
     Args:
+        files: Keeps the checkpoints out of the user's folders, and lets a final test load them.
         enabled: Whether `start` will be called.
         absent_ranks: Whether some ranks have no process.
         agree: Given a key and this rank's opinion, returns the opinion of the first rank that asked.
@@ -81,6 +81,7 @@ class Lookahead:
         profile: GpuMemoryProfile,
         steps: TrainingStepTracker,
         host: SimulatedHost,
+        files: PlaceholderFiles,
         enabled: bool,
         world_size: int,
         absent_ranks: bool,
@@ -90,6 +91,7 @@ class Lookahead:
         self._profile = profile
         self._steps = steps
         self._host = host
+        self._files = files
         self.enabled = enabled
         self._world_size = world_size
         self._absent_ranks = absent_ranks
@@ -100,7 +102,7 @@ class Lookahead:
         self._loaders = BatchScanner(steps, profile.model_calls, enabled, absent_ranks)
         self._loops = LoopSkipper(self._on_counter_assignment)
         self._outer_loop = OuterLoop()
-        self._guard = SideEffectGuard(lambda effect: self._stop(f"the script was about to {effect}"))
+        self._guard = SideEffectGuard(lambda effect: self._stop(f"the script was about to {effect}"), files.folder)
         self._created_at = os.times().elapsed
         self._in_evaluation = False
         self._evaluation_was_cut = False
@@ -117,16 +119,12 @@ class Lookahead:
         self._scratch_folder: str | None = None
         self._generator: Iterator[Any] | None = None
 
-    def install(self, keep_checkpoint: Callable[[Any, Any], None]) -> None:
-        """Observe the script's data loaders, evaluations and saves.
-
-        Args:
-            keep_checkpoint: Replaces `torch.save` while looking ahead, since a final test may load the best weights.
-        """
+    def install(self) -> None:
+        """Observe the script's data loaders, evaluations and saves."""
         self._loaders.install()
         self._loaders.on_epoch_end = self._end_evaluation
         self._profile.input_listeners.append(self._on_model_input)
-        torch.save = torch.serialization.save = self._observe_save(torch.save, "f", keep=keep_checkpoint)
+        torch.save = torch.serialization.save = self._observe_save(torch.save, "f")
         patches: dict[str, Callable[[Any], None]] = {
             "safetensors.torch": self._patch_safetensors,
             "torch.distributed.checkpoint": self._patch_distributed_checkpoint,
@@ -172,6 +170,7 @@ class Lookahead:
         signal.signal(signal.SIGALRM, lambda *_: os._exit(0))
         signal.alarm(max(_MIN_TIMEOUT_SECONDS, round(timeout)))
         self._guard.install()
+        self._files.diverts_all = True
         self._steps_for_largest_batches, due_step = self._loaders.read_ahead(innermost_items())
         if due_step is not None:
             due_step = max(2, due_step)  # it runs with the optimizer's state
@@ -255,6 +254,7 @@ class Lookahead:
             self.is_running = False
             signal.alarm(0)
             self._guard.enabled = False
+            self._files.diverts_all = False
         if self._scratch_folder is not None:
             shutil.rmtree(self._scratch_folder, ignore_errors=True)
 
@@ -337,13 +337,7 @@ class Lookahead:
             self._in_evaluation = False
             self._coverage = replace(self._coverage, evaluation="partial" if self._evaluation_was_cut else "complete")
 
-    def _observe_save(
-        self,
-        save: Callable[..., Any],
-        target_name: str,
-        is_async: bool = False,
-        keep: Callable[[Any, Any], None] | None = None,
-    ) -> Callable[..., Any]:
+    def _observe_save(self, save: Callable[..., Any], target_name: str) -> Callable[..., Any]:
         @functools.wraps(save)
         def observed_save(*args: Any, **kwargs: Any) -> Any:
             target = args[1] if len(args) > 1 else kwargs.get(target_name)
@@ -354,14 +348,8 @@ class Lookahead:
             if not self.is_running:
                 return save(*args, **kwargs)
             # The script has collected what it saves, and writing that takes no GPU memory.
-            if keep is not None and args:
-                with compute_accounting.uncharged(), contextlib.suppress(Exception):  # it may need its own pickler
-                    keep(args[0], target)
-            if not is_async:
-                return None
-            future = Future[None]()
-            future.set_result(None)
-            return future
+            with compute_accounting.uncharged():
+                return save(*args, **kwargs)
 
         return observed_save
 
@@ -370,7 +358,7 @@ class Lookahead:
 
     def _patch_distributed_checkpoint(self, module: Any) -> None:
         module.save = self._observe_save(module.save, "checkpoint_id")
-        module.async_save = self._observe_save(module.async_save, "checkpoint_id", is_async=True)
+        module.async_save = self._observe_save(module.async_save, "checkpoint_id")
 
     def _patch_trainer(self, module: Any) -> None:
         """Make the `Trainer` of Transformers evaluate, save into a temporary folder and stop, after a jump."""

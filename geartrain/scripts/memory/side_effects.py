@@ -11,9 +11,10 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NoReturn
 
-_PATH_EVENTS = frozenset({"os.remove", "os.rmdir", "os.truncate", "os.mkdir", "shutil.rmtree"})
+_PATH_EVENTS = frozenset({"os.remove", "os.rmdir", "os.truncate", "os.mkdir", "os.chmod", "os.utime", "shutil.rmtree"})
 _TARGET_EVENTS = frozenset({"os.rename", "os.link", "os.symlink"})
 _PROGRAM_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.exec", "os.posix_spawn"})
 _TEMPORARY_EVENTS = frozenset({"tempfile.mkstemp", "tempfile.mkdtemp"})
@@ -29,10 +30,10 @@ class SideEffectGuard:
         enabled: An audit hook cannot be removed, only switched off.
     """
 
-    def __init__(self, stop: Callable[[str], NoReturn]) -> None:
+    def __init__(self, stop: Callable[[str], NoReturn], run_folder: Path) -> None:
         self._stop = stop
         self.enabled = False
-        self._allowed_paths = ["/dev", "/proc"]
+        self._allowed_paths = ["/dev", "/proc", os.path.abspath(run_folder)]
         self._pid = os.getpid()
 
     def install(self) -> None:

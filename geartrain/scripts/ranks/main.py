@@ -52,6 +52,7 @@ from geartrain.scripts.host_time.host import SimulatedHost
 from geartrain.scripts.host_time.thread_waits import record_thread_waits
 from geartrain.scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.scripts.memory.lookahead import Lookahead
+from geartrain.scripts.placeholder_files import PlaceholderFiles
 from geartrain.scripts.ranks.context import RankSetup, set_current_rank_setup
 from geartrain.scripts.ranks.job import SimulatedJob
 from geartrain.scripts.ranks.periodic_work import PeriodicWorkTimer
@@ -66,8 +67,6 @@ from geartrain.scripts.ranks.spawn.launcher import WorkerLauncher
 from geartrain.scripts.ranks.store import FileStore, RemoteStore, TCPStore
 from geartrain.scripts.ranks.virtual_clock import VirtualClock, install_virtual_clock
 from geartrain.scripts.rounds import count_model_products
-from geartrain.scripts.shapes_only.checkpoints import keep_checkpoint
-from geartrain.scripts.shapes_only.placeholder_files import PlaceholderFiles
 from geartrain.scripts.shapes_only.placeholder_values import placeholder_uses
 from geartrain.scripts.shapes_only.script_hooks import ShapesOnlyCpuMode, install_shapes_only_hooks
 
@@ -141,8 +140,8 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
                 compute_accounting.set_op_time_accumulator(mode, mode.repeats)
                 _install_host_timing(client.shared.host, program.shapes_only)
             if gpu is not None:
-                client.shared.lookahead = _make_lookahead(program, setup, client, gpu.memory_profile, notes)
-                client.shared.lookahead.install(functools.partial(keep_checkpoint, files))
+                client.shared.lookahead = _make_lookahead(program, setup, client, gpu.memory_profile, files, notes)
+                client.shared.lookahead.install()
                 if program.looks_ahead and program.steps is not None:
                     _time_periodic_work(client, gpu.memory_profile, program.steps)
             if mode is not None:  # after the lookahead's patches, so that the saves which it skips take their time
@@ -174,7 +173,12 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
 
 
 def _make_lookahead(
-    program: SimulatedScript, setup: RankSetup, client: SchedulerClient, profile: GpuMemoryProfile, notes: Sequence[str]
+    program: SimulatedScript,
+    setup: RankSetup,
+    client: SchedulerClient,
+    profile: GpuMemoryProfile,
+    files: PlaceholderFiles,
+    notes: Sequence[str],
 ) -> Lookahead:
     def agree(key: str, opinion: bool) -> bool:
         return RemoteStore("geartrain/lookahead/").compare_set(key, "", str(opinion)) == b"True"
@@ -185,6 +189,7 @@ def _make_lookahead(
         profile,
         shared.steps,
         shared.host,
+        files,
         program.looks_ahead,
         len(program.environment),
         absent_ranks,

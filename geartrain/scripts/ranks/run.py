@@ -26,12 +26,12 @@ from geartrain.scripts.command.launch import Launch
 from geartrain.scripts.command.nested import detect_nested_launch
 from geartrain.scripts.fake_cuda.fallbacks.stand_ins import MissingPackageError
 from geartrain.scripts.fake_cuda.unsupported import is_too_few_ranks_error
+from geartrain.scripts.placeholder_files import PlaceholderFiles
 from geartrain.scripts.ranks.error_advice import suggest_fix
 from geartrain.scripts.ranks.main import ScriptObserver, SimulatedScript
 from geartrain.scripts.ranks.preloading import preload_torch_modules
 from geartrain.scripts.ranks.processes import run_script_in_forked_ranks
 from geartrain.scripts.rounds import find_round_length
-from geartrain.scripts.shapes_only.placeholder_files import PlaceholderFiles
 from geartrain.scripts.shapes_only.run import DEFAULT_STEPS, run_shapes_only
 
 HID_GPUS_REASON = "The script uses all GPUs of a node. Restarting it with one visible GPU per rank."

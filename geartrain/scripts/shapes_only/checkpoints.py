@@ -20,9 +20,9 @@ import torch
 from torch import Tensor
 
 from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
+from geartrain.scripts.placeholder_files import PlaceholderFiles
 from geartrain.scripts.shapes_only import storage
 from geartrain.scripts.shapes_only.operators import MAX_CPU_FLOAT_BYTES
-from geartrain.scripts.shapes_only.placeholder_files import PlaceholderFiles, absolute_path
 from geartrain.scripts.shapes_only.placeholder_values import record_placeholder_use
 
 _SAFETENSORS_FLOAT_DTYPES = {
@@ -62,10 +62,10 @@ def install_checkpoint_hooks(files: PlaceholderFiles) -> None:
     )
 
 
-def keep_checkpoint(files: PlaceholderFiles, obj: Any, file: Any) -> None:
-    """Let this rank's `torch.load` find `obj` in `file`, without writing anything."""
-    if path := absolute_path(file):
-        files.unwritten[path], _ = _serialize(_torch_save, obj)
+def _write_placeholder(files: PlaceholderFiles, file: Any, content: bytes) -> None:
+    if not files.diverts_all:
+        record_placeholder_use("checkpoint")
+    files.write(file, content)
 
 
 def _pickle_without_data(reduce: Callable[..., Any]) -> Callable[..., Any]:
@@ -113,9 +113,8 @@ def _wrap_save(files: PlaceholderFiles, save: Callable[..., None]) -> Callable[.
         if isinstance(f, io.BytesIO):  # part of a message, or of an enclosing save
             return save(obj, f, *args, **kwargs)
         content, has_placeholder = _serialize(save, obj, *args, **kwargs)
-        if has_placeholder:
-            record_placeholder_use("checkpoint")
-            files.write(f, content)
+        if has_placeholder or files.diverts_all:
+            _write_placeholder(files, f, content)
         else:
             files.forget(f)
             save(obj, f, *args, **kwargs)
@@ -126,7 +125,7 @@ def _wrap_save(files: PlaceholderFiles, save: Callable[..., None]) -> Callable[.
 def _wrap_load(files: PlaceholderFiles, load: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(load)
     def load_placeholder_or_file(f: Any, *args: Any, **kwargs: Any) -> Any:
-        content = files.unwritten.get(absolute_path(f)) or files.read(f)
+        content = files.read(f)
         if content is None:
             return load(f, *args, **kwargs)
         return load(io.BytesIO(content), *args, **kwargs | {"mmap": False})
@@ -240,10 +239,9 @@ def _patch_safetensors_torch(files: PlaceholderFiles, module: Any) -> None:
 
     @functools.wraps(save_file)
     def save_placeholder_or_file(tensors: Mapping[str, Tensor], filename: Any, metadata: Any = None) -> None:
-        if any(type(tensor.data) is not Tensor or storage.is_placeholder(tensor) for tensor in tensors.values()):
-            record_placeholder_use("checkpoint")
-            plain = {name: tensor.data for name, tensor in tensors.items() if type(tensor.data) is Tensor}
-            files.write(filename, _serialize(_torch_save, (plain, metadata))[0])
+        plain = {name: tensor.data for name, tensor in tensors.items() if type(tensor.data) is Tensor}
+        if files.diverts_all or len(plain) < len(tensors) or any(map(storage.is_placeholder, tensors.values())):
+            _write_placeholder(files, filename, _serialize(_torch_save, (plain, metadata))[0])
         else:
             files.forget(filename)
             save_file(tensors, filename, metadata)
@@ -261,7 +259,8 @@ def _patch_distributed_checkpoint(files: PlaceholderFiles, module: Any) -> None:
         return os.path.join(folder, _DISTRIBUTED_CHECKPOINT_FILE) if folder and "://" not in folder else None
 
     def save(state_dict: Any, storage_writer: Any = None, *args: Any, checkpoint_id: Any = None, **kwargs: Any) -> None:
-        record_placeholder_use("checkpoint")
+        if not files.diverts_all:
+            record_placeholder_use("checkpoint")
         path = metadata_path(checkpoint_id, storage_writer)
         if path is not None:
             os.makedirs(os.path.dirname(path), exist_ok=True)

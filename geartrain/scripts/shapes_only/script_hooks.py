@@ -17,11 +17,11 @@ from geartrain.scripts.fake_cuda import storages
 from geartrain.scripts.fake_cuda.fallbacks.unknown_kernels import set_unknown_kernel_runner
 from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
 from geartrain.scripts.fake_cuda.kernels import KernelWrappers
+from geartrain.scripts.placeholder_files import PlaceholderFiles
 from geartrain.scripts.shapes_only import recipes, storage
 from geartrain.scripts.shapes_only.block_masks import patch_create_block_mask
 from geartrain.scripts.shapes_only.checkpoints import install_checkpoint_hooks
 from geartrain.scripts.shapes_only.operators import shapes_only_kernel
-from geartrain.scripts.shapes_only.placeholder_files import PlaceholderFiles
 from geartrain.scripts.shapes_only.placeholder_values import record_placeholder_use
 from geartrain.scripts.shapes_only.unknown_kernels import run_unknown_kernel
 

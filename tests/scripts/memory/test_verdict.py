@@ -502,6 +502,36 @@ on_gpu = torch.load(sys.argv[1])
     assert not (tmp_path / "best.pt").exists()
 
 
+LATE_CHECKPOINTS = {
+    "pickler": """import cloudpickle
+torch.save(obj=[state, lambda: 1], f=path, pickle_module=cloudpickle)
+torch.load(path, weights_only=False)""",
+    "safetensors": "from safetensors.torch import load_file, save_file\nsave_file(state, path)\nload_file(path)",
+    "renamed": "torch.save(state, path + '.new')\nos.replace(path + '.new', path)\ntorch.load(path)",
+    "no weights": "torch.save({'step': 5}, path)\nassert torch.load(path) == {'step': 5}",
+    "distributed": """import torch.distributed.checkpoint as dcp
+dcp.async_save(state, checkpoint_id=path + '.shards').result()
+dcp.load(state, checkpoint_id=path + '.shards')""",
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", LATE_CHECKPOINTS)
+def test_a_final_test_counts_after_any_kind_of_checkpoint_and_no_file_changes(simulate, tmp_path, kind):
+    body = f"""for _ in range(1000): train(tokens(8))
+path = sys.argv[1]
+state = model.state_dict()
+{LATE_CHECKPOINTS[kind]}
+with torch.no_grad(): model(tokens(90 * 1024).cuda())
+"""
+    path = tmp_path / "checkpoints" / "best"
+    path.parent.mkdir()
+    path.write_text("real weights")
+    assert simulate(body, path).memory.fits is False
+    assert list(path.parent.iterdir()) == [path]
+    assert path.read_text() == "real weights"
+
+
 def test_an_evaluation_counts_after_a_long_one(simulate, monkeypatch):
     monkeypatch.setattr(lookahead, "_OPERATOR_BUDGET", 200)
     body = """for _ in range(4): train(tokens(8))

@@ -41,22 +41,24 @@ class PlaceholderFiles:
     """The placeholder files of one run. `folder` is temporary, and shared by its ranks.
 
     Attributes:
-        unwritten: The checkpoints that exist only in this process, by absolute path.
+        diverts_all: Whether every checkpoint goes to `folder`, because the user has not asked to run this far.
     """
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self.unwritten: dict[str, bytes] = {}
+        self.folder = folder
+        self.diverts_all = False
 
     def write(self, file: Any, content: bytes) -> None:
         """Write a placeholder to a path or an open file."""
         path = absolute_path(file)
+        if self.diverts_all and not path:  # a stream, which may be an upload
+            return
         self._log(path)
-        if hasattr(file, "write"):
+        if hasattr(file, "write") and not self.diverts_all:
             file.write(MARKER + content)
             return
         holds_other_data = os.path.isfile(path) and os.path.getsize(path) and not _is_placeholder_file(path)
-        target = self._diverted_path(path) if holds_other_data else Path(path)
+        target = self._diverted_path(path) if holds_other_data or self.diverts_all else Path(path)
         temporary = target.with_name(f".{target.name}.{os.getpid()}")  # another rank may read or write the target
         temporary.write_bytes(MARKER + content)
         _replace(temporary, target)
@@ -75,7 +77,7 @@ class PlaceholderFiles:
 
     def delete_all(self) -> None:
         """Delete the placeholders that the ranks have written, copied or moved."""
-        log = self._folder / _LOG_FILE
+        log = self.folder / _LOG_FILE
         paths = set(map(json.loads, log.read_text(encoding="utf-8").splitlines())) if log.exists() else set()
         for path in map(Path, paths):
             for file in path.rglob("*") if path.is_dir() else [path]:
@@ -102,7 +104,7 @@ class PlaceholderFiles:
                 result = transfer(src, dst, **options)
                 if not is_same:
                     self.forget(dst)
-                if os.path.isdir(dst) and (self._folder / _LOG_FILE).exists():
+                if os.path.isdir(dst) and (self.folder / _LOG_FILE).exists():
                     self._log(absolute_path(dst))
                 return result
             self.write(dst, content)
@@ -116,9 +118,9 @@ class PlaceholderFiles:
         return transfer_placeholder_or_file
 
     def _diverted_path(self, path: str) -> Path:
-        return self._folder / hashlib.sha256(os.fsencode(path)).hexdigest()
+        return self.folder / hashlib.sha256(os.fsencode(path)).hexdigest()
 
     def _log(self, path: str) -> None:
         if path:
-            with (self._folder / _LOG_FILE).open("a", encoding="utf-8") as log:
+            with (self.folder / _LOG_FILE).open("a", encoding="utf-8") as log:
                 log.write(json.dumps(path) + "\n")
