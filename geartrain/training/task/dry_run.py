@@ -74,6 +74,9 @@ def validate_task(
             is_stream = isinstance(batches, ShardedBatches) and batches.source.size is None
             if splits_batch and is_stream and _workers_read_different_streams(task, first_batch, seed):
                 notes = (UNSEEDED_STREAM_NOTE,)
+        if has_microbatches:
+            # This raises unless dim 0 holds the samples. In a full batch, it may have their number by chance.
+            example.split(example.num_samples)
         with _wrap_task_argument_errors("model"):
             model = _build_dry_run_model(task, seed)
         if model is None:

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from geartrain.common.errors import TaskError
 from geartrain.training.task.batch import Batch
+from geartrain.training.task.dry_run import validate_task
 from tests.training.task.parts import make_task
 
 
@@ -86,6 +87,12 @@ def test_split_batch_makes_shards_and_microbatches():
         make_task(**graph).example_batch(8).split(2)
     task = make_task(**graph, split_batch=lambda batch, start, stop: (batch[0], batch[1][::-1][start:stop]))
     assert [part.data[1] for part in task.batches(1, 2, 8, 0).take().split(2)] == [[0, 1], [2, 3]]
+
+
+def test_microbatches_do_not_cut_sequences_that_are_as_long_as_the_batch():
+    task = make_task(train_data=list(torch.ones(16, 8)), collate_fn=lambda samples: torch.stack(samples, dim=1))
+    with pytest.raises(TaskError, match="split_batch"):
+        validate_task(task, batch=8, has_microbatches=True)
 
 
 class SelfShardingStream(IterableDataset):
