@@ -128,6 +128,7 @@ class HookDispatcher:
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
+        self._remove_probe()
         ATTACHED_LOOPS.unregister(self)
 
     def _make_run_error(self, message: str) -> RunError:
@@ -200,6 +201,7 @@ class HookDispatcher:
 
     def _sync_gradients(self) -> None:
         self._in_backward = False
+        self._remove_probe()
         if self._grads_synced and self.step_hooks.consumes_gradients:
             self._warn_of_extra_syncs()
         self._backward_count = 0
@@ -220,10 +222,17 @@ class HookDispatcher:
             self._place_probe()
 
     def _place_probe(self) -> None:
-        self._probe = None
         parameters = [parameter for parameter in optimizer_parameters(self._loop.optimizer) if parameter.requires_grad]
-        if parameters and all(parameter.grad is None for parameter in parameters):
-            self._probe = GradientProbe(min(parameters, key=torch.numel))
+        if not parameters or any(parameter.grad is not None for parameter in parameters):
+            return
+        if not isinstance(self.step_hooks, DefersUpdates):  # only a gradient scaler has to be detected
+            parameters = [min(parameters, key=torch.numel)]
+        self._probe = GradientProbe(parameters)
+
+    def _remove_probe(self) -> None:
+        if self._probe is not None:
+            self._probe.remove()
+            self._probe = None
 
     def _warn_of_extra_syncs(self) -> None:
         # A single extra sync is just a skipped batch, unless it came in the middle of a step's micro-batches.
@@ -270,7 +279,7 @@ class HookDispatcher:
             if not self._has_stepped:
                 self._has_stepped = True
                 self._detect_grad_scaler()
-                self._detect_clipping()
+                self._detect_changed_gradients()
             self.step_hooks.before_step()
 
     def _detect_grad_scaler(self) -> None:
@@ -292,15 +301,13 @@ class HookDispatcher:
             self._scaler = scaler
             self._loss_scale = scaler.get_scale()
 
-    def _detect_clipping(self) -> None:
-        if self._probe is None:
-            return
-        was_written = self._probe.remove()
-        self._probe = None
-        if was_written and isinstance(self.step_hooks, DefersUpdates):
+    def _detect_changed_gradients(self) -> None:
+        was_changed = self._probe is not None and self._probe.was_changed()
+        self._remove_probe()
+        if was_changed and isinstance(self.step_hooks, DefersUpdates):
             warnings.warn(
-                "the loop clips or changes gradients, which has no effect, because this strategy has their sum only "
-                "after the step; use a strategy like ddp",
+                "the loop clips, changes or drops gradients, which has no effect, because this strategy has their sum "
+                "only after the step; use a strategy like ddp",
                 RuntimeWarning,
                 stacklevel=1,
             )

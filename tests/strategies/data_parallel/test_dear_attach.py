@@ -66,7 +66,9 @@ class InspectingLoop:
                 inputs, targets = data(ctx.rank, step)
                 stepper.zero_grad()
                 nn.functional.mse_loss(model(inputs), targets).backward()
-                seen.setdefault("gradients", []).append(sum(p.grad is not None for p in model.parameters()))
+                seen.setdefault("gradients", []).append(
+                    [bool(p.grad.any()) for p in model.parameters() if p.grad is not None]
+                )
                 stepper.step()
                 if step == 1:
                     seen["before"] = model[0].weight.detach().clone()
@@ -97,7 +99,7 @@ def test_applying_pending_update_between_steps_has_no_side_effects():
     assert torch.equal(actual[0]["current"], other[0]["current"])
     assert not torch.equal(actual[0]["behind"], actual[0]["current"])
     assert equal(actual[0]["weights"], other[0]["weights"]) and equal(actual[0]["weights"], actual[1]["weights"])
-    assert actual[0]["gradients"] == [1, 0, 0, 0]  # only the `GradientProbe`, and no partly reduced gradients
+    assert actual[0]["gradients"] == [[False] * 4, [], [], []]  # the probe's zeros, and no partly reduced gradients
     assert actual[0]["state"] == {}
 
 

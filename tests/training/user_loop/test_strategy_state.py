@@ -148,6 +148,43 @@ def test_clipping_warns_if_it_has_no_effect(text, warns, foreach, recwarn):
     assert any(warning.category is RuntimeWarning for warning in recwarn) == warns
 
 
+@pytest.mark.parametrize("text", ["dear", "bytescheduler"])
+@pytest.mark.parametrize("name", ["weight", "bias"])
+@pytest.mark.parametrize("change", ["drop", "replace", "mask", "read"])
+def test_changing_any_one_deferred_gradient_warns(text, name, change, recwarn):
+    def main(ctx):
+        model, optimizer = make_linear_model(ctx)
+        parameter = model.get_parameter(name)
+        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+            model(rank_inputs(ctx)).sum().backward()
+            if change == "drop":
+                parameter.grad = None
+            elif change == "replace":
+                parameter.grad = parameter.grad.sign()
+            elif change == "mask":
+                parameter.grad[0] = 0
+            else:
+                parameter.grad.norm()
+            optimizer.step()
+
+    run(main)
+    assert any(warning.category is RuntimeWarning for warning in recwarn) == (change != "read")
+
+
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_a_first_batch_that_is_skipped_leaves_no_trace(set_to_none):
+    def main(ctx, text):
+        model, optimizer = make_linear_model(ctx)
+        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+            for _ in range(2):
+                optimizer.zero_grad(set_to_none)
+                model(rank_inputs(ctx)).sum().backward()
+            optimizer.step()
+        return dict(model.state_dict())
+
+    torch.testing.assert_close(run(lambda ctx: main(ctx, "dear")), run(lambda ctx: main(ctx, "ddp")))
+
+
 @pytest.mark.parametrize("applies_update", [False, True])
 def test_clamping_weights_before_their_deferred_update_warns(applies_update, recwarn):
     def main(ctx):
