@@ -38,6 +38,12 @@ _PER_SAMPLE_CATEGORIES = (
 )
 """Host work that is taken to grow with the batch. Where it does not, a larger batch gains more than estimated."""
 _ACTIVATION_ORIGINS = ("tensor_parallel", "pipeline")
+_INPUT_CATEGORIES = {
+    TimeCategory.DATA_LOADER: TimeCategory.DATA_LOADER,
+    TimeCategory.WORKER_STARTUP: TimeCategory.DATA_LOADER,
+    TimeCategory.HOST_COPY: TimeCategory.HOST_COPY,
+}
+"""For each kind of work that gets a batch, the kind which shows that training has got its own."""
 _HostWork = tuple[SourceLine | None, TimeCategory]
 
 
@@ -146,31 +152,45 @@ def _propose_fewer_evaluations(run: RecordedRun) -> CandidateFix | None:
         remaining = 1 - fractions[rank].get((event.line, event.category), 0.0)
         return event._replace(host=event.host * remaining, device=event.device * remaining)
 
-    return replace(candidate, change=replace(candidate.change, rewrite=remove_host_work), upper_bound=True)
+    change = replace(candidate.change, rewrite=remove_host_work)
+    return replace(candidate, change=change, upper_bound=True, detail="without the scoring after it")
 
 
 def _fractions_in_evaluations(run: RecordedRun, rank: RecordedRank) -> dict[_HostWork, float]:
-    """Return which fraction of each line's loading, copying and Python time lies between kernels of an evaluation."""
+    """Return which fraction of each line's loading, copying and Python time belongs to evaluations.
+
+    That is the work between two of their kernels, and the input before the first, unless it may be the training's.
+    """
     total: dict[_HostWork, float] = defaultdict(float)
     inside: dict[_HostWork, float] = defaultdict(float)
     for step, operators in enumerate(rank.operators):
         if step not in run.window or rank.timer is None:
             continue
         rewritten = rank.timer.rewrite(operators, [remove_evaluations])
-        training_positions = {operator.position for operator in rewritten}
+        removed = {operator.position for operator in operators} - {operator.position for operator in rewritten}
+        before_training: set[TimeCategory] = set()
+        before_evaluation: list[tuple[_HostWork, float]] = []
         was_evaluating = False
-        since_last_kernel: list[ActivityEvent] = []
+        since_last_kernel: dict[_HostWork, float] = defaultdict(float)
         for event in rank.steps[step]:
             if not launches_operator(event):
-                total[event.line, event.category] += event.host + event.device
-                since_last_kernel.append(event)
+                if seconds := event.host + event.device:
+                    total[event.line, event.category] += seconds
+                    since_last_kernel[event.line, event.category] += seconds
                 continue
-            is_evaluating = rewritten is not operators and event.ref not in training_positions
-            if was_evaluating and is_evaluating:
-                for work in since_last_kernel:
-                    inside[work.line, work.category] += work.host + work.device
+            is_evaluating = event.ref in removed
+            if not is_evaluating:
+                before_training.update(category for _, category in since_last_kernel)
+            elif not was_evaluating:
+                before_evaluation.extend(since_last_kernel.items())
+            else:
+                for work, seconds in since_last_kernel.items():
+                    inside[work] += seconds
             was_evaluating = is_evaluating
             since_last_kernel.clear()
+        for (line, category), seconds in before_evaluation:
+            if _INPUT_CATEGORIES.get(category) in before_training:
+                inside[line, category] += seconds
     return {work: seconds / total[work] for work, seconds in inside.items() if seconds}
 
 
