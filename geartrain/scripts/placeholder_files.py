@@ -13,6 +13,7 @@ import io
 import json
 import os
 import shutil
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +21,7 @@ from typing import Any
 
 MARKER = b"This checkpoint comes from a simulation by geartrain, and holds no weights.\n"
 _LOG_FILE = "placeholder-files.jsonl"
+_FOLDER_LOG_FILE = "placeholder-folders.jsonl"
 _replace = os.replace  # before it is patched
 
 
@@ -29,7 +31,8 @@ def absolute_path(file: Any) -> str:
     return os.path.abspath(os.fsdecode(file)) if isinstance(file, str | bytes | os.PathLike) else ""
 
 
-def _is_placeholder_file(path: str | Path) -> bool:
+def is_placeholder_file(path: str | Path) -> bool:
+    """Return whether `path` is a file that stands in for a checkpoint."""
     if not os.path.isfile(path):  # opening a pipe would block
         return False
     with suppress(OSError), open(path, "rb") as file:
@@ -41,24 +44,41 @@ class PlaceholderFiles:
     """The placeholder files of one run. `folder` is temporary, and shared by its ranks.
 
     Attributes:
-        diverts_all: Whether every checkpoint goes to `folder`, because the user has not asked to run this far.
+        is_looking_ahead: Whether the script runs further than the user has asked. Every checkpoint is then a
+            placeholder, and open files stay as they are.
+        writing_threads: The IDs of the threads that are in `write`.
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.diverts_all = False
+        self.is_looking_ahead = False
+        self.writing_threads: set[int] = set()
 
     def write(self, file: Any, content: bytes) -> None:
         """Write a placeholder to a path or an open file."""
-        path = absolute_path(file)
-        if self.diverts_all and not path:  # a stream, which may be an upload
-            return
-        self._log(path)
-        if hasattr(file, "write") and not self.diverts_all:
-            file.write(MARKER + content)
-            return
-        holds_other_data = os.path.isfile(path) and os.path.getsize(path) and not _is_placeholder_file(path)
-        target = self._diverted_path(path) if holds_other_data or self.diverts_all else Path(path)
+        self.writing_threads.add(threading.get_ident())
+        try:
+            path = absolute_path(file)
+            self._log(path)
+            if hasattr(file, "write") and not self.is_looking_ahead:
+                file.write(MARKER + content)
+            elif path:
+                self._write_to_path(path, content)
+        finally:
+            self.writing_threads.remove(threading.get_ident())
+
+    def _write_to_path(self, path: str, content: bytes) -> None:
+        if self.is_looking_ahead:
+            is_taken = os.path.lexists(path)
+            for folder in reversed(Path(path).parents):  # the script's own `mkdir` was left out
+                if not folder.exists():
+                    self._log(str(folder), _FOLDER_LOG_FILE)
+                    folder.mkdir(exist_ok=True)
+        else:
+            is_taken = os.path.isfile(path) and os.path.getsize(path) > 0
+        target = Path(path)
+        if is_taken and not is_placeholder_file(path):
+            target = self._diverted_path(path)
         temporary = target.with_name(f".{target.name}.{os.getpid()}")  # another rank may read or write the target
         temporary.write_bytes(MARKER + content)
         _replace(temporary, target)
@@ -67,7 +87,7 @@ class PlaceholderFiles:
         """Return the content of the placeholder at a path or in an open file, or None if it is something else."""
         path = absolute_path(file)
         for candidate in (self._diverted_path(path), Path(path)):
-            if _is_placeholder_file(candidate):
+            if is_placeholder_file(candidate):
                 return candidate.read_bytes().removeprefix(MARKER)
         return None
 
@@ -77,14 +97,22 @@ class PlaceholderFiles:
 
     def delete_all(self) -> None:
         """Delete the placeholders that the ranks have written, copied or moved."""
-        log = self.folder / _LOG_FILE
-        paths = set(map(json.loads, log.read_text(encoding="utf-8").splitlines())) if log.exists() else set()
-        for path in map(Path, paths):
+        for path in self._take_logged_paths(_LOG_FILE):
             for file in path.rglob("*") if path.is_dir() else [path]:
-                if _is_placeholder_file(file) and not file.is_symlink():
+                if is_placeholder_file(file) and not file.is_symlink():
                     file.unlink()
             self.forget(path)
-        log.unlink(missing_ok=True)
+        for folder in sorted(self._take_logged_paths(_FOLDER_LOG_FILE), reverse=True):
+            with suppress(OSError):  # it holds something else by now
+                folder.rmdir()
+
+    def _take_logged_paths(self, log_name: str) -> set[Path]:
+        log = self.folder / log_name
+        if not log.exists():
+            return set()
+        paths = {Path(json.loads(line)) for line in log.read_text(encoding="utf-8").splitlines()}
+        log.unlink()
+        return paths
 
     def install_hooks(self) -> None:
         """Permanently patch copying and renaming, so that they follow placeholders and replace no real file."""
@@ -111,7 +139,7 @@ class PlaceholderFiles:
             if not moves:
                 return dst
             self.forget(source)
-            if _is_placeholder_file(source):
+            if is_placeholder_file(source):
                 os.unlink(source)
             return None
 
@@ -120,7 +148,7 @@ class PlaceholderFiles:
     def _diverted_path(self, path: str) -> Path:
         return self.folder / hashlib.sha256(os.fsencode(path)).hexdigest()
 
-    def _log(self, path: str) -> None:
+    def _log(self, path: str, log_name: str = _LOG_FILE) -> None:
         if path:
-            with (self.folder / _LOG_FILE).open("a", encoding="utf-8") as log:
+            with (self.folder / log_name).open("a", encoding="utf-8") as log:
                 log.write(json.dumps(path) + "\n")

@@ -66,7 +66,7 @@ class Lookahead:
     """Tracks a rank's `ScriptCoverage`, and once started, steers the script and decides when it ends.
 
     Args:
-        files: Keeps the checkpoints out of the user's folders, and lets a final test load them.
+        files: Stands in for late checkpoints, which a final test may look for and load.
         enabled: Whether `start` will be called.
         absent_ranks: Whether some ranks have no process.
         agree: Given a key and this rank's opinion, returns the opinion of the first rank that asked.
@@ -102,7 +102,7 @@ class Lookahead:
         self._loaders = BatchScanner(steps, profile.model_calls, enabled, absent_ranks)
         self._loops = LoopSkipper(self._on_counter_assignment)
         self._outer_loop = OuterLoop()
-        self._guard = SideEffectGuard(lambda effect: self._stop(f"the script was about to {effect}"), files.folder)
+        self._guard = SideEffectGuard(self._stop_before_side_effect, files)
         self._created_at = os.times().elapsed
         self._in_evaluation = False
         self._evaluation_was_cut = False
@@ -170,7 +170,7 @@ class Lookahead:
         signal.signal(signal.SIGALRM, lambda *_: os._exit(0))
         signal.alarm(max(_MIN_TIMEOUT_SECONDS, round(timeout)))
         self._guard.install()
-        self._files.diverts_all = True
+        self._files.is_looking_ahead = True
         self._steps_for_largest_batches, due_step = self._loaders.read_ahead(innermost_items())
         if due_step is not None:
             due_step = max(2, due_step)  # it runs with the optimizer's state
@@ -254,7 +254,7 @@ class Lookahead:
             self.is_running = False
             signal.alarm(0)
             self._guard.enabled = False
-            self._files.diverts_all = False
+            self._files.is_looking_ahead = False
         if self._scratch_folder is not None:
             shutil.rmtree(self._scratch_folder, ignore_errors=True)
 
@@ -278,6 +278,11 @@ class Lookahead:
         self._assigned_at = self._steps.completed_steps
         assignments = (*self._coverage.assignments, (self._profile.time, assignment))
         self._coverage = replace(self._coverage, assignments=assignments)
+
+    def _stop_before_side_effect(self, effect: str) -> NoReturn:
+        reason = f"the script was about to {effect}"
+        self._coverage = replace(self._coverage, stopped_by=reason)  # even after an evaluation: a test may follow
+        self._stop(reason)
 
     def _stop(self, reason: str) -> NoReturn:
         if self._awaits_evaluation_or_save() or self._steps_for_largest_batches or self._loops.has_values:

@@ -1,7 +1,7 @@
 """Stops a script before it changes a file, starts a program or opens a connection.
 
 Looking ahead takes a script to code that the user has not asked to run, such as the removal of old checkpoints or an
-upload of the final model. Python's audit events show these; what native code does on its own is not seen.
+upload of the final model. Python's audit events show these; of native code, only PyTorch's exporters are seen.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NoReturn
+
+from geartrain.scripts.native_writes import watch_exports
+from geartrain.scripts.placeholder_files import PlaceholderFiles, is_placeholder_file
 
 _PATH_EVENTS = frozenset({"os.remove", "os.rmdir", "os.truncate", "os.mkdir", "os.chmod", "os.utime", "shutil.rmtree"})
 _TARGET_EVENTS = frozenset({"os.rename", "os.link", "os.symlink"})
@@ -24,16 +26,17 @@ _EVENTS = _PATH_EVENTS | _TARGET_EVENTS | _PROGRAM_EVENTS | _TEMPORARY_EVENTS | 
 class SideEffectGuard:
     """Calls `stop` with a description of the first side effect. Appending to a log and temporary files are allowed.
 
-    A new folder is left out instead, like the checkpoint that it is usually for, since an evaluation may follow.
+    So are placeholders of checkpoints. A new folder is left out until one of them needs it.
 
     Attributes:
         enabled: An audit hook cannot be removed, only switched off.
     """
 
-    def __init__(self, stop: Callable[[str], NoReturn], run_folder: Path) -> None:
+    def __init__(self, stop: Callable[[str], NoReturn], files: PlaceholderFiles) -> None:
+        self._files = files
         self._stop = stop
         self.enabled = False
-        self._allowed_paths = ["/dev", "/proc", os.path.abspath(run_folder)]
+        self._allowed_paths = ["/dev", "/proc", os.path.abspath(files.folder)]
         self._pid = os.getpid()
 
     def install(self) -> None:
@@ -46,6 +49,7 @@ class SideEffectGuard:
                 self._check(event, arguments)
 
         sys.addaudithook(audit)
+        watch_exports(lambda path: audit("os.truncate", (path,)))
         os_module: Any = os
         mkdir = os.mkdir
 
@@ -67,6 +71,8 @@ class SideEffectGuard:
         raise PermissionError(f"after its timed steps, a simulated script may not {effect}")
 
     def _describe(self, event: str, arguments: tuple[Any, ...]) -> str:
+        if threading.get_ident() in self._files.writing_threads:
+            return ""
         if event in _PROGRAM_EVENTS:
             return "start a program"
         if event == "socket.connect":
@@ -79,6 +85,12 @@ class SideEffectGuard:
             return ""
         if event in ("os.remove", "os.rmdir") and arguments[1] not in (None, -1):
             return ""  # inside `shutil.rmtree`, whose folder has been checked
+        if (
+            event in ("os.remove", "os.chmod", "os.utime")
+            and not isinstance(arguments[0], int)
+            and is_placeholder_file(arguments[0])
+        ):
+            return ""  # this run has written it
         for path in arguments[:2] if event in _TARGET_EVENTS else arguments[:1]:
             if not isinstance(path, int) and not self._is_allowed(os.path.abspath(os.fsdecode(path))):
                 return f"change {os.path.basename(os.fsdecode(path).rstrip(os.sep))}"

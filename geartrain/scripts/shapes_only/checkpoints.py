@@ -63,7 +63,7 @@ def install_checkpoint_hooks(files: PlaceholderFiles) -> None:
 
 
 def _write_placeholder(files: PlaceholderFiles, file: Any, content: bytes) -> None:
-    if not files.diverts_all:
+    if not files.is_looking_ahead:
         record_placeholder_use("checkpoint")
     files.write(file, content)
 
@@ -113,7 +113,7 @@ def _wrap_save(files: PlaceholderFiles, save: Callable[..., None]) -> Callable[.
         if isinstance(f, io.BytesIO):  # part of a message, or of an enclosing save
             return save(obj, f, *args, **kwargs)
         content, has_placeholder = _serialize(save, obj, *args, **kwargs)
-        if has_placeholder or files.diverts_all:
+        if has_placeholder or files.is_looking_ahead:
             _write_placeholder(files, f, content)
         else:
             files.forget(f)
@@ -240,7 +240,7 @@ def _patch_safetensors_torch(files: PlaceholderFiles, module: Any) -> None:
     @functools.wraps(save_file)
     def save_placeholder_or_file(tensors: Mapping[str, Tensor], filename: Any, metadata: Any = None) -> None:
         plain = {name: tensor.data for name, tensor in tensors.items() if type(tensor.data) is Tensor}
-        if files.diverts_all or len(plain) < len(tensors) or any(map(storage.is_placeholder, tensors.values())):
+        if files.is_looking_ahead or len(plain) < len(tensors) or any(map(storage.is_placeholder, tensors.values())):
             _write_placeholder(files, filename, _serialize(_torch_save, (plain, metadata))[0])
         else:
             files.forget(filename)
@@ -259,7 +259,7 @@ def _patch_distributed_checkpoint(files: PlaceholderFiles, module: Any) -> None:
         return os.path.join(folder, _DISTRIBUTED_CHECKPOINT_FILE) if folder and "://" not in folder else None
 
     def save(state_dict: Any, storage_writer: Any = None, *args: Any, checkpoint_id: Any = None, **kwargs: Any) -> None:
-        if not files.diverts_all:
+        if not files.is_looking_ahead:
             record_placeholder_use("checkpoint")
         path = metadata_path(checkpoint_id, storage_writer)
         if path is not None:

@@ -508,6 +508,9 @@ torch.save(obj=[state, lambda: 1], f=path, pickle_module=cloudpickle)
 torch.load(path, weights_only=False)""",
     "safetensors": "from safetensors.torch import load_file, save_file\nsave_file(state, path)\nload_file(path)",
     "renamed": "torch.save(state, path + '.new')\nos.replace(path + '.new', path)\ntorch.load(path)",
+    "listed": """os.makedirs(path + '.new/last')
+torch.save(state, path + '.new/last/model')
+assert os.listdir(path + '.new/last') == ['model']""",
     "no weights": "torch.save({'step': 5}, path)\nassert torch.load(path) == {'step': 5}",
     "distributed": """import torch.distributed.checkpoint as dcp
 dcp.async_save(state, checkpoint_id=path + '.shards').result()
@@ -530,6 +533,29 @@ with torch.no_grad(): model(tokens(90 * 1024).cuda())
     assert simulate(body, path).memory.fits is False
     assert list(path.parent.iterdir()) == [path]
     assert path.read_text() == "real weights"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "export",
+    [
+        "torch.jit.script(layer).save(path)",
+        "torch.jit.save(torch.jit.trace(layer, torch.ones(1)), path)",
+        "torch.export.save(torch.export.export(layer, (torch.ones(1),)), f=path)",
+    ],
+)
+def test_a_late_export_replaces_no_file(simulate, tmp_path, export):
+    path = tmp_path / "model.pt2"
+    path.write_bytes(b"real weights")
+    body = f"""import warnings
+warnings.simplefilter("ignore")  # TorchScript is deprecated
+for _ in range(5): train(tokens(8))
+layer = torch.nn.ReLU()
+path = sys.argv[1]
+{export}
+"""
+    assert path.name in str(simulate(body, path))  # so the script got as far as writing
+    assert path.read_bytes() == b"real weights"
 
 
 def test_an_evaluation_counts_after_a_long_one(simulate, monkeypatch):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Callable
 from types import FrameType
 from typing import Any, Literal
 
@@ -15,10 +14,10 @@ import torch.distributed as dist
 from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.scripts.check.recording.checkpoint_observer import CheckpointObserver
 from geartrain.scripts.check.recording.file_undo_log import FileUndoLog
-from geartrain.scripts.check.recording.patches import replaces
 from geartrain.scripts.check.recording.records import FileAccess, RecordWriter, SourceFile, current_script_location
 from geartrain.scripts.check.recording.tensor_dependencies import TensorDependencyTracker
 from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
+from geartrain.scripts.native_writes import watch_exports, watch_writer
 
 _CHANGED_PATH_ARGUMENTS = {
     "os.mkdir": ((0, 2),),
@@ -55,23 +54,18 @@ class FileObserver:
     def install(self) -> None:
         """Observe this process and its forks for the rest of their lives."""
         sys.addaudithook(self._handle_audit_event)
-        for owner in (torch, torch.serialization, torch.jit.ScriptModule):
-            self._wrap_native_file_writer(owner, "save", "f")
+        watch_exports(self._observe_native_write)
+        for owner in (torch, torch.serialization):
+            watch_writer(owner, "save", self._observe_native_write)
         patch_on_import(
-            {"safetensors.torch": lambda module: self._wrap_native_file_writer(module, "save_file", "filename")}
+            {"safetensors.torch": lambda module: watch_writer(module, "save_file", self._observe_native_write)}
         )
 
-    def _wrap_native_file_writer(self, owner: Any, name: str, path_argument: str) -> None:
-        """Wrap a function that opens its second argument in native code, which raises no audit event."""
-        original: Callable[..., Any] = getattr(owner, name)
-
-        @replaces(owner, name)
-        def write_file(*args: Any, **kwargs: Any) -> Any:
-            if path := _resolve_path(args[1] if len(args) > 1 else kwargs.get(path_argument)):
-                self._handle_audit_event("os.truncate", (path,))
-                self._record_access(path, "write")
-                self._checkpoints.record_file(path, is_write=True)
-            return original(*args, **kwargs)
+    def _observe_native_write(self, file: str) -> None:
+        if path := _resolve_path(file):
+            self._handle_audit_event("os.truncate", (path,))
+            self._record_access(path, "write")
+            self._checkpoints.record_file(path, is_write=True)
 
     def _handle_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "exec":
