@@ -133,6 +133,19 @@ class Batch:
         return [self.slice(shard.start, shard.stop) for shard in shards]
 
 
+def check_can_slice(small: Batch, large: Batch) -> None:
+    """Raise `TaskError` unless slicing selects the samples of a task's batches. It takes two sizes to tell."""
+    if small.split_fn:
+        return
+    small.split(small.num_samples)  # in the large one, another dimension may have the number of samples by chance
+    extra_samples = large.num_samples - small.num_samples
+    if 0 < extra_samples <= len(large.leaves()) - len(small.leaves()):
+        raise TaskError(
+            "a batch cannot be split, because it contains a list with a tensor or a container for each sample.\n"
+            "  put the samples along dim 0 of dense tensors, or give Task(split_batch=lambda batch, start, stop: ...)"
+        )
+
+
 def _is_plain_host_tensor(value: Any) -> bool:
     if type(value) is not Tensor or value.device.type != "cpu":
         return False

@@ -12,7 +12,7 @@ from torch import nn
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.usercode.stack_frames import as_user_error
-from geartrain.training.task.batch import Batch
+from geartrain.training.task.batch import Batch, check_can_slice
 from geartrain.training.task.definition import Task
 from geartrain.training.task.fingerprint import fingerprint
 from geartrain.training.task.item_encoder import ItemEncoderTask
@@ -75,8 +75,7 @@ def validate_task(
             if splits_batch and is_stream and _workers_read_different_streams(task, first_batch, seed):
                 notes = (UNSEEDED_STREAM_NOTE,)
         if has_microbatches:
-            # This raises unless dim 0 holds the samples. In a full batch, it may have their number by chance.
-            example.split(example.num_samples)
+            check_can_slice(example, first_batch)
         with _wrap_task_argument_errors("model"):
             model = _build_dry_run_model(task, seed)
         if model is None:

@@ -89,8 +89,16 @@ def test_split_batch_makes_shards_and_microbatches():
     assert [part.data[1] for part in task.batches(1, 2, 8, 0).take().split(2)] == [[0, 1], [2, 3]]
 
 
-def test_microbatches_do_not_cut_sequences_that_are_as_long_as_the_batch():
-    task = make_task(train_data=list(torch.ones(16, 8)), collate_fn=lambda samples: torch.stack(samples, dim=1))
+@pytest.mark.parametrize(
+    "collate",
+    [
+        lambda samples: torch.stack(samples, dim=1),  # sequences that are as long as the batch
+        lambda samples: (torch.stack(samples), [[1, 2, 3] for _ in samples]),
+        lambda samples: (torch.stack(samples), [{"label": 1} for _ in samples]),
+    ],
+)
+def test_microbatches_are_refused_if_slicing_would_not_select_samples(collate):
+    task = make_task(train_data=list(torch.ones(16, 8)), collate_fn=collate)
     with pytest.raises(TaskError, match="split_batch"):
         validate_task(task, batch=8, has_microbatches=True)
 
