@@ -136,6 +136,7 @@ class _GradientSlot:
 
     view: Tensor
     buckets: Sequence[Bucket]
+    private_view: Tensor  # of the same memory; it never becomes a `.grad`
 
 
 class GradientBuckets:
@@ -188,7 +189,7 @@ class GradientBuckets:
                 if part.start < end and offset < part.stop:
                     bucket.num_params += 1
                     overlapping.append(bucket)
-            self._slots[parameter] = _GradientSlot(view, overlapping)
+            self._slots[parameter] = _GradientSlot(view, overlapping, view.data)
             if overlap:
                 self._hooks.append(parameter.register_post_accumulate_grad_hook(self._grad_hook))
             offset = end
@@ -216,8 +217,14 @@ class GradientBuckets:
 
     def move_grad_to_bucket(self, parameter: nn.Parameter) -> None:
         """Make `parameter.grad` a view into its bucket, copying its current value (zeros if it is None)."""
-        view = self._slots[parameter].view
+        slot = self._slots[parameter]
+        view = slot.view
         gradient = parameter.grad
+        if view.untyped_storage() is not slot.private_view.untyped_storage():
+            # `parameter.grad.data = ...` has moved the view out of its bucket, where it would not be reduced.
+            if gradient is view:
+                gradient = view.data
+            view.data = slot.private_view
         if gradient is view:  # autograd has accumulated a later micro-batch in place
             return
         if gradient is None:

@@ -1,13 +1,35 @@
-"""Detects loops that clip, replace or drop gradients which the strategy has taken away."""
+"""Detects loops that use, replace or drop gradients which the strategy has taken away."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from geartrain.common.torch_compat.introspection import tensor_version
+from geartrain.common.torch_compat import tree_map
+
+_METADATA_FUNCTIONS = ("__get__", "size", "numel", "dim", "untyped_storage")
+
+
+class _WatchedGradient(Tensor):
+    """Notes any use of its values. The version counter would miss `grad.data`, and a norm that decides on clipping."""
+
+    was_used = False
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        call_as_plain_tensor: Any = Tensor.__torch_function__
+        result = call_as_plain_tensor(func, (Tensor,), args, kwargs)
+        if isinstance(result, Tensor) or func.__name__ not in _METADATA_FUNCTIONS:
+            tree_map(_mark_used, (args, kwargs))
+        return result
+
+
+def _mark_used(argument: Any) -> None:
+    if isinstance(argument, _WatchedGradient):
+        argument.was_used = True
 
 
 class GradientProbe:
@@ -27,16 +49,17 @@ class GradientProbe:
             else:
                 gradient = torch.zeros_like(parameter, memory_format=torch.contiguous_format)
                 buffers[kind] = gradient
+            if type(gradient) is Tensor:
+                gradient = gradient.as_subclass(_WatchedGradient)
             parameter.grad = gradient
             self._gradients[parameter] = gradient
-        self._versions = {parameter: tensor_version(gradient) for parameter, gradient in self._gradients.items()}
         # Another backward pass would accumulate different gradients into the same memory.
         self._handles = [parameter.register_hook(lambda _: self._clear_gradients()) for parameter in parameters]
 
-    def was_changed(self) -> bool:
-        """Return whether the loop has written to a gradient, replaced it or set it to None."""
+    def was_used(self) -> bool:
+        """Return whether the loop has read or written a gradient, replaced it or set it to None."""
         for parameter, gradient in self._gradients.items():
-            if parameter.grad is not gradient or tensor_version(gradient) != self._versions[parameter]:
+            if parameter.grad is not gradient or (isinstance(gradient, _WatchedGradient) and gradient.was_used):
                 return True
         return False
 

@@ -279,7 +279,7 @@ class HookDispatcher:
             if not self._has_stepped:
                 self._has_stepped = True
                 self._detect_grad_scaler()
-                self._detect_changed_gradients()
+                self._detect_gradient_use()
             self.step_hooks.before_step()
 
     def _detect_grad_scaler(self) -> None:
@@ -301,13 +301,13 @@ class HookDispatcher:
             self._scaler = scaler
             self._loss_scale = scaler.get_scale()
 
-    def _detect_changed_gradients(self) -> None:
-        was_changed = self._probe is not None and self._probe.was_changed()
+    def _detect_gradient_use(self) -> None:
+        was_used = self._probe is not None and self._probe.was_used()
         self._remove_probe()
-        if was_changed and isinstance(self.step_hooks, DefersUpdates):
+        if was_used and isinstance(self.step_hooks, DefersUpdates):
             warnings.warn(
-                "the loop clips, changes or drops gradients, which has no effect, because this strategy has their sum "
-                "only after the step; use a strategy like ddp",
+                "the loop reads, clips or drops gradients, but this strategy has their sum only after the step, "
+                "so norms are zero and changes have no effect; use a strategy like ddp",
                 RuntimeWarning,
                 stacklevel=1,
             )

@@ -60,7 +60,8 @@ class ForwardParameterUseTracker:
         self._first_step_done = False
         self._hooks: dict[nn.Module, RemovableHandle] = {}
         for module in self._modules.values():
-            self._hooks[module] = module.register_forward_pre_hook(self._forward_pre_hook)
+            # Before the hooks of pruning and weight normalization, which read the parameters.
+            self._hooks[module] = module.register_forward_pre_hook(self._forward_pre_hook, prepend=True)
         self.last_untriggered_group = -1
         """Index of the last parameter group that no forward pre-hook covers, or -1 if there is none.
 

@@ -88,6 +88,7 @@ class InspectingLoop:
         return seen
 
 
+@pytest.mark.filterwarnings("ignore:the loop reads")
 def test_applying_pending_update_between_steps_has_no_side_effects():
     actual, other = (
         SimulatedEngine().run(InspectingLoop(text), CLUSTER, workers=2).results for text in (GROUPS[0], "ddp")

@@ -5,6 +5,7 @@ import copy
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import prune
 
 import geartrain as gt
 from geartrain.common.errors import RunError
@@ -150,8 +151,8 @@ def test_clipping_warns_if_it_has_no_effect(text, warns, foreach, recwarn):
 
 @pytest.mark.parametrize("text", ["dear", "bytescheduler"])
 @pytest.mark.parametrize("name", ["weight", "bias"])
-@pytest.mark.parametrize("change", ["drop", "replace", "mask", "read"])
-def test_changing_any_one_deferred_gradient_warns(text, name, change, recwarn):
+@pytest.mark.parametrize("change", ["drop", "replace", "mask", "data", "norm", "shape"])
+def test_using_any_one_deferred_gradient_warns(text, name, change, recwarn):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
         parameter = model.get_parameter(name)
@@ -163,12 +164,16 @@ def test_changing_any_one_deferred_gradient_warns(text, name, change, recwarn):
                 parameter.grad = parameter.grad.sign()
             elif change == "mask":
                 parameter.grad[0] = 0
+            elif change == "data":
+                parameter.grad.data.clamp_(-1, 1)
+            elif change == "norm":
+                nn.utils.get_total_norm([parameter.grad], foreach=True)
             else:
-                parameter.grad.norm()
+                assert parameter.grad.shape == parameter.shape
             optimizer.step()
 
     run(main)
-    assert any(warning.category is RuntimeWarning for warning in recwarn) == (change != "read")
+    assert any(warning.category is RuntimeWarning for warning in recwarn) == (change != "shape")
 
 
 @pytest.mark.parametrize("set_to_none", [False, True])
@@ -183,6 +188,40 @@ def test_a_first_batch_that_is_skipped_leaves_no_trace(set_to_none):
         return dict(model.state_dict())
 
     torch.testing.assert_close(run(lambda ctx: main(ctx, "dear")), run(lambda ctx: main(ctx, "ddp")))
+
+
+@pytest.mark.parametrize("set_to_none", [False, True])
+@pytest.mark.parametrize("text", ["ddp", "powersgd", "mg_wfbp", "adascale"])
+def test_assigning_the_data_of_a_gradient_is_like_changing_it_in_place(text, set_to_none):
+    def main(ctx, assigns):
+        model, optimizer = make_linear_model(ctx)
+        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+            for _ in range(4):
+                optimizer.zero_grad(set_to_none)
+                model(rank_inputs(ctx)).sum().backward()
+                if assigns:
+                    model.weight.grad.data = model.weight.grad.data / 2
+                else:
+                    model.weight.grad.div_(2)
+                optimizer.step()
+        return dict(model.state_dict())
+
+    torch.testing.assert_close(run(lambda ctx: main(ctx, True)), run(lambda ctx: main(ctx, False)))
+
+
+@pytest.mark.parametrize("text", ["dear", "bytescheduler"])
+def test_a_deferred_update_comes_before_the_hooks_of_pruning(text):
+    def main(ctx, text):
+        model, optimizer = make_linear_model(ctx)
+        prune.custom_from_mask(model, "weight", torch.tensor([[1, 0, 1]]))
+        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
+            for _ in range(3):
+                optimizer.zero_grad()
+                model(rank_inputs(ctx)).square().mean().backward()
+                optimizer.step()
+        return dict(model.state_dict())
+
+    torch.testing.assert_close(run(lambda ctx: main(ctx, text)), run(lambda ctx: main(ctx, "ddp")))
 
 
 @pytest.mark.parametrize("applies_update", [False, True])
