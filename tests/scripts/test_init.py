@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 import geartrain
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, StrategyError
 from geartrain.engines.real.engine import RealEngine, launch_script
 from geartrain.engines.real.script_context import script_context
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -146,3 +146,26 @@ def test_example_options_keep_ranks_in_sync(options, capsys):
     simulate_script(str(EXAMPLE), [*options, "--steps", "5"], CLUSTER, 2)
     first, second = lines(capsys.readouterr().out)
     assert first.partition("sum")[2] == second.partition("sum")[2] != ""
+
+
+DEFERRED = """
+import torch
+import geartrain
+
+ctx = geartrain.init()
+model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
+with geartrain.attach(geartrain.DeAR(), model, torch.optim.SGD(model.parameters()), ctx) as optimizer:
+    for batch in torch.linspace(-1, 1, 128).view(4, 8, 4):
+        optimizer.zero_grad()
+        model(batch[ctx.rank :: ctx.num_workers]).square().mean().backward()
+        optimizer.step()
+"""
+
+
+@pytest.mark.multi
+@pytest.mark.extended
+def test_the_check_refuses_deferred_updates_instead_of_blaming_the_script(tmp_path):
+    script = tmp_path / "loop.py"
+    script.write_text(DEFERRED)
+    with pytest.raises(StrategyError, match="ddp"):
+        geartrain.check_script(script)

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from geartrain.common.errors import RunError
 from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.perf.capture.training_steps import partial_update
 from geartrain.perf.gradient_buckets import group_consecutive_by_size
 from geartrain.training.checkpoint.frozen import tensor_checksum
 from geartrain.training.core.backward import step_in_place
@@ -222,7 +223,8 @@ class DeferredUpdateReducer(ABC):
         current_options = [dict(group) for group in groups]
         for group, options in zip(groups, self._hyperparameters, strict=True):
             group.update(options)
-        with strategy_writes(parameter for parameter, _ in gradients):
+        parameters = [parameter for parameter, _ in gradients]
+        with strategy_writes(parameters), partial_update(parameters):
             step_in_place(self._optimizer)
         for group, options in zip(groups, current_options, strict=True):
             group.update(options)

@@ -132,6 +132,7 @@ class ScriptActivity:
         later_work_ratios: For each later step that is unlike the timed ones, its work relative to their mean.
         worker_restart_seconds: The longest start of loader workers that do not persist between epochs.
         differentiates_twice: Whether the backward pass of a module ran with `create_graph=True`.
+        strategy_period: The steps after which the communication of an attached strategy repeats.
         unmodeled_settings: The script's settings that slow real GPUs down, and change no simulated time.
         optimizers: The optimizers that were stepped, by the name of their class.
         compile_disabled_by: The setting that made code under `torch.compile` run eagerly, if any.
@@ -151,6 +152,7 @@ class ScriptActivity:
     later_work_ratios: list[float] = field(default_factory=list)
     worker_restart_seconds: float = 0.0
     differentiates_twice: bool = False
+    strategy_period: int = 1
     unmodeled_settings: set[str] = field(default_factory=set)
     optimizers: dict[str, ScriptOptimizer] = field(default_factory=dict)
     compile_disabled_by: str | None = None

@@ -42,7 +42,11 @@ def find_untimed_work(run: RecordedRun) -> tuple[str, ...]:
         found += _work_in_other_steps(run, rank)
     if not found:  # an evaluation or a larger batch already explains a change
         found += _changes_in_later_steps(run)
+    num_timed_steps = max(len(log.step_ends) for log in run.record.logs) - run.window.first
     for rank in run.ranks:
+        period = rank.activity.strategy_period
+        if period > num_timed_steps:
+            found.append(f"the communication in the rest of the strategy's period of {period} steps")
         if _has_untimed_restarts(run, rank):
             found.append("restarting loader workers in any further epoch (set persistent_workers=True)")
         found += [f"the cost of {setting}" for setting in sorted(rank.activity.unmodeled_settings)]

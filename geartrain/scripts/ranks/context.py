@@ -183,6 +183,10 @@ class RankProcessContext(Context):
         log: RankLog = self._log.call("get_log")
         return log
 
+    def mark_period(self, num_steps: int) -> None:
+        activity = get_client().shared.host.activity
+        activity.strategy_period = max(activity.strategy_period, num_steps)
+
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
         client = get_client()
         if phase == "begin":

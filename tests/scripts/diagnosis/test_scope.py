@@ -401,6 +401,29 @@ def test_the_gain_of_fewer_evaluations_includes_their_input(simulate):
     assert gains["periodic_work"] == pytest.approx(diagnosis.step_time - repaired.step_time, rel=0.05)
 
 
+ATTACHED = """\
+import geartrain as gt
+from geartrain.strategies import parse
+model = nn.Sequential(make_layer(), make_layer(), make_layer())
+with gt.attach(parse(sys.argv[1]), model, torch.optim.SGD(model.parameters()), gt.init()) as optimizer:
+    for _ in range(100):
+        update()
+"""
+
+
+@pytest.mark.extended
+def test_the_deferred_updates_of_several_buckets_are_one_step(simulate):
+    deferred = simulate(ATTACHED, "dear")
+    assert deferred.step_time == pytest.approx(simulate(ATTACHED, "ddp").step_time, rel=0.02)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("steps", "is_complete"), [(None, False), (6, True)])
+def test_timing_a_part_of_a_strategys_period_narrows_the_verdict(simulate, steps, is_complete):
+    not_timed = simulate(ATTACHED, "local_sgd:period=4", steps=steps).diagnosis.speed.not_timed
+    assert (not_timed == ()) == is_complete
+
+
 def test_setup_is_not_taken_for_a_delay(simulate):
     diagnosis = simulate("time.sleep(1); update()").diagnosis
     assert diagnosis.causes

@@ -15,9 +15,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
+from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import in_backward
 from geartrain.common.torch_compat.data_attribute import DATA_OBSERVER, observe_data_attribute, set_data
 from geartrain.common.usercode.stack_frames import SourceLocation, is_user_file, user_traceback
+from geartrain.perf.capture.training_steps import in_partial_update
 from geartrain.scripts.check.recording.checkpoint_observer import CheckpointObserver
 from geartrain.scripts.check.recording.communication_observer import CommunicationObserver
 from geartrain.scripts.check.recording.data_loader_observer import LoaderObserver
@@ -256,6 +258,11 @@ class TrainingRecorder:
     def _before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Record an outermost update, after its closure if it has one, since that computes the gradients."""
         self._stop_at_graph_capture()
+        if in_partial_update():
+            raise StrategyError(
+                "the strategy updates the weights during the next forward pass, which the check cannot follow.\n"
+                "  check the script with ddp, which computes the same weights"
+            )
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
 
         def record_once() -> None:
