@@ -183,10 +183,6 @@ class RankProcessContext(Context):
         log: RankLog = self._log.call("get_log")
         return log
 
-    def mark_period(self, num_steps: int) -> None:
-        activity = get_client().shared.host.activity
-        activity.strategy_period = max(activity.strategy_period, num_steps)
-
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
         client = get_client()
         if phase == "begin":
@@ -354,6 +350,10 @@ class _RemoteControlPlane(ControlPlane):
 
     def current_rank_log(self) -> RankLog:
         return self._ctx.current_log()
+
+    def record_strategy_period(self, num_steps: int) -> None:
+        activity = get_client().shared.host.activity
+        activity.strategy_period = max(activity.strategy_period, num_steps)
 
     def link_bytes(self) -> dict[str, float]:
         result: dict[str, float] = self._log.call("link_bytes")

@@ -236,10 +236,6 @@ class Context(ABC):
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:
         """Record the beginning or end of a step. At the end, `values` holds the loss, sample count, etc."""
 
-    def mark_period(self, num_steps: int) -> None:
-        """Record after how many steps an attached strategy repeats its communication, if a script is being timed."""
-        return
-
     def mesh(self, *dimensions: tuple[str, int]) -> DeviceMesh:
         """Return a `DeviceMesh` of the workers, for `fully_shard`, `parallelize_module` and similar APIs.
 

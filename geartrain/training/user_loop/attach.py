@@ -99,7 +99,7 @@ def attach(
 
     @contextmanager
     def block(ctx: Context) -> Iterator[Optimizer]:
-        ctx.mark_period(strategy.steps_per_period)
+        ctx.control_plane.record_strategy_period(strategy.steps_per_period)
         replicas = sharded_replica_context(strategy, model, ctx)
         ctx = replicas or ctx
 
