@@ -27,6 +27,7 @@ from geartrain.perf.cluster import (
     local_cluster,
 )
 from tests.engines.emulated.support import cluster
+from tests.engines.launch.launching import free_port
 
 TINY_BUDGET = replace(
     QUICK_BUDGET,
@@ -71,7 +72,7 @@ def test_two_process_calibration_is_plausible():
 def test_under_launcher_only_rank_zero_writes(tmp_path):
     """With torchrun's environment variables, one process writes and prints and the other is silent."""
     out = tmp_path / "lab.toml"
-    port = str(20000 + os.getpid() % 20000)
+    port = str(free_port())
     command = [sys.executable, "-m", "geartrain", "calibrate", "--quick", "--sizes", "4 KiB", "--json"]
     ranks = []
     for rank in range(2):

@@ -1,17 +1,27 @@
 """Starts processes with the variables that a launcher sets."""
 
 import os
+import random
 import socket
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
+# Below the ports that the kernel assigns, and below the default ports of launchers.
+PORTS = range(10_000, 15_000)
 
 
 def free_port() -> int:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return int(free.getsockname()[1])
+    """Return a port for a server that starts later.
+
+    A port from `bind(0)` would not do: until the server starts, the kernel may give it to any other socket.
+    """
+    for port in random.SystemRandom().sample(PORTS, 100):  # tests seed the global generator
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise RuntimeError(f"found no free port in {PORTS}")
 
 
 def srun(command, folder, *, tasks, port):

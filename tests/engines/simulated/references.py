@@ -9,12 +9,13 @@ import faulthandler
 import importlib
 import os
 import runpy
-import socket
 import sys
 import traceback
 import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
+
+from tests.engines.launch.launching import free_port
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ("ddp", "fsdp2", "tensor_parallel", "pipeline_1f1b")
@@ -25,9 +26,7 @@ TIMEOUT = 110  # seconds per world size; several times the usual duration
 
 def run_in_processes(size: int, body: Callable[[int], None]) -> None:
     """Fork `size` ranks with torchrun's variables and wait for them; SystemExit when one fails or hangs."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     children = []
     for rank in range(size):
         child = os.fork()

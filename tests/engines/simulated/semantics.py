@@ -4,7 +4,6 @@ Each case creates its own group, since some errors break gloo's connections. Exc
 are not.
 """
 
-import os
 import tempfile
 import threading
 import time
@@ -24,6 +23,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, loss_parallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
+
+from tests.engines.launch.launching import free_port
 
 Case = Callable[[int, int], Any]
 SEMANTICS: dict[str, Case] = {}
@@ -130,7 +131,7 @@ def monitored_barrier_names_missing_rank(rank: int, size: int) -> Any:
 @case
 def user_created_stores(rank: int, size: int) -> Any:
     """Rank 0 broadcasts a file name and a currently free port."""
-    given = [tempfile.mktemp(), int(os.environ["MASTER_PORT"]) + 1] if rank == 0 else [None, None]
+    given = [tempfile.mktemp(), free_port()] if rank == 0 else [None, None]
     dist.broadcast_object_list(given)
     file = dist.FileStore(given[0], size)
     tcp = dist.TCPStore("127.0.0.1", given[1], size, is_master=rank == 0, timeout=timedelta(seconds=20))
