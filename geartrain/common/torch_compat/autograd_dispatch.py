@@ -1,4 +1,4 @@
-"""Access to PyTorch internals for dispatch modes, allocation profiling and the autograd engine."""
+"""Access to PyTorch internals for dispatch modes and the autograd engine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from torch._ops import OpOverload as OpOverload
 from torch._subclasses.fake_tensor import FakeTensor as FakeTensor
 from torch.autograd.function import BackwardCFunction
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
-from torch.profiler import ProfilerActivity, profile
 from torch.utils._python_dispatch import TorchDispatchMode, is_traceable_wrapper_subclass
 from torch.utils._pytree import tree_leaves as tree_leaves
 from torch.utils._pytree import tree_map as tree_map
@@ -108,18 +107,6 @@ def disable_subclass_torch_function() -> AbstractContextManager[None]:
     """Return a context manager in which tensor subclasses' `__torch_function__` is not called."""
     guard: AbstractContextManager[None] = torch._C.DisableTorchFunctionSubclass()
     return guard
-
-
-def record_cpu_allocations(run: Callable[[], object]) -> list[int]:
-    """Call `run` and return this thread's CPU tensor allocations in bytes, in order. Frees are negative.
-
-    Frees of memory allocated before the call are not included.
-    """
-    with profile(activities=[ProfilerActivity.CPU], profile_memory=True, acc_events=True) as profiler:
-        run()
-    kineto: Any = profiler.profiler
-    events = [event for event in kineto.kineto_results.events() if event.name() == "[memory]"]
-    return [int(event.nbytes()) for event in sorted(events, key=lambda event: int(event.start_ns()))]
 
 
 # Autograd

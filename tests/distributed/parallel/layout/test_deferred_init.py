@@ -111,5 +111,6 @@ def test_no_rank_holds_more_than_40_percent_of_the_training_state(tmp_path):
     peaks, metrics = zip(*real_engine().run(MeasurePeak(trainer), CLUSTER, workers=4).results, strict=True)
     model = recipe.plain()
     state_bytes = 4 * sum(parameter.nbytes for parameter in model.parameters())  # weights, gradients and two moments
-    assert all(0.25 < peak / state_bytes < 0.4 for peak in peaks)
+    for peak in peaks:
+        assert 0.25 < peak / state_bytes < 0.4
     assert metrics[0]["loss"] == pytest.approx(recipe.loss(model, recipe.collate(recipe.samples)).item(), rel=1e-5)
