@@ -13,7 +13,6 @@ import threading
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from geartrain.scripts.native_writes import watch_exports
 from geartrain.scripts.placeholder_files import PlaceholderFiles, is_placeholder_file
 
 _PATH_EVENTS = frozenset({"os.remove", "os.rmdir", "os.truncate", "os.mkdir", "os.chmod", "os.utime", "shutil.rmtree"})
@@ -49,7 +48,6 @@ class SideEffectGuard:
                 self._check(event, arguments)
 
         sys.addaudithook(audit)
-        watch_exports(lambda path: audit("os.truncate", (path,)))
         os_module: Any = os
         mkdir = os.mkdir
 
@@ -58,6 +56,11 @@ class SideEffectGuard:
                 mkdir(path, *args, **kwargs)
 
         os_module.mkdir = guarded_mkdir
+
+    def check_native_write(self, path: str) -> None:
+        """Check a write that raises no audit event."""
+        if self.enabled and os.getpid() == self._pid:
+            self._check("os.truncate", (path,))
 
     def _check(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event in _TEMPORARY_EVENTS:

@@ -542,12 +542,14 @@ with torch.no_grad(): model(tokens(90 * 1024).cuda())
         "torch.jit.script(layer).save(path)",
         "torch.jit.save(torch.jit.trace(layer, torch.ones(1)), path)",
         "torch.export.save(torch.export.export(layer, (torch.ones(1),)), f=path)",
+        "save(torch.export.export(layer, (torch.ones(1),)), path)",
     ],
 )
 def test_a_late_export_replaces_no_file(simulate, tmp_path, export):
     path = tmp_path / "model.pt2"
     path.write_bytes(b"real weights")
     body = f"""import warnings
+from torch.export import save
 warnings.simplefilter("ignore")  # TorchScript is deprecated
 for _ in range(5): train(tokens(8))
 layer = torch.nn.ReLU()
