@@ -137,7 +137,8 @@ def check_can_slice(small: Batch, large: Batch) -> None:
     """Raise `TaskError` unless slicing selects the samples of a task's batches. It takes two sizes to tell."""
     if small.split_fn:
         return
-    small.split(small.num_samples)  # in the large one, another dimension may have the number of samples by chance
+    for batch in (small, large):  # in either one, another dimension may have the number of samples by chance
+        batch.slice(0, 1)
     extra_samples = large.num_samples - small.num_samples
     if 0 < extra_samples <= len(large.leaves()) - len(small.leaves()):
         raise TaskError(

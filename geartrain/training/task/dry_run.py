@@ -74,8 +74,11 @@ def validate_task(
             is_stream = isinstance(batches, ShardedBatches) and batches.source.size is None
             if splits_batch and is_stream and _workers_read_different_streams(task, first_batch, seed):
                 notes = (UNSEEDED_STREAM_NOTE,)
-        if has_microbatches:
-            check_can_slice(example, first_batch)
+            if has_microbatches and batch > 1:
+                larger = first_batch
+                if larger.num_samples <= example.num_samples:
+                    larger = task.example_batch(example.num_samples + 1)
+                check_can_slice(example, larger)
         with _wrap_task_argument_errors("model"):
             model = _build_dry_run_model(task, seed)
         if model is None:

@@ -93,14 +93,16 @@ def test_split_batch_makes_shards_and_microbatches():
     "collate",
     [
         lambda samples: torch.stack(samples, dim=1),  # sequences that are as long as the batch
+        lambda samples: torch.stack(2 * [torch.stack(samples)]),  # two views, as many as a worker may have samples
         lambda samples: (torch.stack(samples), [[1, 2, 3] for _ in samples]),
         lambda samples: (torch.stack(samples), [{"label": 1} for _ in samples]),
     ],
 )
-def test_microbatches_are_refused_if_slicing_would_not_select_samples(collate):
+@pytest.mark.parametrize("batch", [2, 8])
+def test_microbatches_are_refused_if_slicing_would_not_select_samples(collate, batch):
     task = make_task(train_data=list(torch.ones(16, 8)), collate_fn=collate)
     with pytest.raises(TaskError, match="split_batch"):
-        validate_task(task, batch=8, has_microbatches=True)
+        validate_task(task, batch=batch, has_microbatches=True)
 
 
 class SelfShardingStream(IterableDataset):
