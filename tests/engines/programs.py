@@ -112,7 +112,7 @@ def deadlines(ctx: Context) -> list[object]:
     group = ctx.group([0, 1])
     assert group is not None
     if ctx.rank == 1:
-        ctx.clock.sleep(0.3)
+        dist.barrier()  # no message may arrive before rank 0 has given up, however late it runs
         for value in (1.0, 2.0, 3.0):
             dist.send(torch.tensor([value]), group=group, group_dst=0)
         dist.barrier()
@@ -123,6 +123,7 @@ def deadlines(ctx: Context) -> list[object]:
     except TimeoutError:
         found.append("late")
     found.append(ctx.wait_any([queue, receiver], ctx.clock.now() + 0.05))
+    dist.barrier()
     found.append(ctx.wait_any([queue, receiver]))
     found += [receiver.get(ctx.clock.now() + 30).tensor.item() for _ in range(3)]
     task = ctx.spawn(lambda: queue.put("from a background task"), "putter")
