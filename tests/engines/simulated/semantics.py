@@ -108,6 +108,7 @@ def collective_on_dtensor_raises(rank: int, size: int) -> Any:
 
 @case
 def timeout_raises_on_waiting_ranks(rank: int, size: int) -> Any:
+    dist.barrier()  # the timeout also limits how long creating the group waits for a rank
     group = dist.new_group(list(range(size)), timeout=timedelta(seconds=0.5))
     if rank == size - 1:
         time.sleep(1.5)
