@@ -34,6 +34,7 @@ from geartrain.common.torch_compat.autograd_dispatch import managed_by_fsdp as m
 from geartrain.common.torch_compat.autograd_dispatch import mark_optimizer_stepped as mark_optimizer_stepped
 from geartrain.common.torch_compat.autograd_dispatch import meta_flash_attention as meta_flash_attention
 from geartrain.common.torch_compat.autograd_dispatch import post_accumulate_grad_hooks as post_accumulate_grad_hooks
+from geartrain.common.torch_compat.autograd_dispatch import record_cpu_allocations as record_cpu_allocations
 from geartrain.common.torch_compat.autograd_dispatch import run_backward as run_backward
 from geartrain.common.torch_compat.autograd_dispatch import scale_tensors_in_place as scale_tensors_in_place
 from geartrain.common.torch_compat.autograd_dispatch import tree_map as tree_map

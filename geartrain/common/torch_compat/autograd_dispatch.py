@@ -1,4 +1,4 @@
-"""Access to PyTorch internals for dispatch modes and the autograd engine."""
+"""Access to PyTorch internals for dispatch modes, allocation profiling and the autograd engine."""
 
 from __future__ import annotations
 
@@ -11,11 +11,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch._C._distributed_c10d import Store as Store
+from torch._C._profiler import _EventType
 from torch._higher_order_ops.flex_attention import flex_attention, flex_attention_backward
 from torch._ops import OpOverload as OpOverload
 from torch._subclasses.fake_tensor import FakeTensor as FakeTensor
 from torch.autograd.function import BackwardCFunction
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+from torch.profiler import ProfilerActivity, profile
 from torch.utils._python_dispatch import TorchDispatchMode, is_traceable_wrapper_subclass
 from torch.utils._pytree import tree_leaves as tree_leaves
 from torch.utils._pytree import tree_map as tree_map
@@ -107,6 +109,22 @@ def disable_subclass_torch_function() -> AbstractContextManager[None]:
     """Return a context manager in which tensor subclasses' `__torch_function__` is not called."""
     guard: AbstractContextManager[None] = torch._C.DisableTorchFunctionSubclass()
     return guard
+
+
+def record_cpu_allocations(run: Callable[[], object]) -> list[tuple[int, int]]:
+    """Call `run` and return the address and bytes of this thread's CPU tensor allocations, in order.
+
+    Frees have a negative size. Those on other threads, or of memory allocated before the call, are not included.
+    """
+    with profile(activities=[ProfilerActivity.CPU], profile_memory=True, acc_events=True) as profiler:
+        run()
+    kineto: Any = profiler.profiler
+    events = list(kineto.kineto_results.experimental_event_tree())
+    for event in events:  # also visits the events that it appends
+        events.extend(event.children)
+    events.sort(key=lambda event: event.start_time_ns)
+    allocations = [event.extra_fields for event in events if event.tag == _EventType.Allocation]
+    return [(allocation.ptr, allocation.alloc_size) for allocation in allocations]
 
 
 # Autograd

@@ -107,6 +107,13 @@ def test_gloo_group_timeout_outlasts_a_run():
     assert group._get_backend(torch.device("cpu")).options._timeout > timedelta(days=90)
 
 
+def test_allocations_are_recorded_in_order():
+    """Relies on the profiler's private memory events."""
+    addresses = []
+    events = torch_compat.record_cpu_allocations(lambda: addresses.append(torch.empty(10).data_ptr()))
+    assert events == [(addresses[0], 40), (addresses[0], -40)]
+
+
 class RecordingGroup(PythonProcessGroup):
     """A process group that records the collectives called on it."""
 

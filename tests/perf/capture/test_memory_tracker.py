@@ -11,7 +11,7 @@ from geartrain.models.tracing.tracer import trace_step
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.perf.capture.memory_tracker import AllocationTracker, upper_envelope
 from geartrain.perf.memory import peak_bytes_at_batch_size
-from tests.peak_memory import MemoryEvent, measure_peak_bytes, peak_live_bytes
+from tests.peak_memory import measure_peak_bytes, peak_live_bytes
 
 
 def trace_memory(model, step, optimizer):
@@ -151,7 +151,7 @@ def test_measured_peak_matches_hand_calculation():
 
 @pytest.mark.parametrize(("address", "peak"), [(900, 200), (901, 100), (1000, 100), (1099, 100), (1100, 200)])
 def test_block_whose_free_was_not_seen_counts_until_it_is_reused(address, peak):
-    assert peak_live_bytes([MemoryEvent(1000, 100), MemoryEvent(address, 100)]) == peak
+    assert peak_live_bytes([(1000, 100), (address, 100)]) == peak
 
 
 def test_tracker_ignores_preexisting_tensors():
