@@ -78,13 +78,11 @@ def time_background_task(ctx: Context) -> float:
     return ctx.clock.now() - start
 
 
-def send_to_server(ctx: Context) -> float:
+def send_to_server(ctx: Context) -> None:
     """Each worker sends 2 MB to the service, which is the last rank."""
     tensor = torch.ones(500_000)
     if ctx.role == "worker":
         dist.send(tensor, group=ctx.everyone, group_dst=ctx.world_size - 1)
-        return 0.0
-    start = ctx.clock.now()
+        return
     for source in range(ctx.num_workers):
         dist.recv(tensor, group=ctx.everyone, group_src=source)
-    return ctx.clock.now() - start

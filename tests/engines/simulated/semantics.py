@@ -119,6 +119,7 @@ def timeout_raises_on_waiting_ranks(rank: int, size: int) -> Any:
 @case
 def monitored_barrier_names_missing_rank(rank: int, size: int) -> Any:
     group = dist.new_group(list(range(size)))
+    dist.barrier()  # so that only the last rank is late
     if rank == size - 1:
         time.sleep(1)
         return None

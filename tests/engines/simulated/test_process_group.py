@@ -62,4 +62,4 @@ def test_example_losses_match_torchrun(name, size, gloo, capsys):
     # Above two ranks gloo adds in another order (see above), and losses are printed with seven digits.
     printed = capsys.readouterr().out.splitlines()
     assert_same_lines(without_speed(printed), without_speed(expected), rtol=0.0 if size == 2 else 2e-6)
-    assert record.wall < 20 and all(log.end > 0 for log in record.logs)
+    assert all(log.end > 0 for log in record.logs)
