@@ -9,6 +9,10 @@ from typing import Any
 
 import torch
 
+from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
+
+_FILE_KEYWORDS = ("f", "filename", "path", "where")
+
 
 def watch_exports(before_write: Callable[[str], None]) -> None:
     """Permanently make TorchScript and `torch.export` call `before_write` with each path that they save to."""
@@ -17,15 +21,27 @@ def watch_exports(before_write: Callable[[str], None]) -> None:
         watch_writer(owner, "save", before_write)
 
 
+def watch_data_writers(before_write: Callable[[str], None]) -> None:
+    """Like `watch_exports`, for Parquet files, tokenizers and NumPy arrays in safetensors."""
+    patch_on_import(
+        {
+            "pandas": lambda module: watch_writer(module.DataFrame, "to_parquet", before_write),
+            "pyarrow.parquet": lambda module: watch_writer(module.ParquetWriter, "__init__", before_write),
+            "safetensors.numpy": lambda module: watch_writer(module, "save_file", before_write),
+            "tokenizers": lambda module: watch_writer(module.Tokenizer, "save", before_write),
+        }
+    )
+
+
 def watch_writer(owner: Any, name: str, before_write: Callable[[str], None]) -> None:
     """Permanently patch a function whose second argument is a file, so that a path goes to `before_write` first."""
     write = getattr(owner, name)
 
     @functools.wraps(write)
     def watched_write(*args: Any, **kwargs: Any) -> Any:
-        target = args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename"))
-        if isinstance(target, str | bytes | os.PathLike):
-            before_write(os.fsdecode(target))
+        for target in args[1:2] or map(kwargs.get, _FILE_KEYWORDS):
+            if isinstance(target, str | bytes | os.PathLike):
+                before_write(os.fsdecode(target))
         return write(*args, **kwargs)
 
     setattr(owner, name, watched_write)

@@ -61,7 +61,7 @@ train(model.module, itertools.count())
 
 @pytest.mark.extended
 def test_each_run_sees_the_original_files_and_leaves_them_unchanged(check_text, tmp_path):
-    original = {name: name for name in ("model.pt", "log.txt", "moved.txt", "old/nested/state")}
+    original = {name: name for name in ("model.pt", "arrays", "log.txt", "moved.txt", "old/nested/state")}
     (tmp_path / "old/nested").mkdir(parents=True)
     for name in original:
         (tmp_path / name).write_text(name)
@@ -73,6 +73,8 @@ if rank == 0:
     open("old/nested/state", "w").close()
     shutil.rmtree("old")
     torch.save(model.state_dict(), "model.pt")
+    import safetensors.numpy
+    safetensors.numpy.save_file(dict(), "arrays")
 with open("log.txt", "a") as log:
     log.write("started")
 train(model, range(2))

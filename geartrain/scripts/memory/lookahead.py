@@ -46,7 +46,7 @@ from geartrain.scripts.memory.progress import OuterLoop, step_that_fills_buffers
 from geartrain.scripts.memory.rank_differences import find_rank_difference
 from geartrain.scripts.memory.side_effects import SideEffectGuard
 from geartrain.scripts.memory.verdict import growth_per_step, num_rises
-from geartrain.scripts.native_writes import watch_exports
+from geartrain.scripts.native_writes import watch_data_writers, watch_exports
 from geartrain.scripts.placeholder_files import PlaceholderFiles
 
 _OPERATOR_BUDGET = 20_000
@@ -133,6 +133,7 @@ class Lookahead:
         if self.enabled:
             patches["transformers.trainer_callback"] = self._patch_trainer
             watch_exports(self._guard.check_native_write)  # before the script can import them by name
+            watch_data_writers(self._guard.check_native_write)
         patch_on_import(patches)
 
     def coverage(self) -> ScriptCoverage:

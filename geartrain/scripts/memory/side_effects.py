@@ -1,7 +1,7 @@
 """Stops a script before it changes a file, starts a program or opens a connection.
 
 Looking ahead takes a script to code that the user has not asked to run, such as the removal of old checkpoints or an
-upload of the final model. Python's audit events show these; of native code, only PyTorch's exporters are seen.
+upload of the final model. Python's audit events show these; of native code, only `native_writes` are seen.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ _PATH_EVENTS = frozenset({"os.remove", "os.rmdir", "os.truncate", "os.mkdir", "o
 _TARGET_EVENTS = frozenset({"os.rename", "os.link", "os.symlink"})
 _PROGRAM_EVENTS = frozenset({"subprocess.Popen", "os.system", "os.exec", "os.posix_spawn"})
 _TEMPORARY_EVENTS = frozenset({"tempfile.mkstemp", "tempfile.mkdtemp"})
-_EVENTS = _PATH_EVENTS | _TARGET_EVENTS | _PROGRAM_EVENTS | _TEMPORARY_EVENTS | {"open", "socket.connect"}
+_OPEN_EVENTS = frozenset({"open", "socket.connect", "sqlite3.connect"})
+_EVENTS = _PATH_EVENTS | _TARGET_EVENTS | _PROGRAM_EVENTS | _TEMPORARY_EVENTS | _OPEN_EVENTS
 
 
 class SideEffectGuard:
@@ -80,6 +81,10 @@ class SideEffectGuard:
             return "start a program"
         if event == "socket.connect":
             return "" if arguments[0].family == socket.AF_UNIX else "open a connection"
+        if event == "sqlite3.connect":
+            database = os.fsdecode(arguments[0])
+            if database in ("", ":memory:") or "mode=ro" in database:
+                return ""
         if event == "open":
             flags = arguments[2]
             if not flags & (os.O_WRONLY | os.O_RDWR) or flags & os.O_APPEND:

@@ -543,6 +543,11 @@ with torch.no_grad(): model(tokens(90 * 1024).cuda())
         "torch.jit.save(torch.jit.trace(layer, torch.ones(1)), path)",
         "torch.export.save(torch.export.export(layer, (torch.ones(1),)), f=path)",
         "save(torch.export.export(layer, (torch.ones(1),)), path)",
+        "import pandas; pandas.DataFrame({'loss': [1.0]}).to_parquet(path)",
+        "import pyarrow.parquet; pyarrow.parquet.write_table(pyarrow.table({'loss': [1.0]}), path)",
+        "import safetensors.numpy; safetensors.numpy.save_file({}, path)",
+        "import tokenizers; tokenizers.Tokenizer(tokenizers.models.BPE()).save(path=path)",
+        "import sqlite3; sqlite3.connect(path).execute('create table results (loss)')",
     ],
 )
 def test_a_late_export_replaces_no_file(simulate, tmp_path, export):

@@ -17,7 +17,7 @@ from geartrain.scripts.check.recording.file_undo_log import FileUndoLog
 from geartrain.scripts.check.recording.records import FileAccess, RecordWriter, SourceFile, current_script_location
 from geartrain.scripts.check.recording.tensor_dependencies import TensorDependencyTracker
 from geartrain.scripts.fake_cuda.import_hooks import patch_on_import
-from geartrain.scripts.native_writes import watch_exports, watch_writer
+from geartrain.scripts.native_writes import watch_data_writers, watch_exports, watch_writer
 
 _CHANGED_PATH_ARGUMENTS = {
     "os.mkdir": ((0, 2),),
@@ -55,6 +55,7 @@ class FileObserver:
         """Observe this process and its forks for the rest of their lives."""
         sys.addaudithook(self._handle_audit_event)
         watch_exports(self._observe_native_write)
+        watch_data_writers(lambda path: self._handle_audit_event("os.truncate", (path,)))
         for owner in (torch, torch.serialization):
             watch_writer(owner, "save", self._observe_native_write)
         patch_on_import(
