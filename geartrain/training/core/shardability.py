@@ -29,7 +29,7 @@ _UNSHARDABLE_OPTIMIZER_MESSAGES = {
 
 
 def reject_lbfgs(optimizer: Optimizer) -> None:
-    """Raise `StrategyError` for LBFGS, with which no strategy can train a task."""
+    """Raise `StrategyError` for LBFGS, with which no strategy can train."""
     if isinstance(optimizer, torch.optim.LBFGS):
         raise StrategyError("LBFGS evaluates the loss several times in a step; use a first-order optimizer")
 

@@ -147,6 +147,20 @@ def check_can_slice(small: Batch, large: Batch) -> None:
         )
 
 
+def shared_list_lengths(small: Batch, large: Batch) -> list[int]:
+    """Return the lengths of the lists of plain values that do not grow with the batch.
+
+    In a batch with exactly that many samples, slicing takes such a list for one with a value per sample.
+    """
+    if small.split_fn:
+        return []
+    lengths = []
+    for first, second in zip(small.leaves(), large.leaves(), strict=False):
+        if _is_scalar_list(first) and _is_scalar_list(second) and len(first) == len(second):
+            lengths.append(len(first))
+    return lengths
+
+
 def _is_plain_host_tensor(value: Any) -> bool:
     if type(value) is not Tensor or value.device.type != "cpu":
         return False

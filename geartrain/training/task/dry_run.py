@@ -12,7 +12,7 @@ from torch import nn
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.usercode.stack_frames import as_user_error
-from geartrain.training.task.batch import Batch, check_can_slice
+from geartrain.training.task.batch import Batch, check_can_slice, shared_list_lengths
 from geartrain.training.task.definition import Task
 from geartrain.training.task.fingerprint import fingerprint
 from geartrain.training.task.item_encoder import ItemEncoderTask
@@ -33,6 +33,10 @@ UNCOUNTED_LABELS_NOTE = (
 UNSEEDED_STREAM_NOTE = (
     "train_data gives other samples each time it is read. Every worker reads all of it and keeps a part, so if its "
     "order is random, samples are skipped and repeated; seed its generator, or shard it by rank"
+)
+SHARED_LIST_NOTE = (
+    "the batches contain a list of {0} values that all samples share, which micro-batches would cut apart on a worker "
+    "with exactly {0} samples; keep it out of the batch, or give the task a split_batch"
 )
 EVAL_MODE_NOTE = (
     "the submodule {} is trainable but in eval mode, as from_pretrained returns it, so its dropout and batch norm are "
@@ -75,10 +79,7 @@ def validate_task(
             if splits_batch and is_stream and _workers_read_different_streams(task, first_batch, seed):
                 notes = (UNSEEDED_STREAM_NOTE,)
             if has_microbatches and batch > 1:
-                larger = first_batch
-                if larger.num_samples <= example.num_samples:
-                    larger = task.example_batch(example.num_samples + 1)
-                check_can_slice(example, larger)
+                notes += _check_microbatches(task, example, first_batch, splits_batch)
         with _wrap_task_argument_errors("model"):
             model = _build_dry_run_model(task, seed)
         if model is None:
@@ -102,6 +103,21 @@ def validate_task(
         if checks_split:
             return (*notes, *split_dependence_notes(task, model, first_batch, has_microbatches=has_microbatches))
     return notes
+
+
+def _check_microbatches(task: Task, example: Batch, first_batch: Batch, splits_batch: bool) -> tuple[str, ...]:
+    """Raise `TaskError` if slicing would not select samples. Return a note if that depends on a worker's share."""
+    batch_size = first_batch.num_samples
+    larger = first_batch
+    if batch_size <= example.num_samples:
+        larger = task.example_batch(example.num_samples + 1)
+    check_can_slice(example, larger)
+    for length in shared_list_lengths(example, larger):
+        if splits_batch and 1 < length <= batch_size:
+            return (SHARED_LIST_NOTE.format(length),)
+        if length == batch_size:
+            raise TaskError(SHARED_LIST_NOTE.format(length))
+    return ()
 
 
 def _eval_mode_notes(model: nn.Module) -> tuple[str, ...]:

@@ -18,6 +18,7 @@ from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
 from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
+from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.core.strategy import Requirements, Strategy
 from geartrain.training.user_loop.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher
@@ -217,6 +218,8 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
     if not on_shards:
         check_model_not_distributed(model)
     check_optimizer_not_distributed(optimizer)
+    if ctx.num_workers > 1:  # each would choose its step size and number of backward passes from its own loss
+        reject_lbfgs(optimizer)
     parameters = trainable_parameters(model)
     if not parameters:
         raise StrategyError("the model has no parameter that requires a gradient; nothing would be trained")

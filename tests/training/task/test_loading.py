@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
 from geartrain.common.errors import TaskError
 from geartrain.training.task.batch import Batch
-from geartrain.training.task.dry_run import validate_task
+from geartrain.training.task.dry_run import SHARED_LIST_NOTE, validate_task
 from tests.training.task.parts import make_task
 
 
@@ -103,6 +103,14 @@ def test_microbatches_are_refused_if_slicing_would_not_select_samples(collate, b
     task = make_task(train_data=list(torch.ones(16, 8)), collate_fn=collate)
     with pytest.raises(TaskError, match="split_batch"):
         validate_task(task, batch=batch, has_microbatches=True)
+
+
+def test_list_that_all_samples_share_is_not_cut_silently():
+    task = make_task(collate_fn=lambda samples: (*default_collate(samples), [0, 2, 3], ["name"] * len(samples)))
+    with pytest.raises(TaskError, match="split_batch"):
+        validate_task(task, batch=3, has_microbatches=True)
+    assert validate_task(task, batch=6, has_microbatches=True) == ()
+    assert validate_task(task, batch=6, splits_batch=True, has_microbatches=True) == (SHARED_LIST_NOTE.format(3),)
 
 
 class SelfShardingStream(IterableDataset):

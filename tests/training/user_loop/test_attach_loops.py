@@ -286,6 +286,7 @@ def test_incompatible_attach_arguments_raise():
     instead = r".*attach ddp instead.*geartrain.train, which also starts the server"
     assert_attach_raises(rf"(?s)needs 2 server\(s\){instead}", "parameter_server:servers=2")
     assert_attach_raises(r"(?s)peer_to_peer cannot be attached.*one shard of the model", "peer_to_peer")
+    assert_attach_raises("LBFGS", optimizer=lambda model: torch.optim.LBFGS(model.parameters()))
     assert_attach_raises("single trains in one process", "single")
     assert_attach_raises("num_microbatches must be at least 1, got 0", num_microbatches=0)
     assert_attach_raises(
