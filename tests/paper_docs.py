@@ -22,6 +22,7 @@ The command takes a few minutes at most, prints what this page shows, and writes
 `--full` adds seeds and length. This page is generated from the results of the default length.
 Your numbers may differ slightly.
 With one seed, a time to an accuracy can change by a fifth with the seed or a nearby target.
+Rounding does as much: Gear Training's baseline took 391 to 619 steps with four instruction sets on one processor.
 
 - **Nothing ran on a GPU.** Step times come from a simulation of the paper's full-size job, and learning from a real
   but small task. A result that we do not reproduce does not refute the paper.
