@@ -23,12 +23,17 @@ def watch_exports(before_write: Callable[[str], None]) -> None:
 
 def watch_data_writers(before_write: Callable[[str], None]) -> None:
     """Like `watch_exports`, for Parquet files, tokenizers and NumPy arrays in safetensors."""
+
+    def watch_tokenizer(module: Any) -> None:
+        if hasattr(module, "NormalizedString"):  # Hugging Face's library, not a user's own `tokenizers.py`
+            watch_writer(module.Tokenizer, "save", before_write)
+
     patch_on_import(
         {
             "pandas": lambda module: watch_writer(module.DataFrame, "to_parquet", before_write),
             "pyarrow.parquet": lambda module: watch_writer(module.ParquetWriter, "__init__", before_write),
             "safetensors.numpy": lambda module: watch_writer(module, "save_file", before_write),
-            "tokenizers": lambda module: watch_writer(module.Tokenizer, "save", before_write),
+            "tokenizers": watch_tokenizer,
         }
     )
 

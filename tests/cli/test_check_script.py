@@ -65,7 +65,9 @@ def test_each_run_sees_the_original_files_and_leaves_them_unchanged(check_text, 
     (tmp_path / "old/nested").mkdir(parents=True)
     for name in original:
         (tmp_path / name).write_text(name)
+    (tmp_path / "tokenizers.py").write_text("IS_OWN = True")  # named like a library whose writes are watched
     text = f"""{TRAINING}
+from tokenizers import IS_OWN
 if rank == 0:
     assert open("model.pt").read() == "model.pt"
     os.makedirs("new/run")
