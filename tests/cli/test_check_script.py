@@ -1,6 +1,7 @@
 """Tests the exit codes, JSON, suppression and side effects of `geartrain check SCRIPT`."""
 
 import json
+import sys
 from pathlib import Path
 
 import pytest
@@ -60,12 +61,13 @@ train(model.module, itertools.count())
 
 
 @pytest.mark.extended
-def test_each_run_sees_the_original_files_and_leaves_them_unchanged(check_text, tmp_path):
+def test_each_run_sees_the_original_files_and_leaves_them_unchanged(check_text, tmp_path, monkeypatch):
     original = {name: name for name in ("model.pt", "arrays", "log.txt", "moved.txt", "old/nested/state")}
     (tmp_path / "old/nested").mkdir(parents=True)
     for name in original:
         (tmp_path / name).write_text(name)
     (tmp_path / "tokenizers.py").write_text("IS_OWN = True")  # named like a library whose writes are watched
+    monkeypatch.delitem(sys.modules, "tokenizers", raising=False)  # the ranks inherit what other tests imported
     text = f"""{TRAINING}
 from tokenizers import IS_OWN
 if rank == 0:
