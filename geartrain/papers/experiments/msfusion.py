@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from statistics import fmean
 
 import torch
-from torch import nn
 from torch.utils.data import TensorDataset
 
-from geartrain.display.charts import ChartAxis
-from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
-from geartrain.models.tasks.fashion_mnist import FashionMNIST, load_split
+from geartrain.models.tasks.classification_losses import classification_loss
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.models.zoo.resnet import resnet18
-from geartrain.papers.checks import ClaimCheck, gain, parity, speedups
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
-from geartrain.strategies.submodel.msfusion import MSFusion
+from geartrain.papers.checks import gain, speedups
+from geartrain.papers.findings import ExactComparison, Findings, PaperSetting
+from geartrain.papers.image_task import (
+    CIFAR_EPOCH,
+    CIFAR_RESNET,
+    MNIST_EPOCH,
+    ImageClassifier,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import EXACT, Method, Outcome, PaperRecipe, Sources, run_recipe
+from geartrain.papers.tuning import Timed
 from geartrain.training.task.definition import Task
 
 PAPER = PaperSetting(
@@ -28,146 +34,99 @@ PAPER = PaperSetting(
     strategies=("msfusion",),
     claim="Participants that each train another slice of a model reach a better model than with HeteroFL or FedRolex, "
     "and each needs less compute as more of them join.",
-    trained="A small CNN on Fashion-MNIST for 300 steps: ten participants with 16 images each, who train a quarter of "
-    "each layer and average every ten steps.",
+    trained="An MLP on Fashion-MNIST: ten participants with 64 images each, who train a quarter of each layer and "
+    "average every ten steps.",
     simulated="ResNet-18 on images of 32 x 32, with the same participants on V100s at 1 Gbit/s.",
     assumed="We could read none of the paper's figures. The width, the period, the batch and the network are ours, "
-    "and the data is split at random. The learning rate is the task's. FedRolex is our MSfusion with one window for "
+    "and the data is split at random. FedRolex is our MSfusion with one window for "
     "all and no contrastive term. HeteroFL is local SGD on a model of a quarter of the width.",
     differences="The schedule of the windows, the contrastive term and the exchange are our choices.",
     based_on="The abstract and public reviews.",
     guessed_setting=True,
+    full_scale="The paper's ResNet-18 on CIFAR-10. The 100 epochs are ours. HeteroFL is then scored at full width, as "
+    "a review suggests that the paper does.",
 )
 
-LOCAL_BATCH = 16
-WIDTH = 0.25
-OURS = MSFusion(width=WIDTH, period=10)
-# All participants have the same window. It passes over each layer several times.
-FEDROLEX = replace(OURS, shift=0.1, stagger=False, contrastive_weight=0.0)
-# With equal participants, HeteroFL always trains the same sub-model, which is all that it learns.
-HETEROFL = f"local_sgd:period={OURS.period}"
-MARGIN = 0.01
-
-CNN_WIDTHS = (16, 32, 64)  # those of the task fashion-mnist
-SHORT_WIDTHS = (8,)
-
-
-@dataclass(frozen=True, kw_only=True)
-class ResizedFashionMNIST(FashionMNIST):
-    """The task `fashion-mnist` with other widths.
-
-    Args:
-        widths: The channels of each convolution, if there are any, and then the units of the hidden layer.
-    """
-
-    name = "resized-fashion-mnist"
-
-    widths: tuple[int, ...]
-    test_samples: int
-
-    def __post_init__(self) -> None:
-        Task.__init__(
-            self,
-            model=lambda: _network(self.widths),
-            train_data=lambda: TensorDataset(*load_split("train")),
-            partition=self.partition,
-            eval_data=lambda: TensorDataset(*(tensor[: self.test_samples] for tensor in load_split("t10k"))),
-            eval_batch_size=500,
-            loss=classification_loss,
-            metrics=classification_metrics,
-            optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9, weight_decay=1e-4),
-        )
+LOCAL_BATCH = 64
+PERIOD = 10
+OURS = f"msfusion:width=0.25,period={PERIOD}"
+ONE_WINDOW = f"{OURS},stagger=false,contrastive_weight=0"
+FEWER = "5 of half width"
+TASK = ImageTask(network=ImageClassifier((128, 128)), momentum=0.9)
+RECIPE = PaperRecipe(
+    title="An MLP on Fashion-MNIST, 5 epochs",
+    task=TASK,
+    samples=5 * MNIST_EPOCH,
+    workers=10,
+    batch=10 * LOCAL_BATCH,
+    methods={
+        "MSfusion": Method(OURS),
+        "FedRolex": Method(f"{ONE_WINDOW},shift=0.1"),
+        # With equal participants, HeteroFL always trains the same sub-model, which is all that it learns.
+        "HeteroFL": Method(f"local_sgd:period={PERIOD}", task=replace(TASK, network=ImageClassifier((32, 32)))),
+        FEWER: Method(f"msfusion:width=0.5,period={PERIOD}", workers=5, batch=5 * LOCAL_BATCH),
+        "exact": EXACT,
+    },
+    sources=Sources(baselines="public reviews", figures="none that we could read"),
+)
+FULL_RECIPE = replace(
+    RECIPE,
+    title="ResNet-18 on CIFAR-10, 100 epochs",
+    task=CIFAR_RESNET,
+    samples=100 * CIFAR_EPOCH,
+    methods={**RECIPE.methods, "HeteroFL": Method(f"{ONE_WINDOW},shift=0")},
+    sources=replace(RECIPE.sources, model="public reviews", data="public reviews"),
+)
 
 
 def run(lab: Lab) -> Findings:
-    """Train the three methods for equally many steps, and MSfusion again with fewer and wider participants."""
-    workers = lab.pick(short=2, default=10)
-    steps = lab.pick(short=2, default=300, full=1200)
-    task = ResizedFashionMNIST(
-        widths=lab.pick(short=SHORT_WIDTHS, default=CNN_WIDTHS),
-        test_samples=lab.pick(short=100, default=10_000),
-        decay_steps=steps,
-    )
-    job = TrainingJob(
-        task=task,
-        workers=workers,
-        batch=LOCAL_BATCH * workers,
-        steps=steps,
-        evaluate_every=lab.pick(short=0, default=steps // 3),
-        lr_scales=lab.pick(short=(1.0,), default=(1.0,), full=(1.0, 2.0, 4.0)),
-    )
-    runs = _train_methods(lab, job, task)
-    headline = _error_reduction(runs)
-
-    fewer = replace(job, workers=workers // 2, batch=job.batch // 2)
-    runs["MSfusion, 5 of half width"] = lab.train(fewer, replace(OURS, width=2 * WIDTH))
-    accuracies = runs["MSfusion"].metrics
-    scaling = parity(
-        "accuracy of ten participants with a quarter of the width, against five with half",
-        accuracies,
-        runs["MSfusion, 5 of half width"].metrics,
-        MARGIN,
-        lower_is_better=False,
-    )
-
-    exact_job = replace(job, workers=1, target_metric=fmean(accuracies), evaluate_every=10)
-    exact_runs = lab.train(exact_job, "ddp")
-    timed_task: Task = lab.pick(short=task, default=_resnet_task())
-    full_size = FullSizeJob(workload=task_workload(timed_task), cluster="ethernet-1g", workers=workers, batch=job.batch)
-    exact = lab.fastest(full_size, lab.exact_strategies(full_size)[:2])
-    # MSfusion slices real modules, so meta tensors will not do. It runs one round after the warm-up step.
-    one_round = TrainingJob(
-        task=timed_task, cluster=full_size.cluster, workers=workers, batch=job.batch, steps=1 + OURS.period
-    )
-    ours_seconds = [steps * lab.train(one_round, OURS, seeds=[0]).step_time] * len(accuracies)
-
-    rows = [[name, f"{100 * fmean(trained.metrics):.1f}"] for name, trained in runs.items()]
-    curves = {name: trained.curve() for name, trained in runs.items()}
+    """Train the three methods, and MSfusion again with fewer and wider participants."""
+    outcome = run_recipe(lab, RECIPE, FULL_RECIPE)
+    outcome.set_target_below("MSfusion", "exact")
+    best_baseline = min(outcome.runs["HeteroFL"].errors, outcome.runs["FedRolex"].errors, key=fmean)
+    ratios = speedups(best_baseline, outcome.runs["MSfusion"].errors)
+    exact = _find_payoff(lab, outcome)
     return Findings(
-        checks=[headline, scaling],
-        exact=against_exact(
-            str(exact.spec.strategy),
-            "time to MSfusion's final accuracy, if a device could hold the whole model",
-            speedups(exact_runs.seconds(exact.step_time), ours_seconds),
-            same_workers=True,
-        ),
-        tables=[ResultTable("After training", ["method", "test accuracy [%]"], rows)],
-        plots=[LinePlot("The CNN", ChartAxis(title="steps"), ChartAxis(title="test accuracy"), curves)],
+        checks=[
+            gain("reduction of the test error against the better of HeteroFL and FedRolex", ratios, None),
+            outcome.check_accuracy("MSfusion", FEWER),
+        ],
+        exact=exact,
+        tables=outcome.tables(),
+        plots=[outcome.plot()],
     )
 
 
-def _train_methods(lab: Lab, job: TrainingJob, task: ResizedFashionMNIST) -> dict[str, TrainedRuns]:
-    narrow_task = replace(task, widths=tuple(round(WIDTH * width) for width in task.widths))
-    return {
-        "MSfusion": lab.train(job, OURS),
-        "FedRolex": lab.train(job, FEDROLEX),
-        "HeteroFL": lab.train(replace(job, task=narrow_task), HETEROFL),
-    }
+def _find_payoff(lab: Lab, outcome: Outcome) -> ExactComparison:
+    """Compare with exact training in which each participant keeps its data, and note both step times."""
+    task: Task = lab.pick(short=TASK, default=_resnet_task())
+    workers = lab.pick(short=2, default=RECIPE.workers)
+    job = FullSizeJob(workload=task_workload(task), cluster="ethernet-1g", workers=workers, batch=RECIPE.batch)
 
+    def step_time(job: FullSizeJob) -> float:
+        # MSfusion slices real modules, so meta tensors will not do. It runs one round after the warm-up step.
+        one_round = TrainingJob(task=task, cluster=job.cluster, workers=workers, batch=job.batch, steps=1 + PERIOD)
+        return lab.train(one_round, OURS, seeds=[0]).step_time
 
-def _error_reduction(runs: dict[str, TrainedRuns]) -> ClaimCheck:
-    best_baseline = min(runs["HeteroFL"].errors, runs["FedRolex"].errors, key=fmean)
-    ratios = speedups(best_baseline, runs["MSfusion"].errors)
-    return gain("reduction of the test error against the better of HeteroFL and FedRolex", ratios, None)
-
-
-def _network(widths: tuple[int, ...]) -> nn.Module:
-    *convolutions, hidden = widths
-    layers: list[nn.Module] = []
-    channels = 1
-    size = 28
-    for width in convolutions:
-        layers += [nn.Conv2d(channels, width, 4, stride=2, padding=1), nn.ReLU()]
-        channels = width
-        size //= 2
-    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(channels * size**2, hidden), nn.ReLU(), nn.Linear(hidden, 10))
+    exact = find_payoff(
+        lab,
+        job,
+        {"MSfusion": Timed(OURS, step_time)},
+        "bandwidth",
+        measure=outcome.measure,
+        sample_ratios=outcome.sample_ratios("MSfusion"),
+        private_data=True,
+        factors=(100,),
+    )
+    outcome.step_times = {"MSfusion": step_time(job), "exact": exact.step_time}
+    return exact
 
 
 def _resnet_task() -> Task:
     """Return ResNet-18 with blank images of CIFAR-10's size, which serves only for timing."""
     return Task(
         model=lambda: resnet18(num_classes=10),
-        train_data=TensorDataset(torch.zeros(320, 3, 32, 32), torch.zeros(320, dtype=torch.long)),
+        train_data=TensorDataset(torch.zeros(RECIPE.batch, 3, 32, 32), torch.zeros(RECIPE.batch, dtype=torch.long)),
         loss=classification_loss,
         optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9),
     )
