@@ -5,10 +5,19 @@ from __future__ import annotations
 from dataclasses import replace
 
 from geartrain.display.charts import ChartAxis
-from geartrain.papers.checks import agreement, gain, parity
-from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable, against_exact
-from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.checks import agreement, gain
+from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable
+from geartrain.papers.image_task import (
+    DEEP_MLP,
+    MNIST_EPOCH,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import changed_cluster, uniform_workload
+from geartrain.papers.tuning import Timed, step_time
+from geartrain.perf.cluster.spec import Star
+from geartrain.run.arguments import resolve_cluster
 
 PAPER = PaperSetting(
     short_title="SwitchML",
@@ -18,7 +27,7 @@ PAPER = PaperSetting(
     strategies=("switchml",),
     claim="Summing gradients as integers in the switch makes training up to 5.5 times as fast as a ring all-reduce, "
     "at the same accuracy.",
-    trained="A small CNN on Fashion-MNIST, with integer sums and with exact ones.",
+    trained="An MLP on Fashion-MNIST, with integer sums and with exact ones.",
     simulated="One large sum on 4 to 16 workers at 100 Gbit/s, and three CNNs on eight P100 at 10 Gbit/s with 64 "
     "images each.",
     assumed="The 5.5 is for a model that mostly communicates, on 16 workers at 100 Gbit/s, against NCCL over TCP. A "
@@ -55,6 +64,16 @@ PACKETS_10G = {"mtu": "172 B", "header": "28 B"}
 PACKETS_100G = {"mtu": "1068 B", "header": "28 B"}
 TCP_PACKETS = {"mtu": "1500 B"}
 
+RECIPE = PaperRecipe(
+    title="An MLP on Fashion-MNIST, 5 epochs",
+    task=DEEP_MLP,
+    samples=5 * MNIST_EPOCH,
+    workers=4,
+    batch=512,
+    methods={"integer sums": Method("switchml:burst=128,slots=1024"), "exact sums": EXACT},
+    sources=Sources(baselines="the introduction", figures="the abstract"),
+)
+
 
 def run(lab: Lab) -> Findings:
     """Time both strategies for each CNN and for a bare sum, and train with both."""
@@ -68,18 +87,14 @@ def run(lab: Lab) -> Findings:
         switch[model] = lab.simulate(job, SWITCH_10G)
     ring = {model: lab.simulate(_cnn_job(model, workers, TCP_PACKETS), "ddp") for model in models}
     speedups = {model: ring[model].step_time / switch[model].step_time for model in models}
-    exact = lab.best_exact(_cnn_job("ResNet-50", workers, TCP_PACKETS))
 
     worker_counts = lab.pick(short=[4], default=list(PUBLISHED_SUM_RATES))
     sum_rates = [_sum_rate(lab, count, SWITCH_100G, _link(PACKETS_100G)) for count in worker_counts]
     most_workers = worker_counts[-1]
     sum_speedup = sum_rates[-1] / _sum_rate(lab, most_workers, RING_100G, _link(TCP_PACKETS))
 
-    steps = lab.pick(short=2, default=200, full=1000)
-    task = f"fashion-mnist:decay_steps={steps}"
-    training = TrainingJob(task=task, workers=lab.pick(short=2, default=4), batch=128, steps=steps)
-    integer_sums = lab.train(training, "switchml:burst=128,slots=1024")
-    exact_sums = lab.train(TrainingJob(task=task, workers=1, batch=128, steps=steps), "single")
+    outcome = run_recipe(lab, RECIPE)
+    methods = {"SwitchML": Timed("switchml", _switch_step_time)}
 
     rows = []
     bars = {"100 Gbit/s, simulated": sum_speedup, "100 Gbit/s, published": PUBLISHED_TRAINING_SPEEDUP}
@@ -109,14 +124,23 @@ def run(lab: Lab) -> Findings:
                 [PUBLISHED_SUM_RATES[count] for count in worker_counts],
                 TOLERANCE,
             ),
-            parity("accuracy with integer sums", integer_sums.metrics, exact_sums.metrics, 0.01, lower_is_better=False),
+            outcome.check_accuracy("integer sums", "exact sums"),
         ],
-        exact=against_exact(
-            str(exact.spec.strategy), "ResNet-50's step time", exact.step_time / switch["ResNet-50"].step_time
-        ),
-        tables=[ResultTable("Images per second", ["model", "SwitchML", "published", "ring", "published ring"], rows)],
+        exact=find_payoff(lab, _cnn_job("ResNet-50", workers, TCP_PACKETS), methods, "bandwidth"),
+        tables=[
+            ResultTable("Images per second", ["model", "SwitchML", "published", "ring", "published ring"], rows),
+            *outcome.tables(),
+        ],
         plots=[BarPlot("SwitchML against a ring", ChartAxis(title="speedup"), bars)],
     )
+
+
+def _switch_step_time(job: FullSizeJob) -> float:
+    """Predict SwitchML's step on the links of `job`, but with its own small packets."""
+    topology = resolve_cluster(job.cluster).topology
+    assert isinstance(topology, Star)
+    packets = {**PACKETS_10G, "bandwidth": f"{topology.link.bandwidth} B/s"}
+    return step_time(_cnn_job("ResNet-50", job.workers, packets), SWITCH_10G)
 
 
 def _link(packets: dict[str, str]) -> dict[str, object]:
