@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from statistics import fmean
 
 from geartrain.display.charts import ChartAxis
-from geartrain.papers.checks import gain, parity, speedups
-from geartrain.papers.findings import BarPlot, Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.checks import gain
+from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable
+from geartrain.papers.image_task import (
+    DEEP_MLP,
+    MNIST_EPOCH,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import changed_cluster, uniform_workload
+from geartrain.papers.tuning import Timed, step_time
 
 PAPER = PaperSetting(
     short_title="DASO",
@@ -19,8 +25,7 @@ PAPER = PaperSetting(
     strategies=("daso",),
     claim="Averaging between machines only every few steps saves up to 34 % of the training time, and about 25 % for "
     "ResNet-50, at the same accuracy.",
-    trained="A small CNN on Fashion-MNIST with four machines of four workers, for the same steps with both methods. "
-    "Both use the best learning rate of synchronous SGD by default.",
+    trained="An MLP of five layers on Fashion-MNIST, with four machines of four workers.",
     simulated="ResNet-50 with 256 images on each of 16 and 64 A100 (256 in the full run), four in each machine, "
     "with four links of 200 Gbit/s per machine, and HRNet-OCR with one Cityscapes image on each of 16. DASO's "
     "averages block in 8 of 90 epochs.",
@@ -48,9 +53,22 @@ HOROVOD = "ddp:bucket_size=64MB"
 
 MOST_WORKERS = 256  # the paper's largest job
 
-STEPS = 240
-TRAINING_LOCAL_BATCH = 32
-ACCURACY_MARGIN = 0.01
+CLUSTER = changed_cluster(
+    "dgx-a100",
+    nodes=[{"device": "a100-sxm4-40gb", "devices_per_node": 4}],
+    topology={"nics": 4, "link": {"bandwidth": "200 Gbit/s"}},
+)
+RECIPE = PaperRecipe(
+    title="An MLP on Fashion-MNIST, 5 epochs",
+    task=DEEP_MLP,
+    samples=5 * MNIST_EPOCH,
+    workers=16,
+    batch=16 * 32,
+    cluster=CLUSTER,
+    # Of the 586 steps, `BLOCKING_SHARE` are blocking.
+    methods={"DASO": Method(f"{DASO},warmup=26,cooldown=560"), "S-SGD": EXACT},
+    sources=Sources(optimizer="the authors' code, without weight decay", baselines="recalled", figures="the abstract"),
+)
 
 
 @dataclass(frozen=True)
@@ -81,31 +99,16 @@ def run(lab: Lab) -> Findings:
 
     segmentation = _simulate(lab, replace(first_job, workload=SEGMENTATION, batch=counts[0]))
 
-    training = TrainingJob(
-        task=f"fashion-mnist:decay_steps={STEPS}",
-        workers=first_job.workers,
-        batch=first_job.workers * TRAINING_LOCAL_BATCH,
-        steps=STEPS,
-        evaluate_every=20,
-        lr_scales=lab.pick(short=(2.0,), default=(2.0,), full=(1.0, 2.0, 4.0)),
-    )
-    blocking_steps = round(STEPS * BLOCKING_SHARE / 2)
-    synchronous = lab.train(replace(training, workers=1), "ddp")
-    local = lab.train(
-        replace(training, cluster=first_job.cluster),
-        f"{DASO},warmup={blocking_steps},cooldown={STEPS - blocking_steps}",
-    )
-    target = fmean(synchronous.metrics) - ACCURACY_MARGIN
-    exact = lab.best_exact(first_job)
-    exact_seconds = [steps * exact.step_time for steps in synchronous.steps_to_reach(target)]
-    seconds = [steps * first.daso for steps in local.steps_to_reach(target)]
+    outcome = run_recipe(lab, RECIPE)
+    outcome.set_target_below("DASO", "S-SGD")
+    outcome.step_times = {"DASO": first.daso, "S-SGD": first.baseline}
+    methods = {"DASO": Timed(DASO, _predict_mean_step)}
+    ratios = outcome.sample_ratios("DASO", "S-SGD")
 
     bars = {"1 GPU": alone}
     for label, step in times.items():
         bars[f"{label}, baseline"] = step.baseline
         bars[f"{label}, DASO"] = step.daso
-    accuracy_axis = ChartAxis(title="test accuracy", include_zero=False)
-    curves = {"synchronous SGD": synchronous.curve(), "DASO": local.curve()}
     return Findings(
         checks=[
             gain("speedup over overlapped all-reduces for ResNet-50", speedup, PUBLISHED_SPEEDUP),
@@ -114,41 +117,31 @@ def run(lab: Lab) -> Findings:
                 segmentation.speedup,
                 PUBLISHED_SEGMENTATION_SPEEDUP,
             ),
-            parity(
-                "accuracy against synchronous SGD",
-                local.metrics,
-                synchronous.metrics,
-                ACCURACY_MARGIN,
-                lower_is_better=False,
-            ),
+            outcome.check_accuracy("DASO", "S-SGD"),
         ],
-        exact=against_exact(
-            f"{exact.spec.strategy} on {exact.spec.ranks} GPUs",
-            f"time to {100 * target:.1f} % accuracy with {counts[0]} GPUs available",
-            speedups(exact_seconds, seconds),
-        ),
+        exact=find_payoff(lab, first_job, methods, "bandwidth", measure=outcome.measure, sample_ratios=ratios),
         tables=[
             _table("Step time of ResNet-50", times),
             _table("Step time of HRNet-OCR", {f"{counts[0]} GPUs": segmentation}),
+            *outcome.tables(),
         ],
         plots=[
             BarPlot("Step time of ResNet-50", ChartAxis(title="step time", quantity="time"), bars),
-            LinePlot("Learning on 16 workers", ChartAxis(title="steps"), accuracy_axis, curves, target),
+            outcome.plot(),
         ],
     )
 
 
 def _job(workers: int) -> FullSizeJob:
-    cluster = changed_cluster(
-        "dgx-a100",
-        nodes=[{"device": "a100-sxm4-40gb", "devices_per_node": 4}],
-        topology={"nics": 4, "link": {"bandwidth": "200 Gbit/s"}},
-    )
-    return FullSizeJob(workload="resnet50", cluster=cluster, workers=workers, batch=workers * LOCAL_BATCH)
+    return FullSizeJob(workload="resnet50", cluster=CLUSTER, workers=workers, batch=workers * LOCAL_BATCH)
 
 
 def _simulate(lab: Lab, job: FullSizeJob) -> _StepTimes:
     return _StepTimes(*(lab.simulate(job, strategy).step_time for strategy in (HOROVOD, BLOCKING_DASO, DASO)))
+
+
+def _predict_mean_step(job: FullSizeJob) -> float:
+    return BLOCKING_SHARE * step_time(job, BLOCKING_DASO) + (1 - BLOCKING_SHARE) * step_time(job, DASO)
 
 
 def _table(title: str, times: dict[str, _StepTimes]) -> ResultTable:
