@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
-from statistics import fmean
+from dataclasses import dataclass, replace
 
 from geartrain.display.charts import ChartAxis
-from geartrain.papers.checks import parity, speedups, within
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.image_task import Decay, ImageClassifier, ImageTask
-from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.checks import within
+from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable
+from geartrain.papers.image_task import (
+    CIFAR_EPOCH,
+    CIFAR_RESNET,
+    MNIST_EPOCH,
+    ImageTask,
+    ResNet,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import changed_cluster
 
 PAPER = PaperSetting(
@@ -21,8 +27,7 @@ PAPER = PaperSetting(
     strategies=("dasgd",),
     claim="Applying each model average a step late hides all communication, so that throughput grows linearly with "
     "the workers, and it converges like synchronous SGD.",
-    trained="An MLP on Fashion-MNIST for five epochs, with 32 workers of 32 samples as in the authors' script. Both "
-    "methods use the best learning rate of synchronous SGD by default.",
+    trained="An MLP on Fashion-MNIST, with 32 workers of 32 samples as in the authors' script.",
     simulated="ResNet-50 with 128 images on each of up to 256 V100, eight in each machine, at 70 Gbit/s, as in the "
     "authors' performance model. The comparison with exact training has 32 workers of 32 images.",
     assumed="All communication means 99 %, and linear means 95 % efficiency. The latencies are ours. Synchronous SGD "
@@ -30,6 +35,8 @@ PAPER = PaperSetting(
     differences="We add `merge=displacement`, which keeps the progress made during the delay.",
     based_on="The abstract and the authors' code.",
     guessed_setting=False,
+    full_scale="ResNet-50 on CIFAR-10 for the authors' 50 epochs. Their script has fastai's variant of it and AdamW; "
+    "we use SGD, as their text does.",
 )
 
 # The defaults of the authors' training script.
@@ -42,15 +49,33 @@ WORKER_COUNTS = (8, 32, 256)
 CLUSTER = changed_cluster("v100x8-25g", topology={"link": {"bandwidth": "70 Gbit/s", "latency": "5 us"}})
 
 S_SGD = "ddp:overlap=false,bucket_size=none"
-STEPS = 300
-TASK = ImageTask(
-    network=ImageClassifier((128, 128)),
-    lr=0.1,
-    momentum=0.9,
-    decay_steps=STEPS,
-    schedule=Decay(0.1, warmup=20 / STEPS, warmup_factor=0.01),
+
+
+@dataclass(frozen=True)
+class OneCycle:
+    """The authors' schedule: up from a hundredth of the rate in the first quarter, and then down to it again."""
+
+    def __call__(self, progress: float) -> float:
+        return 0.01 + 0.99 * min(progress / 0.25, (1 - progress) / 0.75)
+
+
+SCRIPT = "the authors' script"
+RECIPE = PaperRecipe(
+    title="An MLP on Fashion-MNIST, 8 epochs",
+    task=ImageTask(lr=0.2, momentum=0.9, schedule=OneCycle()),
+    samples=8 * MNIST_EPOCH,
+    workers=WORKERS,
+    batch=WORKERS * LOCAL_BATCH,
+    methods={"DaSGD": Method(DASGD), "S-SGD": Method(S_SGD, one_worker_suffices=True)},
+    sources=Sources(split=SCRIPT, schedule=f"{SCRIPT}, but shorter", baselines="the abstract", figures="none"),
 )
-ACCURACY_MARGIN = 0.01
+FULL_RECIPE = replace(
+    RECIPE,
+    title="ResNet-50 on CIFAR-10, 50 epochs",
+    task=replace(CIFAR_RESNET, network=ResNet("large"), schedule=OneCycle()),
+    samples=50 * CIFAR_EPOCH,
+    sources=replace(RECIPE.sources, model=SCRIPT, data=SCRIPT, schedule=SCRIPT),
+)
 
 
 def run(lab: Lab) -> Findings:
@@ -69,46 +94,24 @@ def run(lab: Lab) -> Findings:
     hidden = 100 * step.hidden_communication / (step.hidden_communication + step.exposed_communication)
 
     job = _job(lab.pick(short=2, default=WORKERS), LOCAL_BATCH)
-    training = TrainingJob(
-        task=TASK,
-        workers=job.workers,
-        batch=job.batch,
-        steps=STEPS,
-        evaluate_every=20,
-        lr_scales=lab.pick(short=(1.0,), default=(1.0,), full=(0.5, 1.0, 2.0)),
-    )
-    synchronous = lab.train(replace(training, workers=1), "ddp")
-    delayed = lab.train(training, DASGD)
-    target = min(fmean(synchronous.metrics), fmean(delayed.metrics)) - ACCURACY_MARGIN
-    exact = lab.best_exact(job)
-    step_time = lab.simulate(job, DASGD).step_time
-    exact_seconds = [steps * exact.step_time for steps in synchronous.steps_to_reach(target)]
-    seconds = [steps * step_time for steps in delayed.steps_to_reach(target)]
-
+    outcome = run_recipe(lab, RECIPE, FULL_RECIPE)
+    outcome.set_target_below("DaSGD", "S-SGD")
+    outcome.time_steps(lab, job)
     workers_axis = ChartAxis(title="GPUs", log=True, ticks=WORKER_COUNTS)
-    accuracy_axis = ChartAxis(title="test accuracy", include_zero=False)
-    curves = {"S-SGD": synchronous.curve(), "DaSGD": delayed.curve()}
     return Findings(
         checks=[
             within(f"hidden communication on {workers} GPUs", hidden, 99, math.inf, "%"),
             within(f"scaling efficiency on {workers} GPUs", efficiencies["DaSGD"][-1][1], 95, math.inf, "%"),
-            parity(
-                "accuracy against synchronous SGD",
-                delayed.metrics,
-                synchronous.metrics,
-                ACCURACY_MARGIN,
-                lower_is_better=False,
-            ),
+            outcome.check_accuracy("DaSGD", "S-SGD"),
         ],
-        exact=against_exact(
-            f"{exact.spec.strategy} on {exact.spec.ranks} GPUs",
-            f"time to {100 * target:.1f} % accuracy",
-            speedups(exact_seconds, seconds),
-        ),
-        tables=[ResultTable("Step time", ["GPUs", "S-SGD [ms]", "DaSGD [ms]", "of which exposed [ms]"], rows)],
+        exact=outcome.payoff(lab, job, "DaSGD", "bandwidth", exact="S-SGD"),
+        tables=[
+            ResultTable("Step time", ["GPUs", "S-SGD [ms]", "DaSGD [ms]", "of which exposed [ms]"], rows),
+            *outcome.tables(),
+        ],
         plots=[
             LinePlot("Weak scaling of ResNet-50", workers_axis, ChartAxis(title="efficiency [%]"), efficiencies),
-            LinePlot("Learning on 32 workers", ChartAxis(title="steps"), accuracy_axis, curves, target),
+            outcome.plot(),
         ],
     )
 
