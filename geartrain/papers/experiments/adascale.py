@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from statistics import fmean
 
-from geartrain.display.charts import ChartAxis
-from geartrain.papers.checks import ClaimCheck, parity, speedups, within
+from geartrain.papers.checks import within
 from geartrain.papers.cifar_models import cifar_resnet18
-from geartrain.papers.findings import ExactComparison, Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.image_task import CIFAR_RESNET, Decay, ImageClassifier, ImageTask
-from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
+from geartrain.papers.findings import Findings, PaperSetting
+from geartrain.papers.image_task import (
+    CIFAR_EPOCH,
+    CIFAR_RESNET,
+    MNIST_EPOCH,
+    Decay,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 
 PAPER = PaperSetting(
     short_title="AdaScale",
@@ -21,11 +27,11 @@ PAPER = PaperSetting(
     strategies=("adascale",),
     claim="Scaling the learning rate by a measured gain keeps the accuracy of a small-batch recipe at 64 times the "
     "batch, where linear scaling with warm-up fails.",
-    trained="An MLP on Fashion-MNIST, by SGD with momentum and an exponential decay. The recipe has 3,750 steps of 32 "
+    trained="An MLP on Fashion-MNIST, by SGD with momentum and an exponential decay. The recipe has 9,375 steps of 32 "
     "samples. Gradient accumulation stands in for workers, which gives the same weights.",
     simulated="ResNet-18 for CIFAR with 64 batches of 128 on 16 V100, for the comparison with exact training. That "
     "gets AdaScale's steps, a warm-up and a tuned learning rate.",
-    assumed="The recipe is a tenth as long as the paper's shortest, so linear scaling has fewer steps to warm up. The "
+    assumed="The recipe is a quarter of the paper's shortest, so linear scaling has fewer steps to warm up. The "
     "cluster is ours.",
     differences="Unequal batches are weighted by their samples. The whole model has one gain.",
     based_on="The earlier version of the paper in full, this version's abstract, and FairScale's code.",
@@ -34,122 +40,76 @@ PAPER = PaperSetting(
     "instead of version 2, and the learning rate, its decay and the weight decay are recalled.",
 )
 
-BASE_BATCH = 32
-BASE_STEPS = 3750  # two epochs
-RECIPE = ImageTask(
-    network=ImageClassifier((128, 128)), lr=0.02, momentum=0.9, decay_steps=BASE_STEPS, schedule=Decay(0.02)
-)
+SCALES = (64, 8)
 WARMUP_SHARE = 0.055  # the paper's, for linear scaling
-ACCURACY_MARGIN = 0.01
+SMALL = "small batch"
 
 # The paper's CIFAR-10 job.
-FULL_SIZE_BASE_BATCH = 128
-FULL_SIZE_STEPS = 39_100
+FULL_SIZE_BATCH = 128
 FULL_SIZE_WORKERS = 16
 
-
-def _small_batch_job(lab: Lab) -> TrainingJob:
-    if lab.length != "full":
-        return TrainingJob(task=RECIPE, workers=1, batch=BASE_BATCH, steps=BASE_STEPS)
-    task = replace(CIFAR_RESNET, lr=0.08, decay_steps=FULL_SIZE_STEPS, schedule=Decay(0.0133))
-    return TrainingJob(task=task, workers=1, batch=FULL_SIZE_BASE_BATCH, steps=FULL_SIZE_STEPS)
-
-
-def _exact_strategy(lab: Lab, scale: int) -> str:
-    """The ResNet needs AdaScale's micro-batches, for the same memory and the same statistics in batch norm."""
-    return f"ddp:num_microbatches={scale}" if lab.length == "full" else "ddp"
+SOURCES = Sources(schedule="the paper's form; ours is shorter", baselines="the paper", figures="the paper")
+RECIPE = PaperRecipe(
+    title="An MLP on Fashion-MNIST, 5 epochs",
+    task=ImageTask(lr=0.02, momentum=0.9, schedule=Decay(0.02)),
+    samples=5 * MNIST_EPOCH,
+    workers=1,
+    batch=32,
+    methods={SMALL: EXACT},
+    sources=SOURCES,
+)
+FULL_RECIPE = replace(
+    RECIPE,
+    title="ResNet-18 on CIFAR-10, 100 epochs",
+    task=replace(CIFAR_RESNET, lr=0.08, schedule=Decay(0.0133)),
+    samples=100 * CIFAR_EPOCH,
+    batch=FULL_SIZE_BATCH,
+    sources=replace(SOURCES, model="the paper", data="the paper", optimizer="recalled", schedule="the paper"),
+)
 
 
 def run(lab: Lab) -> Findings:
-    """Train the recipe, and both ways to scale it."""
-    scales = lab.pick(short=(4,), default=(8, 64), full=(8, 16, 32, 64))
-    recipe = _small_batch_job(lab)
-    base = lab.train(recipe, "ddp")
-    adaptive = {}
-    linear = {}
+    """Tune the small batch, and scale it in both ways. The claim is that this needs no further tuning."""
+    outcome = run_recipe(lab, RECIPE, FULL_RECIPE)
+    recipe = outcome.recipe
+    assert isinstance(recipe.task, ImageTask)
+    task = replace(recipe.task, lr=recipe.task.lr * outcome.runs[SMALL].lr_scale)
+    scales = lab.pick(short=(4,), default=SCALES)
     for scale in scales:
-        job = replace(recipe, batch=scale * recipe.batch, evaluate_every=math.ceil(recipe.steps / scale / 10))
-        adaptive[scale] = lab.train(job, f"adascale:num_microbatches={scale}")
-        linear[scale] = lab.train(
-            _warmed_up_job(recipe, scale, math.ceil(recipe.steps / scale), scale), _exact_strategy(lab, scale)
-        )
+        # AdaScale gets the small batch's steps, and ends when its gains add up to them.
+        strategy = f"adascale:num_microbatches={scale}"
+        batch = scale * recipe.batch
+        adaptive = Method(strategy, task, samples=scale * recipe.samples, batch=batch, is_tuned=False)
+        outcome.add(lab, f"AdaScale x{scale}", replace(adaptive, num_evaluations=10 * scale))
+        outcome.add(lab, f"linear x{scale}", replace(_linear_scaling(lab, task, scale), batch=batch, is_tuned=False))
 
-    def keeps_accuracy(scale: int) -> ClaimCheck:
-        name = f"accuracy at {scale} times the batch against the small batch"
-        return parity(name, adaptive[scale].metrics, base.metrics, ACCURACY_MARGIN, lower_is_better=False)
+    largest = max(scales)
+    ours = f"AdaScale x{largest}"
+    first = outcome.runs[ours].runs[0]
+    tuned = replace(_linear_scaling(lab, task, largest), batch=first.batch, samples=first.steps * first.batch)
+    outcome.add(lab, "exact", tuned)
+    outcome.set_target_below(ours, "exact")
 
-    largest = scales[-1]
     leads = []
-    for ours, theirs in zip(_accuracies(adaptive[largest]), _accuracies(linear[largest]), strict=True):
-        leads.append(100 * (ours - theirs))
-    checks = [keeps_accuracy(scale) for scale in reversed(scales)]
+    for accuracy, linear in zip(outcome.runs[ours].metrics, outcome.runs[f"linear x{largest}"].metrics, strict=True):
+        # A run that diverged counts as guessing one of the ten classes.
+        leads.append(100 * (accuracy - (0.1 if math.isnan(linear) else linear)))
+    checks = [outcome.check_accuracy(f"AdaScale x{scale}", SMALL) for scale in scales]
     checks.append(within(f"lead over linear scaling at {largest} times the batch", leads, 2, math.inf, "points"))
 
-    rows = [["1", *_cells(base), *_cells(base)]]
-    lines = {"AdaScale": [(1, fmean(base.metrics))], "linear scaling": [(1, fmean(base.metrics))]}
-    gains = {}
-    for scale in scales:
-        rows.append([str(scale), *_cells(adaptive[scale]), *_cells(linear[scale])])
-        lines["AdaScale"].append((scale, fmean(_accuracies(adaptive[scale]))))
-        lines["linear scaling"].append((scale, fmean(_accuracies(linear[scale]))))
-        logged = adaptive[scale].runs[0].strategy_metrics
-        gains[f"scale {scale}"] = [(logged["progress"][step], value) for step, value in logged["gain"].items()]
-    scale_axis = ChartAxis(title="batch / small batch", log=True, ticks=(1, *scales))
-    headers = ["scale", "AdaScale", "AdaScale's steps", "linear scaling", "linear scaling's steps"]
-    return Findings(
-        checks=checks,
-        exact=_against_tuned_exact(lab, largest, adaptive[largest]),
-        tables=[ResultTable("Final test accuracy", headers, rows)],
-        plots=[
-            LinePlot("Final accuracy", scale_axis, ChartAxis(title="test accuracy", include_zero=False), lines),
-            LinePlot("AdaScale's gain", ChartAxis(title="steps of the recipe"), ChartAxis(title="gain"), gains),
-        ],
-    )
-
-
-def _warmed_up_job(recipe: TrainingJob, scale: int, steps: int, lr_factor: float) -> TrainingJob:
-    """Return the recipe compressed into `steps` steps, with a learning rate that warms up to `lr_factor` times its."""
-    assert isinstance(recipe.task, ImageTask) and isinstance(recipe.task.schedule, Decay)
-    task = replace(
-        recipe.task,
-        lr=lr_factor * recipe.task.lr,
-        decay_steps=steps,
-        schedule=replace(
-            recipe.task.schedule, warmup=math.ceil(WARMUP_SHARE * steps) / steps, warmup_factor=1 / lr_factor
-        ),
-    )
-    return TrainingJob(task=task, workers=1, batch=scale * recipe.batch, steps=steps)
-
-
-def _against_tuned_exact(lab: Lab, scale: int, adaptive: TrainedRuns) -> ExactComparison:
-    """Compare AdaScale with exact training whose learning rate is tuned for the large batch."""
-    job = _warmed_up_job(_small_batch_job(lab), scale, adaptive.runs[0].steps, scale / 4)
-    tuned = lab.train(replace(job, lr_scales=(0.5, 1.0, 2.0), evaluate_every=5), _exact_strategy(lab, scale))
-    target = min(fmean(_accuracies(tuned)), fmean(_accuracies(adaptive))) - ACCURACY_MARGIN
-
     workers = lab.pick(short=2, default=FULL_SIZE_WORKERS)
-    full_size = FullSizeJob(
-        workload=cifar_resnet18(), cluster="p3", workers=workers, batch=scale * FULL_SIZE_BASE_BATCH
-    )
-    step_time = lab.simulate(full_size, f"adascale:num_microbatches={scale // workers}").step_time
-    exact = lab.best_exact(full_size)
-    exact_seconds = [steps * exact.step_time for steps in tuned.steps_to_reach(target)]
-    seconds = [steps * step_time for steps in adaptive.steps_to_reach(target)]
-    measure = f"time to {100 * target:.1f} % accuracy at {scale} times the batch"
-    return against_exact(
-        f"{exact.spec.strategy} on {exact.spec.ranks} GPUs with a tuned learning rate",
-        measure,
-        speedups(exact_seconds, seconds),
-    )
+    job = FullSizeJob(workload=cifar_resnet18(), cluster="p3", workers=workers, batch=largest * FULL_SIZE_BATCH)
+    strategy = f"adascale:num_microbatches={largest // workers}"
+    ratios = outcome.sample_ratios(ours)
+    exact = find_payoff(lab, job, {"AdaScale": strategy}, "bandwidth", measure=outcome.measure, sample_ratios=ratios)
+    outcome.step_times = {ours: lab.simulate(job, strategy).step_time, "exact": exact.step_time}
+    return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])
 
 
-def _accuracies(runs: TrainedRuns) -> list[float]:
-    """Return the final accuracy of each seed. A run that diverged counts as guessing one of the ten classes."""
-    return [0.1 if math.isnan(accuracy) else accuracy for accuracy in runs.metrics]
-
-
-def _cells(runs: TrainedRuns) -> list[str]:
-    accuracy = fmean(runs.metrics)
-    if math.isnan(accuracy):
-        return ["diverges", "-"]
-    return [f"{accuracy:.3f}", f"{fmean(run.steps for run in runs.runs):,.0f}"]
+def _linear_scaling(lab: Lab, task: ImageTask, scale: int) -> Method:
+    """Return exact training whose learning rate warms up to `scale` times that of `task`."""
+    assert isinstance(task.schedule, Decay)
+    schedule = replace(task.schedule, warmup=WARMUP_SHARE, warmup_factor=1 / scale)
+    # The ResNet needs AdaScale's micro-batches, for the same memory and the same statistics in batch norm.
+    strategy = f"ddp:num_microbatches={scale}" if lab.length == "full" else "ddp"
+    return Method(strategy, replace(task, lr=scale * task.lr, schedule=schedule))
