@@ -13,10 +13,19 @@ from torch.utils.data import TensorDataset
 from geartrain.display.charts import ChartAxis
 from geartrain.models.tasks.classification_losses import classification_metrics
 from geartrain.models.tasks.fashion_mnist import load_split
-from geartrain.papers.checks import gain, parity, speedups
-from geartrain.papers.findings import ExactComparison, Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.image_task import CONSTANT, ImageTask
-from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
+from geartrain.papers.checks import gain, speedups
+from geartrain.papers.findings import (
+    BarPlot,
+    Findings,
+    PaperSetting,
+)
+from geartrain.papers.image_task import (
+    CONSTANT,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
+from geartrain.papers.tuning import step_time
 from geartrain.run.train import train
 
 PAPER = PaperSetting(
@@ -65,77 +74,51 @@ class FewImages(ImageTask):
         return metrics
 
 
-# The abstract gives no setting, so all of these are our choices.
-FEW_IMAGES = FewImages(schedule=CONSTANT, lr=0.05, samples=512)
-MANY_IMAGES = replace(FEW_IMAGES, samples=8192)
+FEW_IMAGES = FewImages(lr=0.05, samples=512)
 LOCAL_BATCH = 32
-DELAY = 7  # W workers have a delay of W - 1 updates, whatever their speed
-RULES = {"fixed rate": "async_sgd:lr_schedule=constant", "reduced rate": "async_sgd:lr_schedule=static"}
-TARGET = 0.8
-LR_SCALES = (2.0, 4.0)
-FULL_SIZE = FullSizeJob(workload="resnet18", cluster="ethernet-10g", workers=8, batch=8 * LOCAL_BATCH)
+REDUCED = "async_sgd:lr_schedule=static"
+FIXED = "async_sgd:lr_schedule=constant"
+# W workers have a delay of W - 1 updates. The claims on the gap are about given rates, so those are not tuned.
+RECIPE = PaperRecipe(
+    title="An MLP on Fashion-MNIST, 2,560 gradients",
+    task=replace(FEW_IMAGES, samples=8192),
+    samples=10 * 8192,
+    workers=8,
+    batch=8 * LOCAL_BATCH,
+    cluster="ethernet-10g",
+    methods={
+        "asynchronous": Method(REDUCED),
+        "exact": EXACT,
+        "reduced, 8,192": Method(REDUCED, is_tuned=False),
+        "reduced": Method(REDUCED, FEW_IMAGES, is_tuned=False),
+        "fixed": Method(FIXED, FEW_IMAGES, is_tuned=False),
+        "reduced, delay 15": Method(REDUCED, FEW_IMAGES, workers=16, batch=16 * LOCAL_BATCH, is_tuned=False),
+        "fixed, delay 15": Method(FIXED, FEW_IMAGES, workers=16, batch=16 * LOCAL_BATCH, is_tuned=False),
+    },
+    sources=Sources(figures="none in the abstract"),
+)
 
 
 def run(lab: Lab) -> Findings:
     """Train with the same number of gradients for each delay and rule."""
-    updates = lab.pick(short=8, default=960, full=7680)
-    delays = lab.pick(short=[1], default=[3, DELAY, 15], full=[1, 3, DELAY, 15])
-    delay = lab.pick(short=1, default=DELAY)
-
-    serial = lab.train(_job(FEW_IMAGES, 0, updates), "ddp")
-    few = {}
-    for rule, strategy in RULES.items():
-        few[rule] = {each: lab.train(_job(FEW_IMAGES, each, updates), strategy) for each in delays}
-    fixed = few["fixed rate"][delay]
-    reduced = few["reduced rate"][delay]
-    # This separates the effect of the lower rate from that of the delay.
-    slow_serial = lab.train(_job(replace(FEW_IMAGES, lr=FEW_IMAGES.lr / (1 + delay)), 0, updates), "ddp")
-    many_job = _job(MANY_IMAGES, delay, updates)
-    many = lab.train(many_job, RULES["reduced rate"])
-    tuned_job = replace(many_job, lr_scales=LR_SCALES)
-    tuned = lab.train(tuned_job, RULES["reduced rate"])
-    synchronous = lab.train(replace(tuned_job, workers=1), "ddp")
-    distances = {rule: _twin_distances(lab, strategy, delay, updates // 4) for rule, strategy in RULES.items()}
-
-    longest = delays[-1]
-    longest_gains = speedups(_gaps(few["fixed rate"][longest]), _gaps(few["reduced rate"][longest]))
+    outcome = run_recipe(lab, RECIPE)
+    gaps = {name: _gaps(runs) for name, runs in outcome.runs.items()}
+    late_gains = speedups(gaps["fixed, delay 15"], gaps["reduced, delay 15"])
+    stability = speedups(_twin_distances(lab, FIXED), _twin_distances(lab, REDUCED))
     checks = [
-        parity(
-            "test accuracy against synchronous SGD, 8,192 images",
-            tuned.metrics,
-            synchronous.metrics,
-            0.01,
-            lower_is_better=False,
-        ),
-        gain("narrower gap with 16 times the images", speedups(_gaps(reduced), _gaps(many)), None),
-        gain("narrower gap with the reduced rate", speedups(_gaps(fixed), _gaps(reduced)), None),
-        gain(f"narrower gap with the reduced rate at a delay of {longest}", longest_gains, None),
-        gain("stability with the reduced rate", speedups(distances["fixed rate"], distances["reduced rate"]), None),
+        outcome.check_accuracy("asynchronous", "exact"),
+        gain("narrower gap with 16 times the images", speedups(gaps["reduced"], gaps["reduced, 8,192"]), None),
+        gain("narrower gap with the reduced rate", speedups(gaps["fixed"], gaps["reduced"]), None),
+        gain("narrower gap with the reduced rate at a delay of 15", late_gains, None),
+        gain("stability with the reduced rate", stability, None),
     ]
-    rows = [_row("512 images, no delay", serial), _row("512 images, no delay, reduced rate", slow_serial)]
-    for each in delays:
-        rows += [_row(f"512 images, delay {each}, {rule}", few[rule][each]) for rule in RULES]
-    rows.append(_row(f"8,192 images, delay {delay}, reduced rate", many))
-    rows.append(_row(f"8,192 images, delay {delay}, tuned rate", tuned))
-    rows.append(_row("8,192 images, synchronous, tuned rate", synchronous))
-
-    lines = {}
-    for rule in RULES:
-        by_delay = {0: serial, **few[rule]}
-        lines[f"{rule}, test"] = [(each, fmean(runs.metrics)) for each, runs in by_delay.items()]
-        lines[f"{rule}, training"] = [(each, fmean(_training_accuracies(runs))) for each, runs in by_delay.items()]
-    delay_axis = ChartAxis(title="delay in updates")
-    return Findings(
-        checks=checks,
-        exact=_against_exact(lab, delay),
-        tables=[ResultTable(f"Accuracy after {updates:,} gradients", ["", "training", "test", "gap"], rows)],
-        plots=[LinePlot("Accuracy with 512 training images", delay_axis, ChartAxis(title="accuracy"), lines)],
-    )
-
-
-def _job(task: FewImages, delay: int, updates: int) -> TrainingJob:
-    workers = delay + 1
-    return TrainingJob(task=task, workers=workers, batch=workers * LOCAL_BATCH, steps=updates // workers)
+    outcome.set_target_below("asynchronous", "exact")
+    job = FullSizeJob(workload="resnet18", cluster="ethernet-10g", workers=RECIPE.workers, batch=RECIPE.batch)
+    exact = outcome.payoff(lab, job, "asynchronous", "stragglers")
+    outcome.step_times = {"asynchronous": step_time(job, REDUCED), "exact": exact.step_time}
+    bars = {name: fmean(values) for name, values in gaps.items()}
+    plot = BarPlot("The first three have 8,192 images, the others 512", ChartAxis(title="gap in accuracy"), bars)
+    return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[plot])
 
 
 def _gaps(trained: TrainedRuns) -> list[float]:
@@ -149,31 +132,25 @@ def _training_accuracies(trained: TrainedRuns) -> list[float]:
     return [result.metrics.get("training_accuracy", math.nan) for result in trained.runs]
 
 
-def _row(name: str, trained: TrainedRuns) -> list[str]:
-    values = (fmean(_training_accuracies(trained)), fmean(trained.metrics), fmean(_gaps(trained)))
-    return [name, *(f"{value:.3f}" for value in values)]
-
-
-def _twin_distances(lab: Lab, strategy: str, delay: int, updates: int) -> list[float]:
+def _twin_distances(lab: Lab, strategy: str) -> list[float]:
     """Return, for each seed, the distance between the weights of two runs that differ in one training image."""
-    job = _job(FEW_IMAGES, delay, updates)
-    if lab.length == "short":  # the replaced image must be in the only batch
-        job = _job(replace(FEW_IMAGES, samples=job.batch), delay, updates)
-    assert isinstance(job.task, FewImages)
+    # Two steps are an epoch, and so include the replaced image.
+    steps = lab.pick(short=2, default=30)
+    original = replace(FEW_IMAGES, schedule=CONSTANT)
     distances = []
-    for seed in lab.seeds:
+    for seed in lab.recipe_seeds:
         weights = []
-        for task in (job.task, replace(job.task, replaces_first_sample=True)):
+        for task in (original, replace(original, replaces_first_sample=True)):
             with lab.stage(f"measuring the stability of {strategy}"):
                 result = train(
                     task,
                     strategy=strategy,
-                    steps=job.steps,
-                    workers=job.workers,
-                    batch=job.batch,
+                    steps=steps,
+                    workers=lab.pick(short=2, default=RECIPE.workers),
+                    batch=RECIPE.batch,
                     seed=seed,
                     engine="simulated",
-                    cluster=job.cluster,
+                    cluster="ethernet-10g",
                     evaluate=False,
                     device=lab.device,
                     progress=False,
@@ -181,21 +158,3 @@ def _twin_distances(lab: Lab, strategy: str, delay: int, updates: int) -> list[f
             weights.append(parameters_to_vector(result.model.parameters()).detach())
         distances.append(weights[0].dist(weights[1]).item())
     return distances
-
-
-def _against_exact(lab: Lab, delay: int) -> ExactComparison:
-    """Compare the times to the target on all images, each with its best learning rate."""
-    full_size = replace(FULL_SIZE, workers=delay + 1)
-    job = TrainingJob(
-        task=ImageTask(schedule=CONSTANT, lr=FEW_IMAGES.lr),
-        workers=full_size.workers,
-        batch=full_size.batch,
-        steps=150,
-        target_metric=TARGET,
-        lr_scales=LR_SCALES,
-    )
-    step = lab.simulate(full_size, RULES["reduced rate"], steps=lab.pick(short=2, default=12))
-    exact = lab.best_exact(full_size)
-    seconds = lab.train(job, RULES["reduced rate"]).seconds(step.step_time)
-    exact_seconds = lab.train(replace(job, workers=1), "ddp").seconds(exact.step_time)
-    return against_exact(str(exact.spec.strategy), "time to 80 % accuracy", speedups(exact_seconds, seconds))
