@@ -7,8 +7,10 @@ from statistics import fmean
 
 from geartrain.display.charts import ChartAxis
 from geartrain.papers.checks import gain, speedups, within
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
+from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable
 from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import uniform_workload
 from geartrain.papers.stream_tasks import NUM_FEATURES, KrasulinaPCATask, LogisticStreamTask
 from geartrain.perf.compute.models import Roofline
@@ -54,15 +56,29 @@ def run(lab: Lab) -> Findings:
     """Simulate which share of the stream each batch size can use, and train on that many samples."""
     workers = lab.pick(short=2, default=8)
     batches = lab.pick(short=[LARGE_ENOUGH_BATCH], default=[16, 64, LARGE_ENOUGH_BATCH, 1024, ACCELERATED_BATCH])
-    unlimited = _errors(lab, "streams", 1, UNLIMITED_BATCH, SAMPLES)
     shares = {}
-    errors = {}
+    methods = {"unlimited": _method("streams", 1, UNLIMITED_BATCH, SAMPLES)}
     for batch in batches:
         step = lab.simulate(_full_size(workers, batch), f"streams:arrival_rate={ARRIVAL_RATE}", steps=4)
         shares[batch] = min(1.0, batch / (ARRIVAL_RATE * step.step_time))
         # With an all-reduce, the model depends only on the global batch.
-        errors[batch] = _errors(lab, "streams", 1, batch, shares[batch] * SAMPLES)
-    gossip = {name: _errors(lab, strategy, workers, ACCELERATED_BATCH, SAMPLES) for name, strategy in GOSSIP.items()}
+        methods[f"batch {batch}"] = _method("streams", 1, batch, round(shares[batch] * SAMPLES))
+    for name, strategy in GOSSIP.items():
+        methods[name] = _method(strategy, workers, ACCELERATED_BATCH, SAMPLES)
+    recipe = PaperRecipe(
+        title="Logistic regression, one pass over the stream",
+        task=LogisticStreamTask(lr=1.0, samples=SAMPLES),
+        samples=SAMPLES,
+        workers=workers,
+        batch=LARGE_ENOUGH_BATCH,
+        methods=methods,
+        num_evaluations=1,
+        sources=Sources(baselines="recalled", figures="none in the abstract"),
+    )
+    outcome = run_recipe(lab, recipe)
+    unlimited = outcome.runs["unlimited"].metrics
+    errors = {batch: outcome.runs[f"batch {batch}"].metrics for batch in batches}
+    gossip = {name: outcome.runs[name].metrics for name in GOSSIP}
     pca_table, pca_factor = _principal_component(lab)
 
     kept_up = errors[LARGE_ENOUGH_BATCH]
@@ -75,11 +91,7 @@ def run(lab: Lab) -> Findings:
         replace(same_errors, published="9 figures of its companion paper, arXiv 2001.01017; we allow 3"),
     ]
 
-    rows = [[f"unlimited machine, batch {UNLIMITED_BATCH}", "0", f"{1e4 * fmean(unlimited):.1f}"]]
-    for batch in batches:
-        rows.append([f"batch {batch:,}", f"{100 * (1 - shares[batch]):.0f}", f"{1e4 * fmean(errors[batch]):.1f}"])
-    for name, values in gossip.items():
-        rows.append([f"batch {ACCELERATED_BATCH:,}, {name}", "-", f"{1e4 * fmean(values):.1f}"])
+    rows = [[str(batch), f"{100 * (1 - share):.0f}"] for batch, share in shares.items()]
     plot = LinePlot(
         f"Error after {SAMPLES:,} samples have arrived",
         ChartAxis(title="global batch", log=True, ticks=batches),
@@ -92,12 +104,10 @@ def run(lab: Lab) -> Findings:
     )
     # Both are exact, so the faster step keeps up with a faster stream.
     job = _full_size(workers, LARGE_ENOUGH_BATCH)
-    exact = lab.best_exact(job, besides=PAPER.strategies)
-    ratio = exact.step_time / lab.simulate(job, "streams").step_time
     return Findings(
         checks=checks,
-        exact=against_exact(str(exact.spec.strategy), "step time with a batch of 256", ratio),
-        tables=[ResultTable("Logistic regression", ["", "dropped [%]", "excess loss [1e-4]"], rows), pca_table],
+        exact=find_payoff(lab, job, {"streams": "streams"}, "latency", measure="step time with a batch of 256"),
+        tables=[ResultTable("The stream", ["batch", "dropped [%]"], rows), *outcome.tables(), pca_table],
         plots=[plot],
     )
 
@@ -107,13 +117,10 @@ def _full_size(workers: int, batch: int) -> FullSizeJob:
     return job.with_throughput(THROUGHPUT)
 
 
-def _errors(lab: Lab, strategy: str, workers: int, batch: int, samples: float) -> list[float]:
-    """Return the excess loss of each seed after `samples` samples, at the best learning rate."""
-    steps = round(samples / batch)
-    # The search starts where the rates of all steps add up to between 400 and 800, unless that is unstable.
-    task = LogisticStreamTask(lr=min(400 / steps, 4.0), samples=SAMPLES)
-    job = TrainingJob(task=task, workers=workers, batch=batch, steps=steps, lr_scales=(1.0, 2.0))
-    return lab.train(job, strategy, seeds=range(lab.pick(short=1, default=3, full=20))).metrics
+def _method(strategy: str, workers: int, batch: int, samples: int) -> Method:
+    # The search starts where the rates of all steps add up to 400, unless that is unstable.
+    task = LogisticStreamTask(lr=min(400 * batch / samples, 4.0), samples=SAMPLES)
+    return Method(strategy, task, samples=samples, workers=workers, batch=batch)
 
 
 def _principal_component(lab: Lab) -> tuple[ResultTable, float]:
