@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from statistics import fmean
 from typing import Any
 
-from geartrain.display.charts import ChartAxis
 from geartrain.models.tasks.fashion_mnist import load_raw_split
 from geartrain.models.tasks.sparse_linear.libsvm import load_package_word_counts
 from geartrain.models.tasks.sparse_linear.task import SparseLinearTask
-from geartrain.papers.checks import gain, needs_hardware, parity
+from geartrain.papers.checks import gain, needs_hardware
 from geartrain.papers.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
+from geartrain.papers.findings import Findings, PaperSetting, against_exact
 from geartrain.papers.lab import Lab, TrainedRuns, TrainingJob
+from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 
 PAPER = PaperSetting(
     short_title="SymSGD",
@@ -23,11 +22,11 @@ PAPER = PaperSetting(
     strategies=("symsgd",),
     claim="On 16 cores, SymSGD runs up to 11 times as fast as sequential SGD, with the same accuracy. "
     "On average it is 2.2 times as fast as HOGWILD!.",
-    trained="Linear classifiers with squared loss for two epochs, on 16,384 images of Fashion-MNIST (10 classes) and "
+    trained="Linear classifiers with squared loss for five epochs, on 16,384 images of Fashion-MNIST (10 classes) and "
     "on word counts of 32,768 Debian packages (58 classes). They stand in for the paper's MNIST and RCV1.",
     simulated="The same runs, on one machine with 16 cores and shared memory. HOGWILD! is limited by traffic between "
     "caches, which we do not simulate.",
-    assumed="As in the paper, the learning rate is the best for sequential SGD and the period is searched: we take the "
+    assumed="The paper tunes only the rate of sequential SGD. As there, the period is searched: we take the "
     "fastest that loses at most one point. A core has a fixed speed, without cache misses or Python's overhead, and "
     "the sequential loop is not vectorized. Both favor SymSGD.",
     differences="Only the synchronous algorithm is implemented. By default we estimate the period from the data.",
@@ -38,10 +37,8 @@ PAPER = PaperSetting(
 CORES = 16
 MACHINE = cpu_cluster("16-cores", CPU_CORE, CORES, SHARED_MEMORY, SHARED_MEMORY)
 BATCH = 8192  # only the interval between evaluations: the weights are updated after every sample
-EPOCHS = 2
-LR_SCALES = (0.1, 0.3, 1.0)
+EPOCHS = 5
 PERIODS = (32, 128)  # besides the default; the paper searches them too
-MARGIN = 0.01  # of accuracy
 
 
 def load_images(count: int, *, test: bool = False) -> tuple[Any, Any]:
@@ -75,50 +72,42 @@ def run(lab: Lab) -> Findings:
     speedups = {}
     over_exact = {}
     parity_checks = []
-    rows = []
+    tables = []
     plots = []
     for name in lab.pick(short=["packages"], default=list(DATASETS)):
         load, count = DATASETS[name]
         count = lab.pick(short=256, default=count)
         task = SparseLinearTask(load(count), eval_data=load(count, test=True), loss="squared_margin")
         batch = min(BATCH, count)
-        steps = lab.pick(short=2, default=EPOCHS * count // batch, full=5 * EPOCHS * count // batch)
-        job = TrainingJob(task=task, workers=1, batch=batch, steps=steps, cluster=MACHINE, evaluate_every=1)
-        sequential = lab.train(replace(job, lr_scales=LR_SCALES), "symsgd")
-        job = replace(job, workers=cores, lr_scales=(sequential.lr_scale,))
-        variants = {"sequential": sequential, "default period": lab.train(job, "symsgd")}
+        methods = {"sequential": Method("symsgd", workers=1), "default period": Method("symsgd")}
         for period in lab.pick(short=(), default=PERIODS):
-            variants[f"period {period}"] = lab.train(job, f"symsgd:period={period}")
-
-        target = fmean(sequential.metrics) - MARGIN
-        best = 0.0
-        lines = {}
-        for label, trained in variants.items():
-            speedup = seconds_per_sample(sequential) / seconds_per_sample(trained)
-            accuracy = fmean(trained.metrics)
-            if trained is not sequential and accuracy >= target:
-                best = max(best, speedup)
-            if trained.runs[0].diverged:
-                rows.append([f"{name}, {label}", "diverges", "-", "-"])
-                continue
-            # The first rounds lose the most, so reaching an accuracy gains less than an epoch does.
-            to_target = speedup * fmean(sequential.steps_to_reach(target)) / fmean(trained.steps_to_reach(target))
-            to_target_text = f"{to_target:.1f}" if to_target > 0 else "-"
-            rows.append([f"{name}, {label}", f"{accuracy:.3f}", f"{speedup:.1f}", to_target_text])
-            lines[label] = trained.curve(batch * seconds_per_sample(trained))
-        speedups[name] = best
-        title = f"accuracy with the default period, {name}"
-        ours = variants["default period"].metrics
-        parity_checks.append(parity(title, ours, sequential.metrics, MARGIN, lower_is_better=False))
-        time_axis = ChartAxis(title="simulated time", quantity="time", log=True)
-        plots.append(LinePlot(name, time_axis, ChartAxis(title="test accuracy"), lines))
+            methods[f"period {period}"] = Method(f"symsgd:period={period}")
+        recipe = PaperRecipe(
+            title=f"{name}, {EPOCHS} epochs",
+            task=task.with_lr_scale(0.25),
+            samples=EPOCHS * count,
+            workers=cores,
+            batch=batch,
+            cluster=MACHINE,
+            methods=methods,
+            sources=Sources(model="the paper", optimizer="the paper", baselines="the paper", figures="the abstract"),
+        )
+        outcome = run_recipe(lab, recipe)
+        outcome.step_times = {label: runs.step_time for label, runs in outcome.runs.items()}
+        sequential = outcome.runs["sequential"]
+        speedups[name] = 0.0
+        for label in list(methods)[1:]:
+            if outcome.check_accuracy(label, "sequential").effect == "seen":
+                speedups[name] = max(speedups[name], sequential.step_time / outcome.step_times[label])
+        check = outcome.check_accuracy("default period", "sequential")
+        parity_checks.append(replace(check, name=f"accuracy with the default period, {name}"))
+        tables += outcome.tables()
+        plots.append(outcome.plot())
 
         # s-step SGD has the iterates of sequential SGD, so a few samples suffice to time it.
-        s_step = lab.train(replace(job, batch=min(batch, 512), steps=2), "hybridsgd:replicas=1")
-        exact = min(seconds_per_sample(s_step), seconds_per_sample(sequential))
-        over_exact[name] = best * exact / seconds_per_sample(sequential)
-        speedup = seconds_per_sample(sequential) / seconds_per_sample(s_step)
-        rows.append([f"{name}, s-step SGD", "exact", f"{speedup:.1f}", f"{speedup:.1f}"])
+        job = TrainingJob(task=recipe.task, workers=cores, batch=min(batch, 512), steps=2, cluster=MACHINE)
+        s_step = lab.train(job, "hybridsgd:replicas=1", seeds=[0])
+        over_exact[name] = speedups[name] * min(1.0, seconds_per_sample(s_step) / seconds_per_sample(sequential))
 
     best_task = max(speedups, key=speedups.__getitem__)
     return Findings(
@@ -130,12 +119,6 @@ def run(lab: Lab) -> Findings:
         exact=against_exact(
             "the faster of sequential and s-step SGD", f"time per epoch on {best_task}", over_exact[best_task]
         ),
-        tables=[
-            ResultTable(
-                "Speedup of an epoch, and until within a point of the sequential accuracy",
-                ["run", "test accuracy", "epoch", "to accuracy"],
-                rows,
-            )
-        ],
+        tables=tables,
         plots=plots,
     )
