@@ -6,11 +6,13 @@ predicted, because that many are too slow to simulate. The comparison with exact
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import fmean
 
 import numpy as np
+from torch import nn
 
 from geartrain.display.charts import ChartAxis
 from geartrain.models.tasks.sparse_linear.libsvm import load_package_word_counts
@@ -19,6 +21,7 @@ from geartrain.papers.checks import gain, speedups
 from geartrain.papers.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
 from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable, against_exact
 from geartrain.papers.lab import Lab, TrainingJob
+from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.perf.cluster import Placement
 from geartrain.perf.cluster.spec import LinkSpec
 from geartrain.strategies.sparse.hybridsgd import HybridSGD
@@ -36,8 +39,7 @@ PAPER = PaperSetting(
     simulated="Steps on random rows with the 3.2 million features of LIBSVM's url, within a node of 128 cores. Those "
     "on 2,048 cores, with 200 Gbit/s between nodes, and those of FedAvg are only predicted.",
     assumed="The data set, the node size, a mini-batch of 32 and averaging every 1,024 updates are our guesses. FedAvg "
-    "runs on its best number of workers up to 32, the size of the mini-batch. We refined the search of learning "
-    "rates after a first run, whose best rate was its highest.",
+    "runs on its best number of workers up to 32, the size of the mini-batch.",
     differences="The default grid minimizes the step time. We add other losses and multiple classes.",
     based_on="The abstract, the figures of the partitioning and of the speedups, and the first author's s-step code.",
     guessed_setting=True,
@@ -55,7 +57,7 @@ MINI_BATCH = 32  # of all replicas together
 PERIOD = 1024  # updates between two averagings, which is one epoch of the task
 TARGET_EPOCHS = 3
 MAX_EPOCHS = 20
-LR_SCALES = (8.0, 16.0, 32.0, 64.0, 128.0)  # the task's own rate is for single samples
+LR_SCALE = 32  # the task's own rate is for single samples
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,13 @@ class _Grid:
     strategy: HybridSGD
     workers: int
     step_time: float
+
+
+class _JudgedByLoss(SparseLinearTask):
+    """The paper's target is the training loss, instead of an accuracy."""
+
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
+        return {"loss": super().evaluate(model)["loss"]}
 
 
 def _random_rows(num_samples: int, num_features: int) -> SparseLinearTask:
@@ -101,35 +110,40 @@ def run(lab: Lab) -> Findings:
     """Count the epochs to the target for each number of replicas, and multiply them by predicted step times."""
     period = lab.pick(short=8, default=PERIOD)
     workers = lab.pick(short=16, default=WORKERS)
-    replica_counts = lab.pick(short=(1, 4), default=REPLICAS)
+    replica_counts = lab.pick(short=(1, 2), default=REPLICAS)
     words, sections = load_package_word_counts()
     samples = np.random.default_rng(0).permutation(len(sections))[: period * MINI_BATCH]
     data = (words[samples], sections[samples] % 2)
-    task = SparseLinearTask(data, eval_data=data)  # the paper's target is the training loss
+    task = _JudgedByLoss(data, eval_data=data)
     url = _random_rows(len(samples), lab.pick(short=1000, default=URL_FEATURES))
 
-    job = TrainingJob(task=task, workers=1, batch=len(samples), steps=TARGET_EPOCHS, evaluate_every=1)
-    losses = []
-    for scale in LR_SCALES:
-        exact = lab.train(replace(job, lr_scales=(scale,)), f"hybridsgd:replicas=1,period={period}")
-        losses.append(max(run.metrics["loss"] for run in exact.runs))  # so that every seed reaches it
-    job = replace(job, steps=MAX_EPOCHS, target_loss=min(losses), lr_scales=LR_SCALES)
+    exact = Method(f"hybridsgd:replicas=1,period={period}", samples=TARGET_EPOCHS * len(samples))
+    recipe = PaperRecipe(
+        title="Logistic regression, 20 epochs",
+        task=task.with_lr_scale(LR_SCALE),
+        samples=MAX_EPOCHS * len(samples),
+        workers=1,
+        batch=len(samples),
+        methods={"exact, 3 epochs": exact},
+        sources=Sources(model="the abstract", baselines="the abstract", figures="the abstract"),
+    )
+    outcome = run_recipe(lab, recipe)
+    # Every seed reaches this loss.
+    outcome.target = math.ceil(1e4 * max(outcome.runs["exact, 3 epochs"].metrics)) / 1e4
 
     epochs = {}
     hybrid = {}
     fedavg = {}
-    rows = []
     for replicas in replica_counts:
-        trained = lab.train(replace(job, workers=replicas), f"hybridsgd:replicas={replicas},period={period}")
+        name = f"replicas: {replicas}"
+        outcome.add(lab, name, Method(f"hybridsgd:replicas={replicas},period={period}", workers=replicas))
         with lab.stage(f"predicting steps with {replicas} replicas"):
             hybrid_step = _fastest_grid(url, replicas, [workers]).step_time
             fedavg_step = _fastest_grid(url, replicas, [replicas]).step_time
-        epochs[replicas] = trained.steps
-        hybrid[replicas] = trained.seconds(hybrid_step)
-        fedavg[replicas] = trained.seconds(fedavg_step)
-        count = f"{fmean(trained.steps):.1f}".replace("inf", f"over {MAX_EPOCHS}")
-        times = [f"{1e3 * hybrid_step:.1f}", f"{1e3 * fedavg_step:.1f}"]
-        rows.append([str(replicas), f"{trained.lr_scale:g}", count, *times])
+        outcome.step_times[name] = hybrid_step
+        epochs[replicas] = outcome.steps(name)
+        hybrid[replicas] = outcome.seconds(name)
+        fedavg[replicas] = [fedavg_step * count for count in epochs[replicas]]
 
     several = replica_counts[1:]
     best = min(several, key=lambda replicas: fmean(hybrid[replicas]))
@@ -161,7 +175,9 @@ def run(lab: Lab) -> Findings:
             gain("speedup over FedAvg in predicted time to the loss", speedups(fedavg[best_fedavg], hybrid[best]), 121),
             # 4 x 8 is the best grid of 32 workers in figure 9.
             gain(
-                f"epochs of FedAvg over those of 4 replicas, on {most} workers", speedups(epochs[most], epochs[4]), None
+                f"epochs of FedAvg over those of 4 replicas, on {most} workers",
+                speedups(epochs[most], epochs[several[0]]),
+                None,
             ),
         ],
         exact=against_exact(
@@ -170,11 +186,7 @@ def run(lab: Lab) -> Findings:
             speedups(in_node[1], in_node[best_in_node]),
         ),
         tables=[
-            ResultTable(
-                f"Epochs to the loss, and predicted steps on {workers} workers and on one per replica",
-                ["replicas", "lr scale", "epochs", "grid step [ms]", "FedAvg step [ms]"],
-                rows,
-            ),
+            *outcome.tables(),
             ResultTable(
                 "Steps of the best grids within one node",
                 ["replicas", "workers", "predicted [ms]", "simulated [ms]"],
