@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from statistics import fmean
 
 import torch
 from torch import nn
@@ -13,9 +12,17 @@ from geartrain.display.charts import ChartAxis
 from geartrain.models.tracing.model_preset import classification_loss
 from geartrain.models.tracing.traceable_model import Model
 from geartrain.models.zoo.alexnet import alexnet
-from geartrain.papers.checks import agreement, gain, parity, within
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
+from geartrain.papers.checks import agreement, gain, within
+from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable
+from geartrain.papers.image_task import (
+    MNIST_EPOCH,
+    Decay,
+    ImageClassifier,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import LinkSpec, NodeGroup, Star
@@ -30,7 +37,8 @@ PAPER = PaperSetting(
     strategies=("one_weird_trick",),
     claim="Replicating the convolutions and sharding the dense layers trains AlexNet 6.25 times as fast on eight GPUs "
     "as on one. The larger batch costs one point of accuracy, and a small batch for the dense layers recovers part.",
-    trained="A small CNN on Fashion-MNIST for two epochs, with the paper's batches and learning rates.",
+    trained="LeNet-5 on Fashion-MNIST, with the paper's batches. Its accuracies on ImageNet are 57.67 % with 128 "
+    "images, 56.72 % with 1,024, and 57.14 % if the dense layers keep 128.",
     simulated="The paper's AlexNet with 128 images on each of up to eight K20s, in two groups of four on PCIe, with "
     "its scheme (b). One GPU is set to the paper's 327 images per second.",
     assumed="Each GPU gets 6 GB/s within its group and 3 GB/s between the groups. The paper trains for 90 epochs on "
@@ -45,7 +53,6 @@ PAPER = PaperSetting(
 LOCAL_BATCH = 128
 IMAGES_PER_SECOND = 90 * 1.281e6 / (98.05 * 3600)
 PUBLISHED_SPEEDUPS = {2: 1.95, 4: 3.74, 8: 6.25}
-ACCURACY_MARGIN = 0.01  # the error rises from 42.33 to 43.28 %; it is 42.86 % with the small batch for the dense layers
 SCHEME = "one_weird_trick:exchange=broadcast"
 
 # Its machine. The memory is that of the K20's data sheet, and the latencies are our choice.
@@ -62,9 +69,27 @@ CLUSTER = Cluster(
     ),
 )
 
-# The paper's rate of 0.01 for 128 images grows linearly with the batch. The task's own rate is 0.03.
-LR_SCALE = 0.01 / 0.03
-IMAGES = 2 * 60_000
+RECIPE = PaperRecipe(
+    title="A CNN on Fashion-MNIST, 6 epochs",
+    task=ImageTask(
+        network=ImageClassifier((120, 84), channels=(6, 16)),
+        lr=0.04,
+        momentum=0.9,
+        weight_decay=5e-4,
+        schedule=Decay(1 / 250, milestones=(0.25, 0.5, 0.75)),
+    ),
+    samples=6 * MNIST_EPOCH,
+    workers=8,
+    batch=8 * LOCAL_BATCH,
+    methods={
+        "batch 128": replace(EXACT, batch=LOCAL_BATCH),
+        # Without updates between its rounds the scheme is exact.
+        "batch 1024": EXACT,
+        "dense 128": Method(f"{SCHEME},update_every_round=true"),
+    },
+    num_evaluations=8,
+    sources=Sources(optimizer="the paper", schedule="the paper's, but shorter", baselines="table 1", figures="table 1"),
+)
 
 
 def _papers_alexnet() -> Workload:
@@ -74,18 +99,6 @@ def _papers_alexnet() -> Workload:
         model.set_submodule("features.8", nn.Conv2d(384, 384, 3, padding=1))
         model.set_submodule("features.10", nn.Conv2d(384, 256, 3, padding=1))
         return resolve_workload(Model(module=model, inputs=[torch.empty(1, 3, 224, 224)], loss=classification_loss))
-
-
-def _train(lab: Lab, strategy: str, workers: int, batch: int) -> TrainedRuns:
-    steps = IMAGES * lab.pick(short=1, default=1, full=4) // batch
-    job = TrainingJob(
-        task=f"fashion-mnist:decay_steps={steps}",
-        workers=workers,
-        batch=batch,
-        steps=steps,
-        lr_scales=(LR_SCALE * batch / LOCAL_BATCH,),
-    )
-    return lab.train(job, strategy)
 
 
 def run(lab: Lab) -> Findings:
@@ -103,21 +116,14 @@ def run(lab: Lab) -> Findings:
         for gpus, job in jobs.items():
             speedups[name][gpus] = gpus * single_seconds / lab.simulate(job, strategy).step_time
     most = gpu_counts[-1]
-    exact = lab.best_exact(jobs[most], besides=PAPER.strategies)
 
-    # Without updates between its rounds the scheme is exact, so one worker can stand in for it.
-    large_batch = most * LOCAL_BATCH
-    small = _train(lab, "single", 1, LOCAL_BATCH).metrics
-    large = _train(lab, "single", 1, large_batch).metrics
-    mixed = _train(lab, f"{SCHEME},update_every_round=true", most, large_batch).metrics
+    outcome = run_recipe(lab, RECIPE)
+    outcome.step_times = {"batch 128": single_seconds, "batch 1024": most * single_seconds / speedups["ours"][most]}
+    large = outcome.runs["batch 1024"].metrics
+    mixed = outcome.runs["dense 128"].metrics
     recovered = [100 * (ours - baseline) for ours, baseline in zip(mixed, large, strict=True)]
 
     speedup_rows = [[name, *(f"{value:.2f}" for value in values.values())] for name, values in speedups.items()]
-    accuracy_rows = [
-        [f"{LOCAL_BATCH}, {LOCAL_BATCH}", "57.67", f"{100 * fmean(small):.2f}"],
-        [f"{large_batch}, {large_batch}", "56.72", f"{100 * fmean(large):.2f}"],
-        [f"{large_batch}, {LOCAL_BATCH}", "57.14", f"{100 * fmean(mixed):.2f}"],
-    ]
     ours = speedups["ours"]
     return Findings(
         checks=[
@@ -125,15 +131,13 @@ def run(lab: Lab) -> Findings:
             agreement(
                 "published speedups on 2, 4 and 8 GPUs", list(ours.values()), list(speedups["paper"].values()), 0.1
             ),
-            parity("accuracy with the large batch", large, small, ACCURACY_MARGIN, lower_is_better=False),
+            outcome.check_accuracy("batch 1024", "batch 128"),
             within("gain from a small batch for the dense layers", recovered, 0, math.inf, "points"),
         ],
-        exact=against_exact(
-            str(exact.spec.strategy), "step time", exact.step_time / lab.simulate(jobs[most], SCHEME).step_time
-        ),
+        exact=find_payoff(lab, jobs[most], {"the scheme": SCHEME}, "bandwidth"),
         tables=[
             ResultTable("Speedup over one GPU", ["GPUs", *map(str, gpu_counts)], speedup_rows),
-            ResultTable("Accuracy [%]", ["batch: convolutions, dense", "paper, ImageNet", "ours"], accuracy_rows),
+            *outcome.tables(),
         ],
         plots=[
             LinePlot(
