@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from statistics import fmean
 
 from geartrain.display.charts import ChartAxis
-from geartrain.papers.checks import agreement, gain, speedups
+from geartrain.papers.checks import agreement, gain
 from geartrain.papers.cpu_clusters import xeon_machines
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.image_task import CONSTANT, ImageClassifier, ImageTask
-from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.findings import Findings, LinePlot, PaperSetting
+from geartrain.papers.image_task import (
+    CONSTANT,
+    MNIST_EPOCH,
+    ImageClassifier,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import uniform_workload
 from geartrain.perf.compute.models import Roofline
 from geartrain.perf.workload.spec import Workload
@@ -23,16 +28,16 @@ PAPER = PaperSetting(
     strategies=("apam",),
     claim="Asynchronous AMSGrad speeds up almost linearly at the same accuracy: 7.1 times on 10 cores for LeNet-5. "
     "For ResNet-18, its epochs are 3.2 times as fast as synchronous ones.",
-    trained="LeNet-5 on Fashion-MNIST to 72 % accuracy, with the authors' batch of 40 and learning rate of 1e-4.",
+    trained="LeNet-5 on Fashion-MNIST, with the authors' batch of 40.",
     simulated="LeNet-5 and ResNet-18 on up to 20 Xeon cores and a master. Gradients take as long as on the "
     "authors' single worker.",
-    assumed="The authors time 200 epochs of MNIST, which end at the same accuracy. We time about one epoch, in which "
-    "the delay costs more updates. Messages travel at 5 GB/s, a core reads memory at 10 GB/s, and cores do not slow "
-    "each other down; a first version with a slower master gave a speedup of 2.4. The exact baseline scales the "
-    "learning rate with its batch.",
+    assumed="The authors train for 200 epochs; in our three, the delay costs more. Messages travel at 5 GB/s, a core "
+    "reads memory at 10 GB/s, and cores do not slow each other down; a first version with a slower master gave a "
+    "speedup of 2.4.",
     differences="Workers partition the data. The shared-memory version is not implemented.",
     based_on="Algorithm 1, and the authors' code with its tables and plots.",
     guessed_setting=True,
+    full_scale="The authors' LeNet-5 on MNIST, for their 200 epochs.",
 )
 
 # The README of the authors' code: 200 epochs of 60,000 images take one worker 1,661.89 s.
@@ -47,78 +52,63 @@ RESNET_BATCH = 80
 RESNET_THROUGHPUT = 90_000 / (1.80 * 3600)
 PUBLISHED_OVER_SYNCHRONOUS = 3.2
 
-LR = 1e-4
+LR = 1e-3  # The authors' scripts have 1e-4 and 1e-3.
 APAM = f"apam:lr={LR}"
-TARGET = 0.72
 BANDWIDTH = "5 GB/s"
+CODE = "the authors' code"
+TASK = ImageTask(network=ImageClassifier((120, 84), channels=(6, 16)), lr=LR, schedule=CONSTANT)
+RECIPE = PaperRecipe(
+    title="LeNet-5 on Fashion-MNIST, 3 epochs",
+    task=TASK,
+    samples=3 * MNIST_EPOCH,
+    workers=10,
+    batch=10 * LENET_BATCH,
+    cluster="ethernet-10g",  # The mean delay is 9 updates on any cluster.
+    methods={
+        "10 workers": Method(APAM),
+        "1 worker": Method(APAM, workers=1, batch=LENET_BATCH),
+        # One worker with the global batch has no delay, and so is synchronous AMSGrad.
+        "exact": Method(APAM, workers=1),
+    },
+    num_evaluations=10,
+    sources=Sources(model=CODE, optimizer=CODE, baselines=CODE, figures="the README of that code"),
+)
+FULL_RECIPE = replace(
+    RECIPE,
+    title="LeNet-5 on MNIST, 200 epochs",
+    task=replace(TASK, data="mnist"),
+    samples=200 * MNIST_EPOCH,
+    num_evaluations=200,
+    sources=replace(RECIPE.sources, data=CODE, schedule=CODE),
+)
 
 
 def run(lab: Lab) -> Findings:
-    """Train to the target with several numbers of workers, and time their updates."""
-    workers = lab.pick(short=2, default=10)
-    counts = lab.pick(short=[1, 2], default=[1, *PUBLISHED_SPEEDUPS])
-    trained_counts = lab.pick(short=[1, 2], default=[1, 10, 20], full=counts)
-
-    step_times = _lenet_step_times(lab, counts)
-    trained = {count: lab.train(_training_job(lab, count), APAM) for count in trained_counts}
-    seconds = {count: trained[count].seconds(step_times[count]) for count in trained}
-    epoch_speedups = {count: count * step_times[1] / step_times[count] for count in counts}
+    """Time an epoch on several numbers of workers, and compare the accuracy after equal epochs, as the authors do."""
+    workers = lab.pick(short=2, default=RECIPE.workers)
+    counts = lab.pick(short=[2], default=list(PUBLISHED_SPEEDUPS))
+    step_times = _lenet_step_times(lab, [1, *counts])
+    ours = {count: count * step_times[1] / step_times[count] for count in counts}
+    published = [PUBLISHED_SPEEDUPS[count] for count in counts]
     over_synchronous = _over_synchronous(lab, workers)
-    checks = [
-        # The authors time a fixed number of epochs, so this is the quantity behind their figure.
-        gain("speedup of an epoch on 10 workers", epoch_speedups[workers], PUBLISHED_SPEEDUPS[10]),
-        gain("speedup of 10 workers in time to accuracy", speedups(seconds[1], seconds[workers]), 7.11),
-        agreement(
-            "speedups of an epoch on 2 to 20 workers",
-            [epoch_speedups[count] for count in counts[1:]],
-            [PUBLISHED_SPEEDUPS[count] for count in counts[1:]],
-            0.25,
-        ),
-        gain("speedup of an epoch over synchronous AMSGrad", over_synchronous, PUBLISHED_OVER_SYNCHRONOUS),
-    ]
 
-    # One worker with the global batch has no delay, and so is synchronous AMSGrad.
-    exact = lab.best_exact(_full_size(LENET, LENET_BATCH, LENET_THROUGHPUT, workers))
-    exact_runs = lab.train(replace(_training_job(lab, workers), workers=1), f"apam:lr={workers * LR}")
-    exact_ratios = speedups(exact_runs.seconds(exact.step_time), seconds[workers])
-
-    rows = []
-    to_accuracy = []
-    for count in counts:
-        row = [str(count), f"{PUBLISHED_SPEEDUPS.get(count, 1):.1f}", f"{epoch_speedups[count]:.1f}", "-", "-"]
-        if count in trained:
-            speedup = fmean(speedups(seconds[1], seconds[count]))
-            to_accuracy.append((count, speedup))
-            row[3:] = [f"{speedup:.1f}", f"{count * fmean(trained[count].steps):,.0f}"]
-        rows.append(row)
-    lines = {
-        "the authors' epoch": [(1, 1.0), *PUBLISHED_SPEEDUPS.items()],
-        "our epoch": list(epoch_speedups.items()),
-        "our time to accuracy": to_accuracy,
-    }
-    headers = ["workers", "their epoch", "our epoch", "time to 72 %", "updates"]
+    task = lab.pick(short=replace(TASK, test_samples=100), default=TASK)
+    outcome = run_recipe(lab, replace(RECIPE, task=task), FULL_RECIPE)
+    outcome.set_target_below("10 workers", "exact")
+    exact = outcome.payoff(lab, _full_size(LENET, LENET_BATCH, LENET_THROUGHPUT, workers), "10 workers", "stragglers")
+    outcome.step_times = {"10 workers": step_times[workers], "1 worker": step_times[1], "exact": exact.step_time}
+    lines = {"the authors'": list(PUBLISHED_SPEEDUPS.items()), "ours": list(ours.items())}
+    scaling = LinePlot("An epoch of LeNet-5", ChartAxis(title="workers"), ChartAxis(title="speedup"), lines)
     return Findings(
-        checks=checks,
-        exact=against_exact(str(exact.spec.strategy), "time to 72 % accuracy on 10 workers", exact_ratios),
-        tables=[ResultTable("Speedup of LeNet-5 over one worker", headers, rows)],
-        plots=[LinePlot("Speedup of LeNet-5", ChartAxis(title="workers"), ChartAxis(title="speedup"), lines)],
-    )
-
-
-def _training_job(lab: Lab, workers: int) -> TrainingJob:
-    """Return the job for `workers`. Its mean delay is `workers` - 1 updates on any cluster."""
-    return TrainingJob(
-        task=ImageTask(
-            schedule=CONSTANT,
-            network=ImageClassifier((120, 84), channels=(6, 16)),
-            lr=LR,
-            test_samples=lab.pick(short=100, default=2000, full=10_000),
-        ),
-        workers=workers,
-        batch=workers * LENET_BATCH,
-        steps=3000 // workers,
-        target_metric=TARGET,
-        evaluate_every=200 // workers,
+        checks=[
+            gain("speedup of an epoch on 10 workers", ours[workers], PUBLISHED_SPEEDUPS[10]),
+            outcome.check_accuracy("10 workers", "1 worker"),
+            agreement("speedups of an epoch on 2 to 20 workers", list(ours.values()), published, 0.25),
+            gain("speedup of an epoch over synchronous AMSGrad", over_synchronous, PUBLISHED_OVER_SYNCHRONOUS),
+        ],
+        exact=exact,
+        tables=outcome.tables(),
+        plots=[scaling, outcome.plot()],
     )
 
 
