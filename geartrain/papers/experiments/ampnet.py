@@ -6,24 +6,23 @@ This model is small enough to train at its full size, so the same simulated runs
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
-from statistics import fmean
+from dataclasses import replace
 
-import torch
-from torch import nn
-from torch.utils.data import TensorDataset
-
-from geartrain.display.charts import ChartAxis
-from geartrain.models.tasks.classification_losses import classification_loss, classification_metrics
-from geartrain.models.tasks.fashion_mnist import load_split
 from geartrain.models.tracing.tracer import task_workload
-from geartrain.papers.checks import ClaimCheck, gain, speedups, within
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
+from geartrain.papers.checks import gain, within
+from geartrain.papers.findings import Findings, PaperSetting
+from geartrain.papers.image_task import (
+    MNIST_EPOCH,
+    ImageClassifier,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
+from geartrain.papers.tuning import Timed
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import LinkSpec, NodeGroup, Star
-from geartrain.training.task.definition import Task
 
 PAPER = PaperSetting(
     short_title="AMPNet",
@@ -37,29 +36,16 @@ PAPER = PaperSetting(
     "of 100. Each layer is updated after each minibatch.",
     simulated="That training itself, with one layer on each of four processor cores. The baseline is the paper's "
     "synchronous setting, with one minibatch in flight instead of four.",
-    assumed="The setting is from memory. A core has 50 GFLOP/s, and similar means at most 1.3 times the steps. Each "
-    "run has the SGD rate that was best in earlier runs: of 0.05, 0.1 and 0.2 for the baseline, and of the first two "
-    "for AMPNet. We run none of the paper's recurrent, tree and graph networks, and not its TensorFlow baselines. "
-    "Accuracy fluctuates, so we average the steps to 80, 81, 82 and 83 %. We first used only 83 %, which gave 1.27x "
-    "because of one dip of the baseline.",
+    assumed="The setting is from memory. A core has 50 GFLOP/s, and similar means at most 1.3 times the steps. We run "
+    "none of the paper's recurrent, tree and graph networks, and not its TensorFlow baselines.",
     differences="Routes are traced from an ordinary forward method, not written as a graph of control-flow nodes.",
     based_on="The abstract and the introduction. The runtime and its options are from memory.",
     guessed_setting=True,
+    full_scale="The paper's perceptron on MNIST, with its target of 97 % as we recall it. The ten epochs are ours.",
 )
 
-# The paper's first experiment, as recalled. The learning rate and the targets are ours; its target is 97 % on MNIST.
-WIDTH = 784
-MINIBATCH = 100
 WORKERS = 4
-IN_FLIGHT = 4
-LEARNING_RATE = 0.1
-TARGET_ACCURACIES = (0.80, 0.81, 0.82, 0.83)
-MAX_STEPS = 1500
 MAX_STEP_RATIO = 1.3
-
-# The default length has the rate that took the fewest steps for each number in flight. The full length searches.
-LR_SCALES = (0.5, 1.0, 2.0)
-BEST_LR_SCALES = {1: 2.0, IN_FLIGHT: 0.5}
 
 # Cores of a 2017 Xeon, which pass messages through shared memory. The figures are our choice.
 CORE = Device(name="core", flops={"fp32": 50e9}, memory=2**33, memory_bandwidth=10e9, source="chosen")
@@ -70,102 +56,53 @@ CLUSTER = Cluster(
     nodes=(NodeGroup(count=WORKERS, device=CORE),),
     topology=Star(link=LinkSpec(bandwidth=10e9, latency=5e-6)),
 )
-
-
-@dataclass(frozen=True, kw_only=True)
-class FashionPerceptron(Task):
-    """Fashion-MNIST with three hidden layers of `width` units, and plain SGD."""
-
-    name = "fashion-perceptron"
-    width: int
-
-    def __post_init__(self) -> None:
-        Task.__init__(
-            self,
-            model=self._build_perceptron,
-            train_data=lambda: TensorDataset(*load_split("train")),
-            eval_data=lambda: TensorDataset(*load_split("t10k")),
-            eval_batch_size=1000,
-            loss=classification_loss,
-            metrics=classification_metrics,
-            optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=LEARNING_RATE),
-        )
-
-    def _build_perceptron(self) -> nn.Module:
-        return nn.Sequential(
-            nn.Sequential(nn.Flatten(), nn.Linear(28 * 28, self.width), nn.ReLU()),
-            nn.Sequential(nn.Linear(self.width, self.width), nn.ReLU()),
-            nn.Sequential(nn.Linear(self.width, self.width), nn.ReLU()),
-            nn.Linear(self.width, 10),
-        )
+SYNCHRONOUS = "ampnet:num_microbatches=1,max_in_flight=1"
+TASK = ImageTask(network=ImageClassifier((784, 784, 784)))
+RECIPE = PaperRecipe(
+    title="A perceptron on Fashion-MNIST, 3 epochs",
+    task=TASK,
+    samples=3 * MNIST_EPOCH,
+    workers=WORKERS,
+    batch=100,
+    cluster=CLUSTER,
+    # With one minibatch in flight, AMPNet takes the steps of exact training.
+    methods={"AMPNet": Method("ampnet:num_microbatches=1,max_in_flight=4"), "synchronous": EXACT},
+    target=0.85,
+    sources=Sources(model="recalled", baselines="the abstract", figures="none in the abstract"),
+)
+FULL_RECIPE = replace(
+    RECIPE,
+    title="A perceptron on MNIST, 10 epochs",
+    task=replace(TASK, data="mnist"),
+    samples=10 * MNIST_EPOCH,
+    target=0.97,
+    sources=replace(RECIPE.sources, data="recalled"),
+)
 
 
 def run(lab: Lab) -> Findings:
-    """Train to the target with each number of minibatches in flight, and time the best exact strategy."""
-    task = FashionPerceptron(width=lab.pick(short=16, default=WIDTH))
-    job = TrainingJob(
-        task=task,
-        cluster=CLUSTER,
-        workers=WORKERS,
-        batch=MINIBATCH,
-        steps=MAX_STEPS,
-        target_metric=max(TARGET_ACCURACIES),
-        evaluate_every=50,
-    )
-    jobs = {}
-    for count, scale in BEST_LR_SCALES.items():
-        jobs[count] = replace(job, lr_scales=lab.pick(short=(scale,), default=(scale,), full=LR_SCALES))
-    # With one minibatch in flight, AMPNet takes the steps of exact training, which one worker takes more cheaply.
-    trained = {1: lab.train(replace(jobs[1], workers=1), "single")}
-    step_times = {1: lab.train(replace(job, steps=10, target_metric=None), _strategy(1)).step_time}
-    trained[IN_FLIGHT] = lab.train(jobs[IN_FLIGHT], _strategy(IN_FLIGHT))
-    step_times[IN_FLIGHT] = trained[IN_FLIGHT].step_time
-    seconds = {count: _seconds(runs, step_times[count]) for count, runs in trained.items()}
+    """Train with one minibatch in flight and with four."""
+    task = lab.pick(short=ImageTask(network=ImageClassifier((16, 16, 16))), default=TASK)
+    outcome = run_recipe(lab, replace(RECIPE, task=task), FULL_RECIPE)
+    job = FullSizeJob(workload=task_workload(task), cluster=CLUSTER, workers=WORKERS, batch=RECIPE.batch)
 
-    exact = lab.best_exact(FullSizeJob(workload=task_workload(task), cluster=CLUSTER, workers=WORKERS, batch=MINIBATCH))
-    exact_seconds = _seconds(trained[1], exact.step_time)
+    def step_time(job: FullSizeJob, strategy: str = RECIPE.methods["AMPNet"].strategy) -> float:
+        timed_task = replace(task, test_samples=100)
+        start = TrainingJob(task=timed_task, cluster=job.cluster, workers=WORKERS, batch=job.batch, steps=40)
+        return lab.train(start, strategy, seeds=[0]).step_time
 
-    rows = []
-    lines = {}
-    for count, runs in trained.items():
-        rows.append(_row(f"{count} in flight", runs, step_times[count]))
-        lines[f"{count} in flight"] = runs.curve(step_times[count])
-    rows.append(_row("best exact", trained[1], exact.step_time))
-    measure = "mean time to accuracies of 80 to 83 %"
+    times = {"AMPNet": outcome.runs["AMPNet"].step_time, "synchronous": step_time(job, SYNCHRONOUS)}
+    outcome.step_times = times
+    methods = {"AMPNet": Timed("ampnet", step_time)}
+    ratios = outcome.sample_ratios("AMPNet", "synchronous")
+    relative_steps = outcome.sample_ratios("synchronous", "AMPNet")
     return Findings(
         checks=[
-            gain(f"speedup over synchronous training in {measure}", speedups(seconds[1], seconds[IN_FLIGHT]), None),
-            _check_steps(trained[IN_FLIGHT], trained[1]),
-            gain("throughput, relative to synchronous training", step_times[1] / step_times[IN_FLIGHT], None),
+            outcome.check_speedup("AMPNet", "synchronous", None),
+            within("steps, relative to synchronous training", relative_steps, -math.inf, MAX_STEP_RATIO),
+            gain("throughput, relative to synchronous training", times["synchronous"] / times["AMPNet"], None),
         ],
-        exact=against_exact(str(exact.spec.strategy), measure, speedups(exact_seconds, seconds[IN_FLIGHT])),
-        tables=[ResultTable(measure.capitalize(), ["minibatches", "rate", "steps", "step [ms]", "time [s]"], rows)],
-        plots=[
-            LinePlot(
-                "A perceptron on four cores",
-                ChartAxis(title="simulated time", quantity="time"),
-                ChartAxis(title="test accuracy", include_zero=False),
-                lines,
-                target=job.target_metric,
-            )
-        ],
+        exact=find_payoff(lab, job, methods, "bandwidth", measure=outcome.measure, sample_ratios=ratios),
+        tables=outcome.tables(),
+        plots=[outcome.plot()],
     )
-
-
-def _seconds(trained: TrainedRuns, step_time: float) -> list[float]:
-    return [steps * step_time for steps in trained.steps_to_reach(*TARGET_ACCURACIES)]
-
-
-def _check_steps(trained: TrainedRuns, baseline: TrainedRuns) -> ClaimCheck:
-    ratios = speedups(trained.steps_to_reach(*TARGET_ACCURACIES), baseline.steps_to_reach(*TARGET_ACCURACIES))
-    return within("steps, relative to synchronous training", ratios, -math.inf, MAX_STEP_RATIO)
-
-
-def _strategy(in_flight: int) -> str:
-    return f"ampnet:num_microbatches=1,max_in_flight={in_flight}"
-
-
-def _row(name: str, trained: TrainedRuns, step_time: float) -> list[str]:
-    steps = fmean(trained.steps_to_reach(*TARGET_ACCURACIES))
-    rate = LEARNING_RATE * trained.lr_scale
-    return [name, f"{rate:g}", f"{steps:.0f}", f"{1e3 * step_time:.1f}", f"{steps * step_time:.1f}"]
