@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import math
-from dataclasses import dataclass, replace
 from statistics import fmean
 
-import torch
-
-from geartrain.display.charts import ChartAxis
-from geartrain.models.tracing.traceable_model import Model, sgd
-from geartrain.papers.checks import format_ratios, gain, speedups
+from geartrain.models.tracing.tracer import task_workload
 from geartrain.papers.cpu_clusters import xeon_machines
-from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable, against_exact
-from geartrain.papers.image_task import CONSTANT, ImageTask
-from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
+from geartrain.papers.findings import Findings, PaperSetting
+from geartrain.papers.image_task import (
+    MNIST_EPOCH,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 
 PAPER = PaperSetting(
     short_title="DPSGD with HOGWILD!",
@@ -24,7 +22,7 @@ PAPER = PaperSetting(
     strategies=("dpsgd_hybrid",),
     claim="Lock-free updates within machines and asynchronous updates between them speed up non-convex training with "
     "both the number of cores and the number of machines.",
-    trained="An MLP on Fashion-MNIST to 82 % accuracy, by plain SGD with a searched learning rate.",
+    trained="An MLP on Fashion-MNIST, by plain SGD.",
     simulated="The same MLP on up to four machines with four Xeon cores each, joined by 10 Gbit/s.",
     assumed="The whole setting is ours: the paper trains topic models and actor-critic agents, with numbers that we "
     "could not read. Cores do not slow each other down, and no write is lost.",
@@ -35,91 +33,41 @@ PAPER = PaperSetting(
 
 # All of these are our choices. For T updates, the theory allows T^(1/4) cores and T^(1/2) machines.
 LOCAL_BATCH = 16
-LR = 0.05
-MAX_UPDATES = 2400
-TARGET = 0.82
-
-
-@dataclass(frozen=True)
-class _Outcome:
-    """The training on some machines and cores. `seconds` has the time to the target for each seed."""
-
-    workers: int
-    trained: TrainedRuns
-    seconds: list[float]
+BOTH = "4 x 4 cores"
+MULTICORE = xeon_machines(cores=4, bandwidth="10 Gbit/s", latency="50 us")
+SINGLE_CORE = xeon_machines(cores=1, bandwidth="10 Gbit/s", latency="50 us")
+RECIPE = PaperRecipe(
+    title="An MLP on Fashion-MNIST, 3 epochs",
+    task=ImageTask(lr=0.05),
+    samples=3 * MNIST_EPOCH,
+    workers=16,
+    batch=16 * LOCAL_BATCH,
+    cluster=MULTICORE,
+    methods={
+        BOTH: Method("dpsgd_hybrid"),
+        "4 cores": Method("dpsgd_hybrid", workers=4, batch=4 * LOCAL_BATCH),
+        "4 machines": Method("dpsgd_hybrid", workers=4, batch=4 * LOCAL_BATCH, cluster=SINGLE_CORE),
+        "1 core": Method("dpsgd_hybrid", workers=1, batch=LOCAL_BATCH, cluster=SINGLE_CORE),
+        "exact": EXACT,
+    },
+    target=0.82,
+    num_evaluations=40,
+    sources=Sources(figures="none that we could read"),
+)
 
 
 def run(lab: Lab) -> Findings:
-    """Train to the target with more cores, more machines, and both."""
-    size = lab.pick(short=2, default=4)
-    serial = _train(lab, _training_job(1, 1))
-    cores = _train(lab, _training_job(1, size))
-    machines = _train(lab, _training_job(size, 1))
-    both = _train(lab, _training_job(size, size))
-    one_level = min(cores, machines, key=lambda outcome: fmean(outcome.seconds))
+    """Train with more cores, more machines, and both. The times are those of the simulated training itself."""
+    outcome = run_recipe(lab, RECIPE)
+    outcome.step_times = {name: runs.step_time for name, runs in outcome.runs.items()}
+    workers = lab.pick(short=2, default=RECIPE.workers)
+    job = FullSizeJob(workload=task_workload(RECIPE.task), cluster=MULTICORE, workers=workers, batch=RECIPE.batch)
+    exact = outcome.payoff(lab, job, BOTH, "latency")
+    outcome.step_times["exact"] = exact.step_time
+    one_level = min("4 cores", "4 machines", key=lambda name: fmean(outcome.seconds(name)))
     checks = [
-        gain("speedup of both levels over the better one alone", speedups(one_level.seconds, both.seconds), None),
-        gain("speedup of four cores over one", speedups(serial.seconds, cores.seconds), None),
-        gain("speedup of four machines over one", speedups(serial.seconds, machines.seconds), None),
+        outcome.check_speedup(BOTH, one_level, None),
+        outcome.check_speedup("4 cores", "1 core", None),
+        outcome.check_speedup("4 machines", "1 core", None),
     ]
-
-    exact = lab.best_exact(_full_size(size, size))
-    exact_job = replace(
-        _training_job(size, size), task=ImageTask(schedule=CONSTANT, lr=LR), workers=1, lr_scales=(4.0, 8.0)
-    )
-    exact_seconds = lab.train(exact_job, "ddp").seconds(exact.step_time)
-
-    outcomes = {
-        "1 core": serial,
-        f"{size} cores": cores,
-        f"{size} machines": machines,
-        f"{size} x {size} cores": both,
-    }
-    rows = []
-    bars = {}
-    for name, outcome in outcomes.items():
-        updates = outcome.workers * fmean(outcome.trained.steps)
-        speedup = format_ratios(speedups(serial.seconds, outcome.seconds))
-        count = f"{updates:,.0f}" if math.isfinite(updates) else "-"
-        rows.append([name, f"{LR * outcome.trained.lr_scale:.2g}", count, speedup])
-        bars[name] = fmean(outcome.seconds)
-    bars["best exact"] = fmean(exact_seconds)
-    return Findings(
-        checks=checks,
-        exact=against_exact(str(exact.spec.strategy), "time to 82 % accuracy", speedups(exact_seconds, both.seconds)),
-        tables=[ResultTable("Training to 82 % accuracy", ["", "learning rate", "updates", "speedup"], rows)],
-        plots=[BarPlot("Time to 82 % accuracy", ChartAxis(title="time", quantity="time"), bars)],
-    )
-
-
-def _full_size(machines: int, cores: int) -> FullSizeJob:
-    workers = machines * cores
-    return FullSizeJob(
-        workload=Model(
-            module=ImageTask().build_model(0), inputs=[torch.empty(2, 1, 28, 28)], loss=torch.sum, optimizer=sgd
-        ),
-        cluster=xeon_machines(cores=cores, bandwidth="10 Gbit/s", latency="50 us"),
-        workers=workers,
-        batch=workers * LOCAL_BATCH,
-    )
-
-
-def _training_job(machines: int, cores: int) -> TrainingJob:
-    job = _full_size(machines, cores)
-    return TrainingJob(
-        # The strategy divides the rate among the workers, so this gives each update the rate LR.
-        task=ImageTask(schedule=CONSTANT, lr=LR * job.workers),
-        cluster=job.cluster,
-        workers=job.workers,
-        batch=job.batch,
-        steps=MAX_UPDATES // job.workers,
-        target_metric=TARGET,
-        evaluate_every=64 // job.workers,
-        lr_scales=(0.5, 1.0),
-    )
-
-
-def _train(lab: Lab, job: TrainingJob) -> _Outcome:
-    """The trained model is also the timed one, so the times are those of the simulated training itself."""
-    trained = lab.train(job, "dpsgd_hybrid")
-    return _Outcome(job.workers, trained, [result.time_to_target or math.inf for result in trained.runs])
+    return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])
