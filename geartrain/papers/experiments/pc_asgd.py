@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 from statistics import fmean
 
-from geartrain.display.charts import ChartAxis
-from geartrain.papers.checks import ClaimCheck, gain, speedups
+from geartrain.papers.checks import gain, speedups
 from geartrain.papers.findings import (
-    BarPlot,
-    ExactComparison,
     Findings,
     PaperSetting,
-    ResultTable,
-    against_exact,
 )
-from geartrain.papers.image_task import CONSTANT, ImageTask
-from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.image_task import (
+    CIFAR_EPOCH,
+    CIFAR_RESNET,
+    MNIST_EPOCH,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import changed_cluster, uniform_workload
+from geartrain.papers.tuning import step_time
 
 PAPER = PaperSetting(
     short_title="PC-ASGD",
@@ -33,114 +34,71 @@ PAPER = PaperSetting(
     "with exact training.",
     assumed="The setting is ours, and the paper's baselines, their order and its model are from memory. The paper's "
     "split is IID, like ours. The checks use a delay of 20 steps, and the average of all models at the end. The first "
-    "takes the better of two weights for the prediction. We chose the fixed one and the lower rate for predicting "
+    "takes the better of two weights for the prediction. We chose the fixed one "
     "after trial runs.",
     differences="The formulas are reconstructed from D-PSGD and DC-ASGD.",
     based_on="The abstract. DC-ASGD is arXiv 1609.08326.",
     guessed_setting=True,
+    full_scale="The paper's CIFAR-10, but with ResNet-18 instead of its ResNet-20 and larger models. The 100 epochs "
+    "are ours.",
 )
 
 # The abstract gives no setting, so all of these are our choices. Only models from other machines are late.
 CLUSTER = changed_cluster("v100x8-25g", nodes=[{"devices_per_node": 2}], topology={"link": {"latency": "100 ms"}})
-TASK = ImageTask(schedule=CONSTANT, lr=0.1)
-LOCAL_BATCH = 32
-SHORT_DELAY = 4
-LONG_DELAY = 20
-AUTOMATIC = "PC-ASGD, automatic weight"
-FIXED = "PC-ASGD, weight 0.1"
-AS_THEY_ARE = "late models as they are"
-DROPPING = "only dropping"
-PREDICTING = "only predicting"
-SLOW_PREDICTING = "only predicting, rate / 10"
-# The options of each variant, and its multiple of the learning rate.
-VARIANTS = {
-    AUTOMATIC: ("theta=none", 1.0),
-    FIXED: ("theta=0.1", 1.0),
-    AS_THEY_ARE: ("theta=1,compensation=none", 1.0),
-    DROPPING: ("theta=0", 1.0),
-    PREDICTING: ("theta=1", 1.0),
-    SLOW_PREDICTING: ("theta=1", 0.1),
-}
-TARGET = 0.78
 PRERESNET = uniform_workload("PreResNet-110", parameters=1_730_000, tensors=4, forward_flop=0.51e9)
 THROUGHPUT = 1000  # images per second, with which the latency is between three and four steps
+RECIPE = PaperRecipe(
+    title="An MLP on Fashion-MNIST, 3 epochs",
+    task=ImageTask(),
+    samples=3 * MNIST_EPOCH,
+    workers=8,
+    batch=8 * 32,
+    cluster=CLUSTER,
+    methods={
+        "PC-ASGD": Method("pc_asgd:delay=20,theta=none"),
+        "weight 0.1": Method("pc_asgd:delay=20,theta=0.1"),
+        "dropping": Method("pc_asgd:delay=20,theta=0"),
+        "predicting": Method("pc_asgd:delay=20,theta=1"),
+        "as is": Method("pc_asgd:delay=20,theta=1,compensation=none"),
+        "PC-ASGD, delay 4": Method("pc_asgd:delay=4,theta=none"),
+        "as is, delay 4": Method("pc_asgd:delay=4,theta=1,compensation=none"),
+        "exact": EXACT,
+    },
+    sources=Sources(split="the paper", baselines="recalled", figures="none in the abstract"),
+)
+FULL_RECIPE = replace(
+    RECIPE,
+    title="ResNet-18 on CIFAR-10, 100 epochs",
+    task=replace(CIFAR_RESNET, momentum=0.0),
+    samples=100 * CIFAR_EPOCH,
+    sources=replace(RECIPE.sources, data="the paper"),
+)
 
 
 def run(lab: Lab) -> Findings:
-    """Train each variant for the same steps, and compare the test errors."""
-    workers = lab.pick(short=4, default=8)
-    steps = lab.pick(short=2, default=150, full=1200)
-    task = lab.pick(short=replace(TASK, test_samples=100), default=TASK)
-    job = TrainingJob(task=task, cluster=CLUSTER, workers=workers, batch=workers * LOCAL_BATCH, steps=steps)
-    late = {name: _errors(lab, job, name, LONG_DELAY) for name in VARIANTS}
-    less_late = {name: _errors(lab, job, name, SHORT_DELAY) for name in (AUTOMATIC, AS_THEY_ARE)}
-    exact_error = 1 - fmean(lab.train(replace(job, workers=1), "ddp").metrics)
-
-    baseline = late[AS_THEY_ARE]
-    advantage = speedups(baseline, late[AUTOMATIC])
-    early_advantage = speedups(less_late[AS_THEY_ARE], less_late[AUTOMATIC])
-    predicting = _lowest(late, PREDICTING, SLOW_PREDICTING)
+    """Train each variant, and compare the test errors."""
+    # The two workers of the short form need a machine each.
+    recipe = lab.pick(short=replace(RECIPE, cluster="ethernet-10g"), default=RECIPE)
+    outcome = run_recipe(lab, recipe, FULL_RECIPE)
+    errors = {name: runs.errors for name, runs in outcome.runs.items()}
+    alone = min(errors["dropping"], errors["predicting"], key=fmean)
+    balanced = min(errors["PC-ASGD"], errors["weight 0.1"], key=fmean)
+    advantage = speedups(errors["as is"], errors["PC-ASGD"])
+    early_advantage = speedups(errors["as is, delay 4"], errors["PC-ASGD, delay 4"])
     checks = [
-        _check_better_than_either(late),
+        gain("lower test error than by either predicting or dropping alone", speedups(alone, balanced), None),
         gain("lower test error than with late models as they are", advantage, None),
         gain("growth of the advantage from a delay of 4 to 20", speedups(advantage, early_advantage), None),
-        gain("only dropping against late models as they are", speedups(baseline, late[DROPPING]), None),
-        gain("only predicting against late models as they are", speedups(baseline, predicting), None),
     ]
+    for name in ("dropping", "predicting"):
+        ratios = speedups(errors["as is"], errors[name])
+        checks.append(gain(f"only {name} against late models as they are", ratios, None))
 
-    rows = []
-    for name in VARIANTS:
-        early = _format_error(less_late[name]) if name in less_late else "-"
-        rows.append([name, early, _format_error(late[name])])
-    rows.append(["exact, no delay", f"{exact_error:.3f}", f"{exact_error:.3f}"])
-    headers = ["", "delay 4", "delay 20"]
-    bars = {name: fmean(errors) for name, errors in late.items()}
-    bars["exact, no delay"] = exact_error
-    axis = ChartAxis(title="test error")
-    return Findings(
-        checks=checks,
-        exact=_against_exact(lab, job),
-        tables=[ResultTable(f"Test error after {steps:,} steps", headers, rows)],
-        plots=[
-            BarPlot("Test error with models that are 20 steps late", axis, bars),
-        ],
-    )
-
-
-def _check_better_than_either(errors: dict[str, list[float]]) -> ClaimCheck:
-    ratios = speedups(_lowest(errors, DROPPING, PREDICTING, SLOW_PREDICTING), _lowest(errors, AUTOMATIC, FIXED))
-    return gain("lower test error than by either predicting or dropping alone", ratios, None)
-
-
-def _lowest(errors: dict[str, list[float]], *variants: str) -> list[float]:
-    """Return the errors of the best of `variants`. One that diverged is the worst."""
-    finite = [errors[variant] for variant in variants if math.isfinite(fmean(errors[variant]))]
-    return min(finite, key=fmean, default=errors[variants[0]])
-
-
-def _format_error(errors: list[float]) -> str:
-    return f"{fmean(errors):.3f}" if math.isfinite(fmean(errors)) else "diverged"
-
-
-def _strategy(variant: str, delay: int) -> str:
-    options, _ = VARIANTS[variant]
-    return f"pc_asgd:delay={delay},{options}"
-
-
-def _errors(lab: Lab, job: TrainingJob, variant: str, delay: int) -> list[float]:
-    _, lr_scale = VARIANTS[variant]
-    trained = lab.train(replace(job, lr_scales=(lr_scale,)), _strategy(variant, delay))
-    return trained.errors
-
-
-def _against_exact(lab: Lab, job: TrainingJob) -> ExactComparison:
-    """Compare the times to the target, with the delay that hides the latency of the cluster."""
-    full_size = FullSizeJob(workload=PRERESNET, cluster=CLUSTER, workers=job.workers, batch=job.batch)
-    full_size = full_size.with_throughput(THROUGHPUT)
-    strategy = _strategy(AUTOMATIC, SHORT_DELAY)
-    step = lab.simulate(full_size, strategy, steps=lab.pick(short=2, default=20))
-    exact = lab.best_exact(full_size)
-    job = replace(job, target_metric=TARGET)
-    seconds = lab.train(job, strategy).seconds(step.step_time)
-    exact_seconds = lab.train(replace(job, workers=1, lr_scales=(1.0, 2.0)), "ddp").seconds(exact.step_time)
-    return against_exact(str(exact.spec.strategy), "time to 78 % accuracy", speedups(exact_seconds, seconds))
+    # The short delay hides the latency of the cluster.
+    ours = "PC-ASGD, delay 4"
+    outcome.set_target_below(ours, "exact")
+    job = FullSizeJob(workload=PRERESNET, cluster=CLUSTER, workers=RECIPE.workers, batch=RECIPE.batch)
+    job = job.with_throughput(THROUGHPUT)
+    exact = outcome.payoff(lab, job, ours, "latency")
+    outcome.step_times = {ours: step_time(job, RECIPE.methods[ours].strategy), "exact": exact.step_time}
+    return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])
