@@ -68,7 +68,8 @@ def test_msann_baseline_follows_the_curve_of_the_authors_program():
 def test_gossipfl_is_judged_against_the_authors_fedavg():
     findings = RECORDED["gossipfl"].findings
     steps = {row[0]: row[1] for row in findings.tables[0].rows}
-    assert int(steps["FedAvg"]) > 400
+    fedavg = load_experiment("gossipfl").RECIPE.methods["FedAvg"]
+    assert fedavg.task.momentum == 0 and fedavg.strategy.endswith("participation=0.5")
     # FedAvg sends the model once in 86 steps, and GossipFL a hundredth of it in each.
     saving = (int(steps["FedAvg"]) / 86) / (int(steps["GossipFL"]) / 100)
     assert findings.checks[0].value == pytest.approx(saving, rel=0.02)

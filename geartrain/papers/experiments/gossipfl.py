@@ -11,10 +11,18 @@ import numpy as np
 
 from geartrain.display.charts import ChartAxis
 from geartrain.papers.checks import gain, speedups
-from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable, against_exact
-from geartrain.papers.image_task import CONSTANT, ImageTask
-from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable
+from geartrain.papers.image_task import (
+    MNIST_EPOCH,
+    Decay,
+    ImageClassifier,
+    ImageTask,
+)
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import uniform_workload
+from geartrain.papers.tuning import Timed
 from geartrain.perf.cluster import Cluster, load_cluster
 from geartrain.perf.cluster.spec import Matrix
 from geartrain.prediction.prediction import Prediction
@@ -30,16 +38,14 @@ PAPER = PaperSetting(
     trained="An MLP on Fashion-MNIST to 83 % accuracy, with the authors' 14 workers, batch and momentum.",
     simulated="Their CNN for MNIST, with 1.66 million parameters, on the links that they measured between 14 sites.",
     assumed="All sites have the same distribution of data and a latency of 20 ms, and even exact training keeps the "
-    "data there. As in the authors' scripts, FedAvg has no momentum, a learning rate of 0.05 and half of the clients "
-    "in each round. Its traffic is that of a client that takes part in every round, as they count it; the mean over "
-    "all clients is half of that. Its server is the best connected site. The other methods have a rate of 0.02, since "
-    "GossipFL missed our first target of 84 % with 0.05. The checks leave out our own FedAvg with momentum and all "
-    "clients. The paper's baselines S-FedAvg, "
-    "DCD-PSGD and CHOCO-SGD are not implemented. Top 0.1 % and D-PSGD stop after 280 steps, when they can no longer "
-    "be the best.",
+    "data there. As in the authors' scripts, FedAvg has no momentum, and half of the clients in each round; unlike "
+    "there, its rate is tuned. Its traffic is that of a client that takes part in every round, as they count it; the "
+    "mean over all clients is half of that. Its server is the best connected site. The checks leave out our own FedAvg "
+    "with momentum and all clients. The paper's baselines S-FedAvg, DCD-PSGD and CHOCO-SGD are not implemented.",
     differences="Workers measure their links and compute the pairs themselves, without a coordinator.",
     based_on="The abstracts, the appendix and the authors' code.",
     guessed_setting=False,
+    full_scale="The authors' CNN on MNIST, for their 200 epochs. The target of 99 % is ours.",
 )
 
 # The authors' scripts for MNIST.
@@ -48,25 +54,14 @@ WORKERS = 14
 LOCAL_BATCH = 50
 EPOCH = 86  # steps
 PARTICIPATION = 0.5
-FEDAVG_TASK = ImageTask(schedule=CONSTANT, lr=0.05)
-OUR_FEDAVG = "FedAvg, momentum, all clients"
-METHODS = {
-    "GossipFL": "gossipfl",
-    "FedAvg": f"local_sgd:period={EPOCH},participation={PARTICIPATION}",
-    OUR_FEDAVG: f"local_sgd:period={EPOCH}",
-    "top 0.1 %": "top_k:density=0.001,bucket_size=none",
-    "D-PSGD": "dpsgd",
-    "all-reduce": "ddp",
-}
+OUR_FEDAVG = "FedAvg, ours"  # with momentum and all clients
 CHEAP_METHODS = ("GossipFL", "FedAvg", OUR_FEDAVG)
 # The abstract's savings, as ratios.
 PUBLISHED_TRAFFIC = 1.63
 PUBLISHED_TIME = 1.99
 
-TASK = ImageTask(schedule=CONSTANT, lr=0.02, momentum=0.9)
-TARGET = 0.83
-# After this many steps, these methods have sent more than FedAvg does in seven epochs.
-MAX_STEPS_OF_COSTLY_METHODS = 280
+SCRIPTS = "the authors' scripts"
+SOURCES = Sources(split=SCRIPTS, optimizer=SCRIPTS, baselines=SCRIPTS, figures="the abstract")
 SERVER_SITE = 11  # the site whose slowest links, one in each direction, pass a model soonest
 
 
@@ -77,22 +72,43 @@ class _Totals:
     steps: list[float]
     traffic: list[float]
     communication: list[float]
-    seconds: list[float]
+    step_time: float
+
+
+def _recipe(title: str, task: ImageTask, epochs: int, target: float, sources: Sources) -> PaperRecipe:
+    task = replace(task, lr=0.05, momentum=0.9, weight_decay=1e-4, schedule=Decay(0.992**epochs))
+    return PaperRecipe(
+        title=f"{title}, {epochs} epochs",
+        task=task,
+        samples=epochs * MNIST_EPOCH,
+        workers=WORKERS,
+        batch=WORKERS * LOCAL_BATCH,
+        methods={
+            # The links decide the pairs, so the small model trains on them too.
+            "GossipFL": Method("gossipfl", cluster="sites-14"),
+            "FedAvg": Method(f"local_sgd:period={EPOCH},participation={PARTICIPATION}", replace(task, momentum=0.0)),
+            OUR_FEDAVG: Method(f"local_sgd:period={EPOCH}"),
+            "top 0.1 %": Method("top_k:density=0.001,bucket_size=none"),
+            "D-PSGD": Method("dpsgd"),
+            "exact": EXACT,
+        },
+        target=target,
+        num_evaluations=4 * epochs,
+        sources=sources,
+    )
+
+
+RECIPE = _recipe("An MLP on Fashion-MNIST", ImageTask(), 8, 0.83, SOURCES)
+FULL_TASK = ImageTask(data="mnist", network=ImageClassifier((512,), channels=(32, 64), padding=2))
+FULL_SOURCES = replace(SOURCES, model=SCRIPTS, data=SCRIPTS, schedule=SCRIPTS)
+FULL_RECIPE = _recipe("A CNN on MNIST", FULL_TASK, 200, 0.99, FULL_SOURCES)
 
 
 def run(lab: Lab) -> Findings:
-    """Train each method to the target, and multiply its steps by their cost on the sites."""
+    """Train each method, and multiply its steps to the target by their cost on the sites."""
+    outcome = run_recipe(lab, RECIPE, FULL_RECIPE)
     workers = lab.pick(short=2, default=WORKERS)
     full_size = FullSizeJob(workload=CNN, cluster="sites-14", workers=workers, batch=workers * LOCAL_BATCH)
-    # The links decide the pairs, so the small model trains on them too.
-    job = TrainingJob(
-        task=lab.pick(short=replace(TASK, test_samples=100), default=TASK),
-        cluster="sites-14",
-        workers=workers,
-        batch=full_size.batch,
-        steps=lab.pick(short=2, default=10 * EPOCH, full=20 * EPOCH),
-        target_metric=TARGET,
-    )
     timed_steps = lab.pick(short=2, default=60, full=300)  # peers change in every step
     gossip_step = lab.simulate(full_size, "gossipfl", timed_steps)
     random_step = lab.simulate(full_size, "gossipfl:fast_fraction=1", timed_steps)
@@ -104,9 +120,8 @@ def run(lab: Lab) -> Findings:
         sampled_rounds.append(_server_round(lab, full_size, clients.tolist()))
 
     totals = {}
-    for name in lab.pick(short=[*CHEAP_METHODS, "all-reduce"], default=list(METHODS)):
-        strategy = METHODS[name]
-        steps = lab.train(_job_for(lab, name, job), strategy).steps
+    for name, method in RECIPE.methods.items():
+        steps = outcome.steps(name)
         if name == "GossipFL":
             totals[name] = _totals(steps, gossip_step)
         elif name == "FedAvg":
@@ -114,7 +129,7 @@ def run(lab: Lab) -> Findings:
         elif name == OUR_FEDAVG:
             totals[name] = _totals(steps, server_step, period=EPOCH)
         else:
-            totals[name] = _totals(steps, lab.simulate(full_size, strategy))
+            totals[name] = _totals(steps, lab.simulate(full_size, method.strategy))
     ours = totals["GossipFL"]
     baselines = [total for name, total in totals.items() if name not in ("GossipFL", OUR_FEDAVG)]
     least_traffic = min((total.traffic for total in baselines), key=fmean)
@@ -129,10 +144,9 @@ def run(lab: Lab) -> Findings:
         gain("faster steps with chosen than with random peers", random_step.step_time / gossip_step.step_time, None),
     ]
 
-    # The planner would train at one site, but each site keeps its data.
-    serverless = lab.fastest(full_size, ["ddp", "peer_to_peer:sends=all_at_once"])
-    exact = min(server_step, serverless, key=lambda step: step.step_time)
-    exact_seconds = _totals(totals["all-reduce"].steps, exact).seconds
+    outcome.step_times = {name: total.step_time for name, total in totals.items()}
+    methods = {"GossipFL": Timed("gossipfl", lambda job: lab.simulate(job, "gossipfl", timed_steps).step_time)}
+    ratios = outcome.sample_ratios("GossipFL")
     rows = []
     for name, total in totals.items():
         values = (fmean(total.steps), fmean(total.traffic) / 1e6, fmean(total.communication))
@@ -142,27 +156,18 @@ def run(lab: Lab) -> Findings:
     times = {name: fmean(totals[name].communication) for name in CHEAP_METHODS}
     return Findings(
         checks=checks,
-        exact=against_exact(
-            str(exact.spec.strategy), "time to 83 % accuracy", speedups(exact_seconds, ours.seconds), same_workers=True
+        exact=find_payoff(
+            lab, full_size, methods, "bandwidth", measure=outcome.measure, sample_ratios=ratios, private_data=True
         ),
-        tables=[ResultTable("Until 83 % accuracy", ["", "steps", "sent [MB]", "communication [s]"], rows)],
+        tables=[
+            ResultTable("Until the target", ["", "steps", "sent [MB]", "communication [s]"], rows),
+            *outcome.tables(),
+        ],
         plots=[
-            BarPlot("Traffic until 83 % accuracy", ChartAxis(title="sent by a worker", quantity="size"), traffic),
-            BarPlot("Communication until 83 % accuracy", ChartAxis(title="time", quantity="time"), times),
+            BarPlot("Traffic until the target", ChartAxis(title="sent by a worker", quantity="size"), traffic),
+            BarPlot("Communication until the target", ChartAxis(title="time", quantity="time"), times),
         ],
     )
-
-
-def _job_for(lab: Lab, method: str, job: TrainingJob) -> TrainingJob:
-    if method == "all-reduce":  # one worker learns the same, which makes a search cheap
-        return replace(job, workers=1, lr_scales=(1.0, 2.0))
-    if method == "FedAvg":
-        job = replace(job, task=FEDAVG_TASK)
-    if lab.length == "full":
-        return replace(job, lr_scales=(1.0, 2.0))
-    if method in CHEAP_METHODS:
-        return job
-    return replace(job, steps=min(job.steps, MAX_STEPS_OF_COSTLY_METHODS))
 
 
 def _totals(steps: list[float], *rounds: Prediction, period: int = 1) -> _Totals:
@@ -174,7 +179,7 @@ def _totals(steps: list[float], *rounds: Prediction, period: int = 1) -> _Totals
         steps=steps,
         traffic=[count * traffic for count in steps],
         communication=[count * communication for count in steps],
-        seconds=[count * (compute + communication) for count in steps],
+        step_time=compute + communication,
     )
 
 
