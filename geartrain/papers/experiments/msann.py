@@ -6,7 +6,6 @@ import math
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import pairwise
-from statistics import fmean
 from typing import Any
 
 import torch
@@ -15,8 +14,9 @@ from torch.utils.data import TensorDataset
 
 from geartrain.display.charts import ChartAxis
 from geartrain.papers.checks import gain, speedups
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
-from geartrain.papers.lab import Lab, TrainingJob
+from geartrain.papers.findings import Findings, LinePlot, PaperSetting, against_exact
+from geartrain.papers.lab import Lab
+from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.strategies.submodel.msann import MsANN
 from geartrain.training.task.definition import Task
 
@@ -49,7 +49,7 @@ BUDGET = 2000  # updates of all weights, or 256,000 examples
 PUBLISHED_SAVING = 10  # the abstract's order of magnitude
 
 MULTIGRID = MsANN(depth=3, coarse_visits=3, prolongation="grid", coarse_init="random")
-HIGHER_LR_SCALES = (4.0, 16.0)
+CODE = "the authors' code"
 
 
 class TensorFlowRMSProp(torch.optim.Optimizer):
@@ -115,7 +115,7 @@ def cumulative_updates(strategy: MsANN, budget: float) -> list[float]:
 
 
 def run(lab: Lab) -> Findings:
-    """Train MsANN for a tenth of the budget, and then ordinarily until the same error, also at higher rates."""
+    """Train MsANN for a tenth of the budget, and ordinarily for all of it, at the paper's rate and the best."""
     sizes = lab.pick(short=(32, 16, 32), default=LAYER_SIZES)
     task = Task(
         model=lambda: autoencoder(sizes),
@@ -126,60 +126,45 @@ def run(lab: Lab) -> Findings:
         optimizer=lambda model: TensorFlowRMSProp(model.parameters(), LR),
     )
     updates = cumulative_updates(MULTIGRID, lab.pick(short=1, default=BUDGET / 10))
-    job = TrainingJob(task=task, workers=1, batch=BATCH, steps=len(updates) - 1, evaluate_every=50)
-    multigrid = lab.train(job, MULTIGRID)
-    # A few steps do not improve on the untrained model, whose error is no valid target.
-    target = lab.pick(short=0.1, default=fmean(multigrid.metrics))
-
-    to_target = replace(job, steps=2 * BUDGET, target_loss=target)
-    ordinary = lab.train(to_target, "single")
-    tuned = lab.train(replace(to_target, steps=BUDGET, lr_scales=HIGHER_LR_SCALES), "single")
-    tuned_multigrid = lab.train(replace(job, target_loss=target, lr_scales=HIGHER_LR_SCALES), MULTIGRID)
+    multigrid = Method(str(MULTIGRID), samples=(len(updates) - 1) * BATCH)
+    recipe = PaperRecipe(
+        title="Autoencoder on signals with one object",
+        task=task,
+        samples=BUDGET * BATCH,
+        workers=1,
+        batch=BATCH,
+        cluster="ethernet-10g",
+        methods={
+            "MsANN, paper's rate": replace(multigrid, is_tuned=False),
+            "ordinary, paper's rate": Method("single", is_tuned=False),
+        },
+        num_evaluations=40,
+        sources=Sources(model=CODE, data=CODE, optimizer=CODE, schedule=CODE, baselines=CODE, figures="the abstract"),
+    )
+    outcome = run_recipe(lab, recipe)
+    # Every seed of MsANN reaches this error.
+    outcome.target = math.ceil(1e4 * max(outcome.runs["MsANN, paper's rate"].metrics)) / 1e4
+    outcome.add(lab, "MsANN, tuned", multigrid)
+    outcome.add(lab, "ordinary, tuned", Method("single"))
+    outcome.step_times = {name: runs.step_time for name, runs in outcome.runs.items()}
 
     def to_updates(steps: float) -> float:
-        return updates[min(math.ceil(steps), job.steps)] if math.isfinite(steps) else math.inf
+        return updates[min(math.ceil(steps), len(updates) - 1)] if math.isfinite(steps) else math.inf
 
-    tuned_updates = [to_updates(steps) for steps in tuned_multigrid.steps]
-    runs = {
-        "ordinary, paper's rate": (ordinary, fmean(ordinary.steps), fmean(ordinary.steps)),
-        "MsANN, paper's rate": (multigrid, job.steps, updates[-1]),
-        f"ordinary, {tuned.lr_scale:g} times the rate": (tuned, fmean(tuned.steps), fmean(tuned.steps)),
-        f"MsANN, {tuned_multigrid.lr_scale:g} times the rate": (
-            tuned_multigrid,
-            fmean(tuned_multigrid.steps),
-            fmean(tuned_updates),
-        ),
-    }
-    rows = []
+    checks = []
     lines = {}
-    for name, (trained, steps, num_updates) in runs.items():
-        step_time = trained.step_time
-        rows.append([name, f"{steps:,.0f}", f"{num_updates:,.0f}", f"{1e3 * step_time:.2f}"])
-        lines[name] = trained.curve()
-        if name.startswith("MsANN"):
-            lines[name] = [(to_updates(step), error) for step, error in trained.curve()]
-
-    savings = [steps / updates[-1] for steps in ordinary.steps]
-    tuned_savings = speedups(tuned.steps, tuned_updates)
-
-    exact_seconds = tuned.seconds(tuned.step_time)
-    multigrid_seconds = tuned_multigrid.seconds(tuned_multigrid.step_time)
+    for rate in ("paper's rate", "tuned"):
+        ours = f"MsANN, {rate}"
+        ordinary = f"ordinary, {rate}"
+        savings = speedups(outcome.steps(ordinary), [to_updates(steps) for steps in outcome.steps(ours)])
+        checks.append(gain(f"saving in weight updates to the same error, {rate}", savings, PUBLISHED_SAVING))
+        lines[ordinary] = outcome.runs[ordinary].curve()
+        lines[ours] = [(to_updates(step), error) for step, error in outcome.runs[ours].curve()]
+    ratios = speedups(outcome.seconds("ordinary, tuned"), outcome.seconds("MsANN, tuned"))
+    axes = (ChartAxis(title="weight updates, in ordinary steps", log=True), ChartAxis(title="test error", log=True))
     return Findings(
-        checks=[
-            gain("saving in weight updates to the same error", savings, PUBLISHED_SAVING),
-            gain("saving if both train at a higher learning rate", tuned_savings, PUBLISHED_SAVING),
-        ],
-        exact=against_exact(
-            "single", "time to that error, both at a higher learning rate", speedups(exact_seconds, multigrid_seconds)
-        ),
-        tables=[ResultTable(f"To a test error of {target:.4f}", ["run", "steps", "weight updates", "step [ms]"], rows)],
-        plots=[
-            LinePlot(
-                "Autoencoder on signals with one object",
-                ChartAxis(title="weight updates, in ordinary steps", log=True),
-                ChartAxis(title="test error", log=True),
-                lines,
-                target=round(target, 4),
-            )
-        ],
+        checks=checks,
+        exact=against_exact("single", "time to that error, both tuned", ratios),
+        tables=outcome.tables(),
+        plots=[LinePlot(recipe.title, *axes, lines, outcome.target)],
     )
