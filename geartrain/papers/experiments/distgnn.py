@@ -6,19 +6,18 @@ package graph on hardware that is slower by the ratio of the two graphs' sizes.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from statistics import fmean
 
 import torch
 
-from geartrain.display.charts import ChartAxis
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.models.tasks.graph.task import GraphTask
-from geartrain.papers.checks import gain, needs_hardware, parity, speedups
+from geartrain.papers.checks import gain, needs_hardware, speedups
 from geartrain.papers.cpu_clusters import cpu_cluster
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
+from geartrain.papers.findings import Findings, PaperSetting, against_exact
 from geartrain.papers.graph_tasks import package_graph, simulate_graph_steps
-from geartrain.papers.lab import Lab, TrainingJob
+from geartrain.papers.lab import Lab
+from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import LinkSpec
@@ -32,7 +31,7 @@ PAPER = PaperSetting(
     strategies=("distgnn",),
     claim="Full-graph training is up to 97 times as fast on 128 CPU sockets as DGL on one, and 3.7 times on a single "
     "socket. Delaying or dropping the exchange between partitions is faster, and costs less than a point of accuracy.",
-    trained="A two-layer GCN on the Debian package graph, on one and on 16 workers, at the rate that is best for one.",
+    trained="A two-layer GCN on the Debian package graph, on one and on 16 workers.",
     simulated="A three-layer GCN of width 64 with the features and classes of OGBN-Papers, on Xeon 9242 sockets at "
     "their peak rates, two per node, with 200 Gbit/s links.",
     assumed="The package graph stands in for OGBN-Papers, on hardware slowed by their ratio of nodes, 1,744. It has "
@@ -51,10 +50,8 @@ HIDDEN_SIZE = 64  # the default of the authors' script for OGBN-Papers
 SOCKETS = 128
 TRAINING_WORKERS = 16  # the most that the paper uses for Reddit
 DELAY = 5
-STEPS = 30
-LR_SCALE = 10.0  # the best of 1, 3, 10 and 30 on one worker
+EPOCHS = 60
 TARGET_ACCURACY = 0.75
-MARGIN = 0.01  # the paper's
 
 VARIANTS = {
     "full exchange": DistGNN(exchange="forward"),  # the paper's cd-0
@@ -101,32 +98,21 @@ def run(lab: Lab) -> Findings:
     one_socket = step_time(lab, timed_task, DistGNN(), 1)
     all_sockets = step_time(lab, timed_task, VARIANTS["no exchange"], sockets)
 
-    task = GraphTask(graph, eval_mask="test_mask")
-    steps = lab.pick(short=1, default=STEPS, full=2 * STEPS)
-    job = TrainingJob(task=task, workers=1, batch=workers, steps=steps, evaluate_every=5, lr_scales=(LR_SCALE,))
-    exact = lab.train(job, DistGNN())
-    exact_step = step_time(lab, timed_task, DistGNN(partitioner="metis"), workers)
-    rows = [
-        ["exact, 1", f"{one_socket:.2f}", "1.0", f"{fmean(exact.metrics):.3f}"],
-        [f"exact, METIS, {workers}", f"{exact_step:.2f}", f"{one_socket / exact_step:.1f}", "as on one"],
-    ]
-    lines = {"exact with METIS": exact.curve(exact_step)}
-    step_times = {}
-    times_to_target = {}
-    accuracy_checks = []
-    for name, strategy in VARIANTS.items():
-        trained = lab.train(replace(job, workers=workers), strategy)
-        seconds = step_time(lab, timed_task, strategy, workers)
-        step_times[name] = seconds
-        times_to_target[name] = [seconds * count for count in trained.steps_to_reach(TARGET_ACCURACY)]
-        accuracy_checks.append(
-            parity(f"accuracy with {name}", trained.metrics, exact.metrics, MARGIN, lower_is_better=False)
-        )
-        rows.append(
-            [f"{name}, {workers}", f"{seconds:.2f}", f"{one_socket / seconds:.1f}", f"{fmean(trained.metrics):.3f}"]
-        )
-        lines[name] = trained.curve(seconds)
-    rows.append([f"no exchange, {sockets}", f"{all_sockets:.2f}", f"{one_socket / all_sockets:.1f}", "-"])
+    variants = {name: Method(str(strategy)) for name, strategy in VARIANTS.items()}
+    recipe = PaperRecipe(
+        title="A GCN on the package graph, 60 epochs",
+        task=GraphTask(graph, eval_mask="test_mask").with_lr_scale(10),
+        samples=EPOCHS * workers,  # Each step is an epoch, whatever the batch.
+        workers=workers,
+        batch=workers,
+        methods={"exact": Method("distgnn", workers=1), **variants},
+        target=TARGET_ACCURACY,
+        sources=Sources(split="the paper's vertex cut", baselines="the introduction", figures="the abstract"),
+    )
+    outcome = run_recipe(lab, recipe)
+    step_times = outcome.step_times
+    for name, strategy in {"exact": DistGNN(partitioner="metis"), **VARIANTS}.items():
+        step_times[name] = step_time(lab, timed_task, strategy, workers)
 
     headline = f"speedup of an epoch on {sockets} sockets with no exchange, over our kernel instead of DGL's"
     checks = [gain(headline, one_socket / all_sockets, 97)]
@@ -134,27 +120,9 @@ def run(lab: Lab) -> Findings:
         checks.append(
             gain(f"speedup of {name} over full exchange", step_times["full exchange"] / step_times[name], None)
         )
-    checks += accuracy_checks
+    checks += [outcome.check_accuracy(name, "exact") for name in VARIANTS]
     checks.append(needs_hardware("speedup of the cache-blocked kernel", "3.7x", "a 28-core Xeon"))
-    fastest = min(times_to_target, key=lambda name: fmean(times_to_target[name]))
-    exact_times = [exact_step * count for count in exact.steps_to_reach(TARGET_ACCURACY)]
-    return Findings(
-        checks=checks,
-        exact=against_exact(
-            "distgnn:partitioner=metis",
-            f"time to {TARGET_ACCURACY:.0%} accuracy on {workers} sockets with {fastest}",
-            speedups(exact_times, times_to_target[fastest]),
-        ),
-        tables=[
-            ResultTable("Epochs and accuracy", ["variant, sockets", "epoch [s]", "speedup", "test accuracy"], rows)
-        ],
-        plots=[
-            LinePlot(
-                f"Training on {workers} sockets",
-                ChartAxis(title="simulated time", quantity="time"),
-                ChartAxis(title="test accuracy", include_zero=False),
-                lines,
-                target=TARGET_ACCURACY,
-            )
-        ],
-    )
+    fastest = min(VARIANTS, key=lambda name: fmean(outcome.seconds(name)))
+    ratios = speedups(outcome.seconds("exact"), outcome.seconds(fastest))
+    exact = against_exact("distgnn:partitioner=metis", f"{outcome.measure} on {workers} sockets with {fastest}", ratios)
+    return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])
