@@ -123,7 +123,6 @@ class ExactComparison:
         measure: What is compared, such as "time to 87 % accuracy".
         speedup: The mean over the seeds; below 1 if the baseline is faster. None if one of them missed the target.
         text: The speedup with its range, as text.
-        same_workers: False if the exact strategy was free to use fewer workers than the method.
         step_time: The seconds of the baseline's step, if `find_payoff` timed it.
         payoff: The comparison on other clusters. None if the method does not depend on one.
     """
@@ -132,18 +131,15 @@ class ExactComparison:
     measure: str
     speedup: float | None
     text: str
-    same_workers: bool = False
     step_time: float = 0.0
     payoff: Payoff | None = None
 
 
-def against_exact(baseline: str, measure: str, ratios: Measurement, *, same_workers: bool = False) -> ExactComparison:
+def against_exact(baseline: str, measure: str, ratios: Measurement) -> ExactComparison:
     """Describe the speedups of the paper's method over the exact strategy `baseline`."""
     values = list(ratios) if isinstance(ratios, Sequence) else [ratios]
     speedup = fmean(values) if all(0 < value < math.inf for value in values) else None
-    return ExactComparison(
-        baseline=baseline, measure=measure, speedup=speedup, text=format_ratios(ratios), same_workers=same_workers
-    )
+    return ExactComparison(baseline=baseline, measure=measure, speedup=speedup, text=format_ratios(ratios))
 
 
 @dataclass(frozen=True)

@@ -25,8 +25,6 @@ from geartrain.perf.cluster.batch_split import even_split_size
 from geartrain.perf.cluster.overrides import NodeOverride
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
-from geartrain.planning.predictor import Predictor
-from geartrain.planning.search import plan, search
 from geartrain.planning.types import PlanRequest
 from geartrain.prediction.analytical import estimate_step_cost
 from geartrain.prediction.prediction import Prediction
@@ -53,7 +51,6 @@ Length = Literal["short", "default", "full"]
 
 _MAX_LR_SCALES = 14
 _SHORT_STEPS = 4
-_NUM_SIMULATED_BASELINES = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,10 +58,11 @@ class FullSizeJob:
     """The job whose steps are timed, without data.
 
     Attributes:
+        workload: None if the steps depend on the data, as for a graph. Only `Timed` methods can time such a job.
         batch: The global batch size.
     """
 
-    workload: WorkloadLike
+    workload: WorkloadLike | None
     cluster: ClusterLike
     workers: int
     batch: int
@@ -72,6 +70,7 @@ class FullSizeJob:
 
     def spec(self, strategy: StrategyLike) -> RunSpec:
         """Return this job with a strategy, as the predictors take it."""
+        assert self.workload is not None, "the job has no workload"
         cluster = resolve_cluster(self.cluster)
         return RunSpec(
             workload=resolve_workload(self.workload, cluster),
@@ -81,6 +80,10 @@ class FullSizeJob:
             batch=self.batch,
             compute_model=self.compute,
         )
+
+    def placement(self) -> Placement:
+        """Return where the workers are."""
+        return Placement(resolve_cluster(self.cluster), self.workers)
 
     def plan_request(self) -> PlanRequest:
         """Return this job as the planner takes it."""
@@ -160,10 +163,6 @@ class TrainedRuns:
         """The mean simulated seconds of a step of the task itself, or infinity if a run diverged before any."""
         return fmean(run.step_time or math.inf for run in self.runs)
 
-    def seconds(self, step_time: float) -> list[float]:
-        """Return the time to the target if each step takes `step_time` seconds."""
-        return [steps * step_time for steps in self.steps]
-
     def steps_to_reach(self, *targets: float) -> list[float]:
         """Return the steps to a value of the main metric.
 
@@ -212,14 +211,10 @@ class Lab:
         self.length = length
         self.device = device
         self.lr_scales = dict(lr_scales or {})
-        self.recipe_seeds = (0, 1, 2) if lr_scales is None and length != "short" else (0,)
+        self.seeds = (0, 1, 2) if lr_scales is None and length != "short" else (0,)
         self._has_recorded_rates = lr_scales is not None
         self._folder = folder
         self._progress = progress or NullProgress()
-
-    @property
-    def seeds(self) -> tuple[int, ...]:
-        return (0, 1, 2) if self.length == "full" else (0,)
 
     def pick(self, *, short: _Value, default: _Value, full: _Value | None = None) -> _Value:
         """Return the value for the length of this experiment. Without `full`, the default serves for it too."""
@@ -247,60 +242,11 @@ class Lab:
         with self.stage(f"timing {model} with {strategy} on {format_workers(job.workers)}"):
             return simulate(spec, steps=steps)
 
-    def fastest(self, job: FullSizeJob, strategies: Sequence[StrategyLike]) -> Prediction:
-        """Simulate several strategies, and return the step of the fastest. `spec.strategy` tells which it is."""
-        steps = [self.simulate(job, strategy) for strategy in strategies]
-        return min(steps, key=lambda step: step.step_time)
-
-    def exact_strategies(self, job: FullSizeJob) -> list[Strategy]:
-        """Return each exact strategy with its best options on all the job's workers, the fastest by prediction first.
-
-        Those that need further machines or a programmable switch are left out.
-        """
-        if self.length == "short":
-            return [parse("ddp")]
-        with self.stage("tuning the exact strategies"):
-            candidates = search(Predictor(job.plan_request(), lambda message: None), job.workers, [])
-        strategies = []
-        for candidate in candidates:
-            if all(service.where == "colocated" for service in candidate.analytical.spec.service_placements):
-                strategies.append(candidate.strategy)
-        return strategies
-
-    def best_exact(self, job: FullSizeJob, *, besides: Sequence[str] = ()) -> Prediction:
-        """Return the simulated step of the fastest exact strategy on the job's workers or fewer, with its batch.
-
-        The candidates are the best two that the planner finds, and its best DDP. Those that need further machines or
-        a programmable switch are left out, and so are the strategies named in `besides`.
-        """
-        if self.length == "short":
-            return self.simulate(job, "ddp")
-        with self.stage("searching the best exact strategy"):
-            found = plan(job.plan_request())
-        candidates = []
-        for candidate in (found.best, *found.runners_up):
-            services = candidate.analytical.spec.service_placements
-            is_excluded = candidate.strategy.name in besides or candidate.found_by in besides
-            if not is_excluded and all(service.where == "colocated" for service in services):
-                candidates.append(candidate)
-
-        steps: list[Prediction] = []
-        for candidate in candidates:
-            if len(steps) >= _NUM_SIMULATED_BASELINES and candidate.strategy.name != "ddp":
-                continue
-            # The planner may prefer fewer workers.
-            steps.append(self.simulate(replace(job, workers=candidate.ranks), candidate.strategy))
-        return min(steps, key=lambda step: step.step_time)
-
-    def train(self, job: TrainingJob, strategy: StrategyLike, seeds: Sequence[int] | None = None) -> TrainedRuns:
+    def train(self, job: TrainingJob, strategy: StrategyLike, seeds: Sequence[int] = (0,)) -> TrainedRuns:
         """Train with `geartrain.compare`. Divergence is a result, and any other failure raises `RunError`.
 
         The short form trains for a few steps, with one seed and one learning rate.
-
-        Args:
-            seeds: Default: `self.seeds`. Give more if the task is cheap.
         """
-        seeds = seeds or self.seeds
         if self.length == "short":
             job = replace(job, steps=min(job.steps, _SHORT_STEPS), lr_scales=job.lr_scales[:1])
             seeds = seeds[:1]
@@ -340,38 +286,42 @@ class Lab:
             RunError: If the results still improve at the end of the search.
         """
         if self._has_recorded_rates and name in self.lr_scales:
-            return self.train_seeds(job, strategy, self.lr_scales[name], self.recipe_seeds)
-        first_seed = self.recipe_seeds[:1]
-        trials = {1.0: self.train_seeds(job, strategy, 1.0, first_seed)}
+            return self.train_seeds(name, job, strategy, self.lr_scales[name], self.seeds)
+        first_seed = self.seeds[:1]
+        trials = {1.0: self.train_seeds(name, job, strategy, 1.0, first_seed)}
         while True:
             # In a tie, as when all have diverged, the lowest rate wins.
             scale = min(sorted(trials), key=lambda scale: _cost(trials[scale], target))
             best = trials[scale]
             untried = [neighbor for neighbor in (scale * 2, scale / 2) if neighbor not in trials]
             if untried and len(trials) < _MAX_LR_SCALES:
-                trials[untried[0]] = self.train_seeds(job, strategy, untried[0], first_seed)
+                trials[untried[0]] = self.train_seeds(name, job, strategy, untried[0], first_seed)
             elif untried and not best.runs[0].diverged:
                 raise RunError(f"{name} still improves at {scale:g} times the learning rate; change the recipe's rate")
-            elif len(best.runs) < len(self.recipe_seeds):
-                others = self.train_seeds(job, strategy, scale, self.recipe_seeds[1:])
+            elif len(best.runs) < len(self.seeds):
+                others = self.train_seeds(name, job, strategy, scale, self.seeds[1:])
                 trials[scale] = TrainedRuns([*best.runs, *others.runs])
             else:
                 self.lr_scales[name] = scale
                 return best
 
-    def train_seeds(self, job: TrainingJob, strategy: str, lr_scale: float, seeds: Sequence[int]) -> TrainedRuns:
-        """Train at one multiple of the task's learning rate, unless a run was saved before."""
+    def train_seeds(
+        self, name: str, job: TrainingJob, strategy: str, lr_scale: float, seeds: Sequence[int]
+    ) -> TrainedRuns:
+        """Train at one multiple of the task's learning rate, unless the method `name` was saved before."""
         job = replace(job, lr_scales=(lr_scale,))
 
         def train(seed: int) -> RunResult:
             return self.train(job, strategy, [seed]).runs[0].replace(lr_scale=lr_scale)
 
-        # Only a name or the `repr` of a dataclass tells two tasks apart.
-        if self._folder is None or not (isinstance(job.task, str) or is_dataclass(job.task)):
+        if self._folder is None:
             return TrainedRuns([train(seed) for seed in seeds])
+        # A dataclass describes itself, so that several papers can share its runs.
+        described = job if is_dataclass(job.task) else replace(job, task=name)
         runs = []
         for seed in seeds:
-            runs.append(load_or_train(self._folder, repr((job, strategy, seed, self.device)), partial(train, seed)))
+            description = repr((described, strategy, seed, self.device))
+            runs.append(load_or_train(self._folder, description, partial(train, seed)))
         return TrainedRuns(runs)
 
 

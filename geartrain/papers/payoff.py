@@ -17,7 +17,7 @@ from geartrain.papers.checks import MIN_GAIN, Measurement, gain
 from geartrain.papers.findings import ExactComparison, FewerWorkers, LinePlot, Payoff, against_exact
 from geartrain.papers.lab import FullSizeJob, Lab
 from geartrain.papers.quantities import QUANTITIES, QuantityName
-from geartrain.papers.tuning import Method, best_exact, step_time, tune
+from geartrain.papers.tuning import Timeable, best_exact, step_time, tune
 
 _BREAK_EVEN_PRECISION = 1.04
 
@@ -25,12 +25,12 @@ _BREAK_EVEN_PRECISION = 1.04
 def find_payoff(
     lab: Lab,
     job: FullSizeJob,
-    methods: Mapping[str, Method],
+    methods: Mapping[str, Timeable],
     quantity: QuantityName,
     *,
     measure: str = "step time",
     sample_ratios: Measurement = 1.0,
-    rivals: Sequence[Method] = (),
+    rivals: Sequence[Timeable] = (),
     private_data: bool = False,
     factors: Sequence[float] = (),
 ) -> ExactComparison:
@@ -45,12 +45,12 @@ def find_payoff(
         measure: What is compared, such as "time to 87 % accuracy".
         sample_ratios: For each seed, the samples that exact training needs over those that the methods need.
             They are taken to hold for the whole sweep.
-        rivals: The exact ways to train, where the planner cannot search them. Fewer workers are then not tried.
+        rivals: The exact ways to train, where the planner cannot search them.
         private_data: Each worker may read only its own samples. Fewer workers are then not tried.
         factors: The multiples of the job's own value, if not those of `QUANTITIES`.
     """
     swept = QUANTITIES[quantity]
-    placement = job.spec("ddp").placement()
+    placement = job.placement()
     factors = lab.pick(short=[1.0], default=sorted({1.0, *(factors or swept.factors)}))
     rivals = rivals or lab.pick(short=["ddp"], default=[])
     ours = next(iter(methods))
@@ -64,7 +64,7 @@ def find_payoff(
         return swept.scale(placement, factor)[1]
 
     @cache
-    def tuned(label: str | None, factor: float) -> Sequence[Method]:
+    def tuned(label: str | None, factor: float) -> Sequence[Timeable]:
         """Return the configurations of the method `label`, or for None those of its rivals."""
         given = rivals if label is None else [methods[label]]
         if not given:
@@ -92,7 +92,7 @@ def find_payoff(
         lines = {label: [(value_at(factor), fmean(speedups(factor, label))) for factor in drawn] for label in methods}
         ranges = winning_ranges(speedups, drawn)
         exact_time, baseline = fastest(None, 1.0)
-        fewer = None if rivals or private_data else _fewer_workers(job, exact_time, fmean(speedups(1.0)))
+        fewer = None if private_data else _fewer_workers(job, rivals, exact_time, fmean(speedups(1.0)))
 
     title = f"Against the best exact strategy on {format_workers(job.workers)}"
     payoff = Payoff(
@@ -139,15 +139,17 @@ def _is_gain(ratios: Sequence[float]) -> bool:
     return gain("speedup", ratios, None).effect != "not seen"
 
 
-def _fewer_workers(job: FullSizeJob, exact_time: float, our_speedup: float) -> FewerWorkers | None:
+def _fewer_workers(
+    job: FullSizeJob, rivals: Sequence[Timeable], exact_time: float, our_speedup: float
+) -> FewerWorkers | None:
     """Return the best exact strategy on a half, a quarter, ... of the workers, if it clearly beats both sides."""
     found = []
     workers = job.workers // 2
     while workers >= 1:
         smaller = replace(job, workers=workers)
-        strategy = best_exact(smaller)
-        speedup = exact_time / step_time(smaller, strategy)
-        if speedup > MIN_GAIN * max(1.0, our_speedup):
-            found.append(FewerWorkers(workers, str(strategy), speedup))
+        for rival in rivals or [best_exact(smaller)]:
+            speedup = exact_time / step_time(smaller, rival)
+            if speedup > MIN_GAIN * max(1.0, our_speedup):
+                found.append(FewerWorkers(workers, str(rival), speedup))
         workers //= 2
     return max(found, key=lambda fewer: fewer.speedup, default=None)

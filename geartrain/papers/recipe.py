@@ -125,12 +125,13 @@ class Outcome:
         # All exact strategies learn the same, so they can share their runs.
         is_exact = method.one_worker_suffices and parse(method.strategy).effect == "exact"
         strategy = EXACT.strategy if is_exact else method.strategy
+        full_name = f"{self.recipe.title}: {name}"
         if lab.length == "short":
             self.runs[name] = lab.train(replace(job, workers=min(job.workers, 2), steps=2, evaluate_every=0), strategy)
         elif method.is_tuned:
-            self.runs[name] = lab.train_tuned(f"{self.recipe.title}: {name}", job, strategy, self.target)
+            self.runs[name] = lab.train_tuned(full_name, job, strategy, self.target)
         else:
-            self.runs[name] = lab.train_seeds(job, strategy, 1.0, lab.recipe_seeds)
+            self.runs[name] = lab.train_seeds(full_name, job, strategy, 1.0, lab.seeds)
 
     def time_steps(self, lab: Lab, job: FullSizeJob, steps: int = 2) -> None:
         """Set the step time of each method to that of its strategy on `job`. See `Lab.simulate`."""

@@ -110,8 +110,8 @@ class Reproduction(Result):
         exact = self.findings.exact
         if isinstance(exact, str):
             return exact
-        workers = "the same workers" if exact.same_workers or exact.payoff else "the same or fewer workers"
-        return f"Speedup over the best exact strategy on {workers}, {exact.baseline}, in {exact.measure}: {exact.text}."
+        rival = f"the best exact strategy on the same workers, {exact.baseline}"
+        return f"Speedup over {rival}, in {exact.measure}: {exact.text}."
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield both answers and the checks. `details` adds the measurements, the setting and the sources."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from statistics import harmonic_mean
 
 from geartrain.common.errors import InsufficientMemoryError
-from geartrain.papers.lab import FullSizeJob
+from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import search, tune_strategy_options
 from geartrain.prediction.analytical import predict
@@ -21,6 +21,7 @@ from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.spp import SPP
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_parser import split_name_and_options
+from geartrain.training.task.definition import Task
 
 _ASYNCHRONOUS_PERIODS = 6
 
@@ -36,7 +37,17 @@ class Timed:
         return self.name
 
 
-Method = StrategyLike | Timed
+Timeable = StrategyLike | Timed
+
+
+def timed_by_training(lab: Lab, task: Task, strategy: str, steps: int) -> Timed:
+    """Time a strategy whose steps depend on real tensors, by the first `steps` simulated steps of `task`."""
+
+    def train(job: FullSizeJob) -> float:
+        start = TrainingJob(task=task, cluster=job.cluster, workers=job.workers, batch=job.batch, steps=steps)
+        return lab.train(start, strategy).step_time
+
+    return Timed(strategy, train)
 
 
 class _RestrictedPredictor(Predictor):
@@ -52,7 +63,7 @@ class _RestrictedPredictor(Predictor):
         return super().__call__(strategy, ranks, batch) if self._is_allowed(strategy) else None
 
 
-def best_exact(job: FullSizeJob, *, besides: str = "", private_data: bool = False) -> Method:
+def best_exact(job: FullSizeJob, *, besides: str = "", private_data: bool = False) -> Timeable:
     """Return the exact strategy with the shortest predicted step on the job's workers, without further machines.
 
     Args:
@@ -75,7 +86,7 @@ def best_exact(job: FullSizeJob, *, besides: str = "", private_data: bool = Fals
     return min(found, key=lambda candidate: candidate.step_time).strategy if found else "ddp"
 
 
-def tune(job: FullSizeJob, method: Method) -> Method:
+def tune(job: FullSizeJob, method: Timeable) -> Timeable:
     """Return `method` with the best values of the options that it does not name. None of them changes learning."""
     if isinstance(method, Timed):
         return method
@@ -97,7 +108,7 @@ def tune(job: FullSizeJob, method: Method) -> Method:
     return start if best is None else best.strategy
 
 
-def step_time(job: FullSizeJob, method: Method) -> float:
+def step_time(job: FullSizeJob, method: Timeable) -> float:
     """Return the seconds in which `method` trains on `job.batch` samples, or infinity if it does not fit in memory."""
     if isinstance(method, Timed):
         return method.step_time(job)
@@ -122,7 +133,7 @@ def _asynchronous_step_time(spec: RunSpec) -> float:
 
 
 def _has_unequal_workers(job: FullSizeJob) -> bool:
-    placement = job.spec("ddp").placement()
+    placement = job.placement()
     return len({(placement.device(rank).name, placement.speed(rank)) for rank in range(job.workers)}) > 1
 
 

@@ -102,20 +102,10 @@ def test_command_gives_the_recorded_verdict(name, tmp_path, capsys):
     if RECORDED[name].lr_scales and effect != RECORDED[name].effect:
         # The command runs only the first of the recorded seeds.
         lab = Lab("default", lr_scales=RECORDED[name].lr_scales)
-        lab.recipe_seeds = (0, 1, 2)
+        lab.seeds = (0, 1, 2)
         effect = run_experiment(name, lab).effect
     assert (code, effect) == (0, RECORDED[name].effect)
     assert (tmp_path / "figure.svg").stat().st_size > 1000
-
-
-@pytest.mark.extended
-def test_best_exact_strategy_beats_default_ddp_without_more_machines():
-    job = FullSizeJob(workload="alexnet", cluster="ethernet-10g", workers=2, batch=128)
-    lab = Lab("default")
-    best = lab.best_exact(job)
-    assert best.step_time < lab.simulate(job, "ddp").step_time
-    assert all(service.where == "colocated" for service in best.spec.service_placements)
-    assert best.spec.strategy.effect == "exact"
 
 
 def test_job_matches_a_published_throughput():
@@ -145,4 +135,4 @@ def test_steps_to_several_targets_are_interpolated_and_averaged():
 def test_divergence_is_a_result():
     job = TrainingJob(task="digits", workers=1, batch=16, steps=8, target_metric=0.9, lr_scales=(1e30,))
     runs = Lab("default").train(job, "ddp")
-    assert runs.seconds(0.1) == [float("inf")] and str(runs.metrics) == "[nan]"
+    assert runs.steps_to_reach(0.9) == [float("inf")] and str(runs.metrics) == "[nan]"

@@ -12,6 +12,7 @@ from geartrain.papers.image_task import Decay, ImageClassifier, ImageTask
 from geartrain.papers.lab import Lab, TrainedRuns, TrainingJob
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.results.run_result import RunResult
+from geartrain.training.task.definition import Task
 
 RECIPE = PaperRecipe(
     title="test",
@@ -92,6 +93,15 @@ def test_saved_runs_serve_another_paper_but_not_another_task(tmp_path):
     assert len(lab.jobs) == 10
 
 
+def test_runs_of_a_task_without_a_description_are_saved_under_its_recipe(tmp_path):
+    lab = FormulaLab(folder=tmp_path)
+    counts = []
+    for title in ("first", "first", "second"):
+        run_recipe(lab, replace(RECIPE, title=title, task=Task(model=list, train_data=list, loss=max, optimizer=list)))
+        counts.append(len(lab.jobs))
+    assert counts == [5, 5, 10]
+
+
 def test_saved_runs_do_not_outlive_the_code(tmp_path, monkeypatch):
     monkeypatch.setattr(saved_runs, "__file__", str(tmp_path / "papers" / "saved_runs.py"))
     folders = []
@@ -123,6 +133,6 @@ def test_untimed_and_saved_runs_equal_timed_ones(tmp_path):
     lab = Lab("default", folder=tmp_path)
     (timed,) = lab.train(job, "cocod_sgd:period=2").runs
     for _ in range(2):
-        (run,) = lab.train_seeds(untimed, "cocod_sgd:period=2", 1.0, [0]).runs
+        (run,) = lab.train_seeds("digits", untimed, "cocod_sgd:period=2", 1.0, [0]).runs
         assert (run.losses, run.metrics, run.compute) == (timed.losses, timed.metrics, 0)
-        assert lab.train_seeds(untimed, "ddp", 1e30, [0]).runs[0].diverged
+        assert lab.train_seeds("digits", untimed, "ddp", 1e30, [0]).runs[0].diverged

@@ -16,10 +16,10 @@ from geartrain.papers.image_task import (
     ImageClassifier,
     ImageTask,
 )
-from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.lab import FullSizeJob, Lab
 from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
-from geartrain.papers.tuning import Timed
+from geartrain.papers.tuning import timed_by_training
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.spec import LinkSpec, NodeGroup, Star
@@ -85,15 +85,11 @@ def run(lab: Lab) -> Findings:
     task = lab.pick(short=ImageTask(network=ImageClassifier((16, 16, 16))), default=TASK)
     outcome = run_recipe(lab, replace(RECIPE, task=task), FULL_RECIPE)
     job = FullSizeJob(workload=task_workload(task), cluster=CLUSTER, workers=WORKERS, batch=RECIPE.batch)
-
-    def step_time(job: FullSizeJob, strategy: str = RECIPE.methods["AMPNet"].strategy) -> float:
-        timed_task = replace(task, test_samples=100)
-        start = TrainingJob(task=timed_task, cluster=job.cluster, workers=WORKERS, batch=job.batch, steps=40)
-        return lab.train(start, strategy, seeds=[0]).step_time
-
-    times = {"AMPNet": outcome.runs["AMPNet"].step_time, "synchronous": step_time(job, SYNCHRONOUS)}
+    timed_task = replace(task, test_samples=100)
+    synchronous = timed_by_training(lab, timed_task, SYNCHRONOUS, steps=40)
+    times = {"AMPNet": outcome.runs["AMPNet"].step_time, "synchronous": synchronous.step_time(job)}
     outcome.step_times = times
-    methods = {"AMPNet": Timed("ampnet", step_time)}
+    methods = {"AMPNet": timed_by_training(lab, timed_task, RECIPE.methods["AMPNet"].strategy, steps=40)}
     ratios = outcome.sample_ratios("AMPNet", "synchronous")
     relative_steps = outcome.sample_ratios("synchronous", "AMPNet")
     return Findings(

@@ -6,21 +6,25 @@ package graph on hardware that is slower by the ratio of the two graphs' sizes.
 
 from __future__ import annotations
 
+from dataclasses import replace
+from functools import partial
 from statistics import fmean
 
 import torch
 
 from geartrain.models.tasks.graph.networks import import_graph_library
 from geartrain.models.tasks.graph.task import GraphTask
-from geartrain.papers.checks import gain, needs_hardware, speedups
+from geartrain.papers.checks import gain, needs_hardware
 from geartrain.papers.cpu_clusters import cpu_cluster
-from geartrain.papers.findings import Findings, PaperSetting, against_exact
+from geartrain.papers.findings import Findings, PaperSetting
 from geartrain.papers.graph_tasks import package_graph, simulate_graph_steps
-from geartrain.papers.lab import Lab
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
+from geartrain.papers.tuning import Timed
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.cluster.spec import LinkSpec
+from geartrain.perf.cluster.spec import LinkSpec, Star
 from geartrain.strategies.sparse.distgnn import DistGNN
 
 PAPER = PaperSetting(
@@ -60,8 +64,8 @@ VARIANTS = {
 }
 
 
-def slowed_sockets(slowdown: float) -> Cluster:
-    """Return the paper's cluster with all rates divided by `slowdown`."""
+def socket_cluster(bandwidth: float = 25e9, slowdown: float = 1.0) -> Cluster:
+    """Return the paper's cluster, with `bandwidth` in bytes/s between nodes and all rates divided by `slowdown`."""
     socket = Device(
         name="Xeon 9242",
         flops={"fp32": 48 * 2.3e9 * 64 / slowdown},
@@ -69,7 +73,7 @@ def slowed_sockets(slowdown: float) -> Cluster:
         memory_bandwidth=281e9 / slowdown,
         source="48 cores at 2.3 GHz with two AVX-512 units; 12 channels of DDR4-2933",
     )
-    network = LinkSpec(bandwidth=25e9 / slowdown, latency=2e-6)
+    network = LinkSpec(bandwidth=bandwidth / slowdown, latency=2e-6)
     between_sockets = LinkSpec(bandwidth=40e9 / slowdown, latency=1e-6)
     return cpu_cluster("xeon-9242", socket, 2, network, between_sockets)
 
@@ -80,11 +84,14 @@ def three_layer_gcn() -> torch.nn.Module:
     return model
 
 
-def step_time(lab: Lab, task: GraphTask, strategy: DistGNN, workers: int) -> float:
+def step_time(lab: Lab, task: GraphTask, strategy: DistGNN, job: FullSizeJob) -> float:
     """Return the simulated seconds of an epoch, once delayed aggregates flow in both directions."""
     warmup = 2 * DELAY if strategy.exchange == "delayed" else 1
-    cluster = slowed_sockets(PAPERS_NODES / task.graph_source.load().num_nodes)
-    steps = simulate_graph_steps(lab, task, strategy, cluster, workers, warmup=lab.pick(short=1, default=warmup))
+    slowdown = PAPERS_NODES / task.graph_source.load().num_nodes
+    topology = job.placement().cluster.topology
+    assert isinstance(topology, Star)
+    cluster = socket_cluster(topology.link.bandwidth, slowdown)
+    steps = simulate_graph_steps(lab, task, strategy, cluster, job.workers, warmup=lab.pick(short=1, default=warmup))
     return max(step.times.time for step in steps)
 
 
@@ -95,8 +102,12 @@ def run(lab: Lab) -> Findings:
     graph = package_graph(lab)
     features = torch.zeros(len(graph["y"]), PAPERS_FEATURES)  # their values do not change the time
     timed_task = GraphTask(graph | {"x": features}, model=three_layer_gcn)
-    one_socket = step_time(lab, timed_task, DistGNN(), 1)
-    all_sockets = step_time(lab, timed_task, VARIANTS["no exchange"], sockets)
+    job = FullSizeJob(workload=None, cluster=socket_cluster(), workers=workers, batch=workers)
+    timed = {}
+    for name, strategy in {"exact": DistGNN(partitioner="metis"), **VARIANTS}.items():
+        timed[name] = Timed(str(strategy), partial(step_time, lab, timed_task, strategy))
+    one_socket = step_time(lab, timed_task, DistGNN(), replace(job, workers=1))
+    all_sockets = timed["no exchange"].step_time(replace(job, workers=sockets))
 
     variants = {name: Method(str(strategy)) for name, strategy in VARIANTS.items()}
     recipe = PaperRecipe(
@@ -110,9 +121,8 @@ def run(lab: Lab) -> Findings:
         sources=Sources(split="the paper's vertex cut", baselines="the introduction", figures="the abstract"),
     )
     outcome = run_recipe(lab, recipe)
-    step_times = outcome.step_times
-    for name, strategy in {"exact": DistGNN(partitioner="metis"), **VARIANTS}.items():
-        step_times[name] = step_time(lab, timed_task, strategy, workers)
+    step_times = {name: method.step_time(job) for name, method in timed.items()}
+    outcome.step_times = step_times
 
     headline = f"speedup of an epoch on {sockets} sockets with no exchange, over our kernel instead of DGL's"
     checks = [gain(headline, one_socket / all_sockets, 97)]
@@ -123,6 +133,14 @@ def run(lab: Lab) -> Findings:
     checks += [outcome.check_accuracy(name, "exact") for name in VARIANTS]
     checks.append(needs_hardware("speedup of the cache-blocked kernel", "3.7x", "a 28-core Xeon"))
     fastest = min(VARIANTS, key=lambda name: fmean(outcome.seconds(name)))
-    ratios = speedups(outcome.seconds("exact"), outcome.seconds(fastest))
-    exact = against_exact("distgnn:partitioner=metis", f"{outcome.measure} on {workers} sockets with {fastest}", ratios)
+    exact = find_payoff(
+        lab,
+        job,
+        {fastest: timed[fastest]},
+        "bandwidth",
+        measure=outcome.measure,
+        sample_ratios=outcome.sample_ratios(fastest),
+        rivals=[timed["exact"]],
+        factors=(0.01,),
+    )
     return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])

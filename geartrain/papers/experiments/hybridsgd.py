@@ -1,14 +1,15 @@
 """HybridSGD against s-step SGD and FedAvg, in time to a training loss.
 
 Learning depends only on the number of replicas, so one worker trains each replica. The step on 2,048 workers is
-predicted, because that many are too slow to simulate. The comparison with exact SGD is simulated, within one node.
+predicted, because that many are too slow to simulate. Simulations within one node test the prediction.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import replace
+from functools import partial
 from statistics import fmean
 
 import numpy as np
@@ -19,10 +20,11 @@ from geartrain.models.tasks.sparse_linear.libsvm import load_package_word_counts
 from geartrain.models.tasks.sparse_linear.task import SparseLinearTask
 from geartrain.papers.checks import gain, speedups
 from geartrain.papers.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
-from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable, against_exact
-from geartrain.papers.lab import Lab, TrainingJob
+from geartrain.papers.findings import BarPlot, Findings, PaperSetting, ResultTable
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
-from geartrain.perf.cluster import Placement
+from geartrain.papers.tuning import Timed, timed_by_training
 from geartrain.perf.cluster.spec import LinkSpec
 from geartrain.strategies.sparse.hybridsgd import HybridSGD
 
@@ -49,7 +51,7 @@ PAPER = PaperSetting(
 CLUSTER = cpu_cluster("cray-ex", CPU_CORE, 128, LinkSpec(bandwidth=25e9, latency=2e-6), SHARED_MEMORY)
 WORKERS = 2048  # the paper's figure 9, where its best grid has 16 replicas
 REPLICAS = (1, 4, 16, 32)
-WORKERS_IN_NODE = (1, 8, 32, 128)
+SIMULATED_WORKERS = 32
 UNROLLS = (1, 8, 16, 32)  # the s of figure 9
 URL_FEATURES = 3_231_961
 URL_NONZEROS_PER_SAMPLE = 116
@@ -58,15 +60,6 @@ PERIOD = 1024  # updates between two averagings, which is one epoch of the task
 TARGET_EPOCHS = 3
 MAX_EPOCHS = 20
 LR_SCALE = 32  # the task's own rate is for single samples
-
-
-@dataclass(frozen=True)
-class _Grid:
-    """A strategy on some workers, with the predicted seconds of `PERIOD` updates and one averaging."""
-
-    strategy: HybridSGD
-    workers: int
-    step_time: float
 
 
 class _JudgedByLoss(SparseLinearTask):
@@ -87,23 +80,25 @@ def _random_rows(num_samples: int, num_features: int) -> SparseLinearTask:
     return SparseLinearTask((features, np.arange(num_samples) % 2))
 
 
-def _fastest_grid(url: SparseLinearTask, replicas: int, worker_counts: Sequence[int]) -> _Grid:
-    """Return the number of workers and the s with the shortest predicted step."""
-    batch = url.problem.num_samples
-    grids = []
-    for workers in worker_counts:
-        if workers < replicas:
-            continue
-        placement = Placement(CLUSTER, workers)
-        for unroll in UNROLLS:
-            strategy = HybridSGD(replicas=replicas, unroll=unroll, period=batch // MINI_BATCH)
-            grids.append(_Grid(strategy, workers, strategy.estimate_step_seconds(url.problem, placement, batch)))
-    return min(grids, key=lambda grid: grid.step_time)
+def _tune_unroll(url: SparseLinearTask, replicas: int, job: FullSizeJob) -> tuple[HybridSGD, float]:
+    """Return the strategy with the best s, and the predicted seconds of `PERIOD` updates and one averaging."""
+    placement = job.placement()
+    step_times = {}
+    for unroll in UNROLLS:
+        strategy = HybridSGD(replicas=replicas, unroll=unroll, period=job.batch // MINI_BATCH)
+        step_times[strategy] = strategy.estimate_step_seconds(url.problem, placement, job.batch)
+    return min(step_times.items(), key=lambda item: item[1])
 
 
-def _simulate(lab: Lab, url: SparseLinearTask, grid: _Grid) -> float:
-    job = TrainingJob(task=url, workers=grid.workers, batch=url.problem.num_samples, steps=2, cluster=CLUSTER)
-    return lab.train(job, grid.strategy, seeds=[0]).step_time
+def _test_prediction(lab: Lab, url: SparseLinearTask, replica_counts: Sequence[int], job: FullSizeJob) -> ResultTable:
+    rows = []
+    for replicas in replica_counts:
+        strategy, predicted = _tune_unroll(url, replicas, job)
+        simulated = timed_by_training(lab, url, str(strategy), steps=2).step_time(job)
+        rows.append([str(replicas), f"{1e3 * predicted:.2f}", f"{1e3 * simulated:.2f}"])
+    return ResultTable(
+        f"Steps on {job.workers} cores of a node", ["replicas", "predicted [ms]", "simulated [ms]"], rows
+    )
 
 
 def run(lab: Lab) -> Findings:
@@ -131,6 +126,10 @@ def run(lab: Lab) -> Findings:
     # Every seed reaches this loss.
     outcome.target = math.ceil(1e4 * max(outcome.runs["exact, 3 epochs"].metrics)) / 1e4
 
+    def step_time(replicas: int, job: FullSizeJob) -> float:
+        return _tune_unroll(url, replicas, job)[1]
+
+    job = FullSizeJob(workload=None, cluster=CLUSTER, workers=workers, batch=len(samples))
     epochs = {}
     hybrid = {}
     fedavg = {}
@@ -138,9 +137,8 @@ def run(lab: Lab) -> Findings:
         name = f"replicas: {replicas}"
         outcome.add(lab, name, Method(f"hybridsgd:replicas={replicas},period={period}", workers=replicas))
         with lab.stage(f"predicting steps with {replicas} replicas"):
-            hybrid_step = _fastest_grid(url, replicas, [workers]).step_time
-            fedavg_step = _fastest_grid(url, replicas, [replicas]).step_time
-        outcome.step_times[name] = hybrid_step
+            outcome.step_times[name] = step_time(replicas, job)
+            fedavg_step = step_time(replicas, replace(job, workers=replicas))
         epochs[replicas] = outcome.steps(name)
         hybrid[replicas] = outcome.seconds(name)
         fedavg[replicas] = [fedavg_step * count for count in epochs[replicas]]
@@ -149,25 +147,11 @@ def run(lab: Lab) -> Findings:
     best = min(several, key=lambda replicas: fmean(hybrid[replicas]))
     best_fedavg = min(several, key=lambda replicas: fmean(fedavg[replicas]))
 
-    # With one replica, any number of workers gives the iterates of exact SGD.
-    counts = lab.pick(short=(4,), default=WORKERS_IN_NODE)
-    grids = {replicas: _fastest_grid(url, replicas, counts) for replicas in replica_counts}
-    best_in_node = min(several, key=lambda replicas: fmean(epochs[replicas]) * grids[replicas].step_time)
-    in_node = {}
-    simulated_rows = []
-    for replicas in (1, best_in_node):
-        grid = grids[replicas]
-        step_time = _simulate(lab, url, grid)
-        in_node[replicas] = [count * step_time for count in epochs[replicas]]
-        times = [f"{1e3 * grid.step_time:.2f}", f"{1e3 * step_time:.2f}"]
-        simulated_rows.append([str(replicas), str(grid.workers), *times])
-
     bars = {f"s-step SGD, {workers} workers": fmean(hybrid[1])}
     for replicas in several:
         bars[f"grid {replicas} x {workers // replicas}"] = fmean(hybrid[replicas])
     bars[f"FedAvg, {best_fedavg} workers"] = fmean(fedavg[best_fedavg])
-    bars[f"s-step SGD, {grids[1].workers} workers"] = fmean(in_node[1])
-    bars[f"grid {best_in_node} x {grids[best_in_node].workers // best_in_node}"] = fmean(in_node[best_in_node])
+    in_node = replace(job, workers=lab.pick(short=4, default=SIMULATED_WORKERS))
     most = replica_counts[-1]
     return Findings(
         checks=[
@@ -180,18 +164,16 @@ def run(lab: Lab) -> Findings:
                 None,
             ),
         ],
-        exact=against_exact(
-            f"s-step SGD on {grids[1].workers} workers",
-            "time to the loss within one node",
-            speedups(in_node[1], in_node[best_in_node]),
+        exact=find_payoff(
+            lab,
+            job,
+            {"HybridSGD": Timed("hybridsgd", partial(step_time, best))},
+            "latency",
+            measure=outcome.measure,
+            sample_ratios=speedups(epochs[1], epochs[best]),
+            # With one replica, any number of workers gives the iterates of exact SGD.
+            rivals=[Timed("s-step SGD", partial(step_time, 1))],
         ),
-        tables=[
-            *outcome.tables(),
-            ResultTable(
-                "Steps of the best grids within one node",
-                ["replicas", "workers", "predicted [ms]", "simulated [ms]"],
-                simulated_rows,
-            ),
-        ],
+        tables=[*outcome.tables(), _test_prediction(lab, url, (1, best), in_node)],
         plots=[BarPlot("Time to the target loss", ChartAxis(title="time", quantity="time"), bars)],
     )

@@ -65,8 +65,8 @@ def _simulated_speedup(lab: Lab, batch: int) -> float:
     )
     cluster = changed_cluster("ethernet-10g", nodes=[{"device": GPU}])
     job = TrainingJob(task=task, workers=1, batch=batch, steps=2, cluster=cluster)
-    one_stream = lab.train(job, "single", seeds=[0])
-    streams = lab.train(job, f"inter_op:streams={STREAMS}", seeds=[0])
+    one_stream = lab.train(job, "single")
+    streams = lab.train(job, f"inter_op:streams={STREAMS}")
     return one_stream.step_time / streams.step_time
 
 

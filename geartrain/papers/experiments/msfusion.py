@@ -20,10 +20,10 @@ from geartrain.papers.image_task import (
     ImageClassifier,
     ImageTask,
 )
-from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
+from geartrain.papers.lab import FullSizeJob, Lab
 from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, Outcome, PaperRecipe, Sources, run_recipe
-from geartrain.papers.tuning import Timed
+from geartrain.papers.tuning import timed_by_training
 from geartrain.training.task.definition import Task
 
 PAPER = PaperSetting(
@@ -102,23 +102,19 @@ def _find_payoff(lab: Lab, outcome: Outcome) -> ExactComparison:
     task: Task = lab.pick(short=TASK, default=_resnet_task())
     workers = lab.pick(short=2, default=RECIPE.workers)
     job = FullSizeJob(workload=task_workload(task), cluster="ethernet-1g", workers=workers, batch=RECIPE.batch)
-
-    def step_time(job: FullSizeJob) -> float:
-        # MSfusion slices real modules, so meta tensors will not do. It runs one round after the warm-up step.
-        one_round = TrainingJob(task=task, cluster=job.cluster, workers=workers, batch=job.batch, steps=1 + PERIOD)
-        return lab.train(one_round, OURS, seeds=[0]).step_time
-
+    # MSfusion slices real modules, so meta tensors will not do. It runs one round after the warm-up step.
+    ours = timed_by_training(lab, task, OURS, steps=1 + PERIOD)
     exact = find_payoff(
         lab,
         job,
-        {"MSfusion": Timed(OURS, step_time)},
+        {"MSfusion": ours},
         "bandwidth",
         measure=outcome.measure,
         sample_ratios=outcome.sample_ratios("MSfusion"),
         private_data=True,
         factors=(100,),
     )
-    outcome.step_times = {"MSfusion": step_time(job), "exact": exact.step_time}
+    outcome.step_times = {"MSfusion": ours.step_time(job), "exact": exact.step_time}
     return exact
 
 

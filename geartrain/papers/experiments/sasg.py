@@ -15,10 +15,10 @@ from geartrain.papers.image_task import (
     ImageClassifier,
     ImageTask,
 )
-from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
+from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns
 from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
-from geartrain.papers.tuning import Timed
+from geartrain.papers.tuning import timed_by_training
 
 PAPER = PaperSetting(
     short_title="SASG",
@@ -83,16 +83,10 @@ def run(lab: Lab) -> Findings:
     task = outcome.recipe.task.with_lr_scale(outcome.runs["SASG"].lr_scale)
     workers = lab.pick(short=2, default=RECIPE.workers)
     job = FullSizeJob(workload=task_workload(task), cluster="ethernet-10g", workers=workers, batch=RECIPE.batch)
-
-    def step_time(job: FullSizeJob) -> float:
-        # Real gradients decide who uploads.
-        start = TrainingJob(task=task, cluster=job.cluster, workers=workers, batch=job.batch, steps=30)
-        return lab.train(start, "sasg", seeds=[0]).step_time
-
-    methods = {"SASG": Timed("sasg", step_time)}
+    sasg = timed_by_training(lab, task, "sasg", steps=30)  # real gradients decide who uploads
     ratios = outcome.sample_ratios("SASG", "SGD")
-    exact = find_payoff(lab, job, methods, "bandwidth", measure=outcome.measure, sample_ratios=ratios)
-    outcome.step_times = {"SASG": step_time(job), "SGD": exact.step_time}
+    exact = find_payoff(lab, job, {"SASG": sasg}, "bandwidth", measure=outcome.measure, sample_ratios=ratios)
+    outcome.step_times = {"SASG": sasg.step_time(job), "SGD": exact.step_time}
     curves = {name: runs.curve(harmonic_mean(uploads[name])) for name, runs in outcome.runs.items()}
     plot = replace(outcome.plot(), x=ChartAxis(title="uploads, at each method's mean rate"), lines=curves)
     return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[plot])

@@ -10,9 +10,11 @@ from geartrain.models.tasks.sparse_linear.libsvm import load_package_word_counts
 from geartrain.models.tasks.sparse_linear.task import SparseLinearTask
 from geartrain.papers.checks import gain, needs_hardware
 from geartrain.papers.cpu_clusters import CPU_CORE, SHARED_MEMORY, cpu_cluster
-from geartrain.papers.findings import Findings, PaperSetting, against_exact
-from geartrain.papers.lab import Lab, TrainedRuns, TrainingJob
-from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
+from geartrain.papers.findings import ExactComparison, Findings, PaperSetting
+from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.payoff import find_payoff
+from geartrain.papers.recipe import Method, Outcome, PaperRecipe, Sources, run_recipe
+from geartrain.papers.tuning import Timed, timed_by_training
 
 PAPER = PaperSetting(
     short_title="SymSGD",
@@ -61,16 +63,11 @@ def load_words(count: int, *, test: bool = False) -> tuple[Any, Any]:
 DATASETS = {"packages": (load_words, 32768), "Fashion-MNIST": (load_images, 16384)}
 
 
-def seconds_per_sample(trained: TrainedRuns) -> float:
-    """Return the simulated seconds per sample, or infinity if the run diverged before a step was timed."""
-    return trained.step_time / trained.runs[0].samples_per_step
-
-
 def run(lab: Lab) -> Findings:
     """Train each task sequentially and with three periods, and time s-step SGD on the same cores."""
     cores = lab.pick(short=2, default=CORES)
     speedups = {}
-    over_exact = {}
+    outcomes = {}
     parity_checks = []
     tables = []
     plots = []
@@ -94,31 +91,38 @@ def run(lab: Lab) -> Findings:
         )
         outcome = run_recipe(lab, recipe)
         outcome.step_times = {label: runs.step_time for label, runs in outcome.runs.items()}
-        sequential = outcome.runs["sequential"]
-        speedups[name] = 0.0
+        outcomes[name] = outcome
         for label in list(methods)[1:]:
-            if outcome.check_accuracy(label, "sequential").effect == "seen":
-                speedups[name] = max(speedups[name], sequential.step_time / outcome.step_times[label])
+            is_accurate = outcome.check_accuracy(label, "sequential").effect == "seen"
+            speedups[name, label] = outcome.step_times["sequential"] / outcome.step_times[label] if is_accurate else 0.0
         check = outcome.check_accuracy("default period", "sequential")
         parity_checks.append(replace(check, name=f"accuracy with the default period, {name}"))
         tables += outcome.tables()
         plots.append(outcome.plot())
 
-        # s-step SGD has the iterates of sequential SGD, so a few samples suffice to time it.
-        job = TrainingJob(task=recipe.task, workers=cores, batch=min(batch, 512), steps=2, cluster=MACHINE)
-        s_step = lab.train(job, "hybridsgd:replicas=1", seeds=[0])
-        over_exact[name] = speedups[name] * min(1.0, seconds_per_sample(s_step) / seconds_per_sample(sequential))
-
-    best_task = max(speedups, key=speedups.__getitem__)
+    best_task, best_period = max(speedups, key=speedups.__getitem__)
     return Findings(
         checks=[
-            gain("best speedup of an epoch, at the final accuracy of sequential SGD", speedups[best_task], 11),
+            gain("best speedup of an epoch, at the final accuracy of sequential SGD", max(speedups.values()), 11),
             *parity_checks,
             needs_hardware("speedup over HOGWILD!", "2.2x", "16 real cores"),
         ],
-        exact=against_exact(
-            "the faster of sequential and s-step SGD", f"time per epoch on {best_task}", over_exact[best_task]
-        ),
+        exact=_find_payoff(lab, outcomes[best_task], best_period),
         tables=tables,
         plots=plots,
     )
+
+
+def _find_payoff(lab: Lab, outcome: Outcome, name: str) -> ExactComparison:
+    """Compare the method `name` with s-step SGD, which has the iterates of sequential SGD, and with that itself."""
+    recipe = outcome.recipe
+    task = recipe.task.with_lr_scale(outcome.runs[name].lr_scale)  # the default period depends on the rate
+    job = FullSizeJob(workload=None, cluster=MACHINE, workers=recipe.workers, batch=recipe.batch)
+    ours = timed_by_training(lab, task, recipe.methods[name].strategy, steps=2)
+    s_step = timed_by_training(lab, recipe.task, "hybridsgd:replicas=1", steps=2)
+    few = min(recipe.batch, 512)  # they suffice to time s-step SGD, which is slow to simulate
+    rivals = [
+        Timed("s-step SGD", lambda job: s_step.step_time(replace(job, batch=few)) * job.batch / few),
+        Timed("sequential SGD on one of them", lambda job: outcome.step_times["sequential"]),
+    ]
+    return find_payoff(lab, job, {"SymSGD": ours}, "bandwidth", measure=f"time for {recipe.title}", rivals=rivals)
