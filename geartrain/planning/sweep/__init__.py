@@ -1,1 +1,1 @@
-"""Parameter sweeps: predict each strategy over one or two axes, and find crossover points and anomalies."""
+"""Parameter sweeps: predict each strategy over one or two axes, and find crossover points."""

@@ -41,7 +41,7 @@ def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling
     """
     if not grid.axes[0].is_numeric:
         return
-    for fixed, points in grid.curves_along(0):
+    for fixed, points in grid.curves():
         curve = _Curve(grid, base_specs, fixed, weak_scaling)
         for before, after in pairwise(points):
             yield from curve.strategy_crossovers(before, after)

@@ -65,7 +65,7 @@ def as_json(grid: SweepGrid) -> dict[str, Any]:
         "strategies": list(grid.strategies),
         "points": [_point_json(grid, point) for point in grid.points],
         "crossings": [_crossover_json(crossover) for crossover in grid.crossovers],
-        "warnings": list(grid.warnings),
+        "warnings": list(grid.task_warnings),
     }
 
 

@@ -36,7 +36,7 @@ def sweep_line_charts(grid: SweepGrid) -> list[FigureView]:
     axis = grid.axes[0]
     if not axis.is_numeric:
         return []
-    slices = list(grid.curves_along(0))
+    slices = list(grid.curves())
     if len(slices) > MAX_PLOTTED_SLICES:
         stride = (len(slices) - 1) / (MAX_PLOTTED_SLICES - 1)
         slices = [slices[round(index * stride)] for index in range(MAX_PLOTTED_SLICES)]

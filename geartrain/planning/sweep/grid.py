@@ -87,7 +87,7 @@ class StrategyCrossover:
 
 @dataclass(frozen=True)
 class SweepGrid:
-    """The predictions of a parameter sweep, with the values at which strategies overtake each other and warnings.
+    """The predictions of a parameter sweep, with the values at which strategies overtake each other.
 
     Points are sorted by the first swept parameter, then by the second. `task_warnings` are what `train` would say about
     the strategies with this task, such as an overlap that its gradient clipping prevents.
@@ -97,15 +97,14 @@ class SweepGrid:
     strategies: tuple[str, ...]
     points: tuple[SweepPoint, ...]
     crossovers: tuple[StrategyCrossover, ...] = ()
-    warnings: tuple[str, ...] = ()
     task_warnings: tuple[str, ...] = ()
 
-    def curves_along(self, axis_index: int) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
-        """Yield one curve per value of the other swept parameter, as ({key: value}, points along this axis)."""
+    def curves(self) -> Iterator[tuple[Mapping[str, AxisValue], list[SweepPoint]]]:
+        """Yield one curve per value of the second swept parameter, as ({key: value}, points along the first)."""
         if len(self.axes) == 1:
             yield {}, list(self.points)
             return
-        other = self.axes[1 - axis_index]
+        other = self.axes[1]
         for value in other.values:
             yield {other.key: value}, [point for point in self.points if point.coords[other.key] == value]
 

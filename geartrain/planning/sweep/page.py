@@ -23,7 +23,6 @@ def sweep_html(grid: SweepGrid, title: str, setup: str) -> str:
         title=f"{title}: {' and '.join(axis.key for axis in grid.axes)}",
         setup=setup,
         summary=summarize_sweep(grid),
-        warnings=grid.warnings,
         winner_map=fastest_strategy_heatmap(grid),
         curves=sweep_line_charts(grid),
         crossovers=[describe_crossover(grid, crossover) for crossover in grid.crossovers],

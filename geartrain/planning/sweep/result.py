@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from geartrain.common.options import Option
 from geartrain.display.result import DisplayItem, Paragraph, Result
 from geartrain.planning.sweep.export import as_json, data_files, image_files
 from geartrain.planning.sweep.grid import SweepGrid
@@ -38,7 +37,7 @@ class Sweep(Result):
     figure_file_names = ("index.html", "curves.svg", "map.svg")
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
-        """Yield the fastest strategies, the throughput table and the errors. `details` adds notable findings."""
+        """Yield the fastest strategies, the throughput table and the errors. `details` prints even a long table."""
         answer, *others = (line[:1].upper() + line[1:] for line in summarize_sweep(self.grid))
         yield Paragraph(answer, "bold")
         yield from map(Paragraph, others)
@@ -47,12 +46,6 @@ class Sweep(Result):
             yield Paragraph(TABLE_FOOTNOTE, "dim")
         if any(not record["fits"] for record in self.records()):
             yield Paragraph(GENERAL_MEMORY_ADVICE, "yellow", label="To fit")
-        if details:
-            yield from (Paragraph(line, "yellow", label="Note") for line in self.grid.warnings)
-        elif self.grid.warnings:
-            yield Paragraph(
-                f"{Option('details')} explains {len(self.grid.warnings)} flat or unexpected trend(s).", "dim"
-            )
         yield from (Paragraph(line, "red") for line in dict.fromkeys(self._error_messages()))
 
     def _error_messages(self) -> list[str]:

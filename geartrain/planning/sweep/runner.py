@@ -1,4 +1,4 @@
-"""Run a sweep: evaluate the grid, then find its crossover points and anomalies."""
+"""Run a sweep: evaluate the grid, then find its crossover points."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import product
 
-from geartrain.planning.sweep.anomalies import find_anomalies
 from geartrain.planning.sweep.axis import SweepAxis
 from geartrain.planning.sweep.crossovers import find_crossovers
 from geartrain.planning.sweep.grid import PredictFn, SweepGrid, evaluate_point
@@ -22,7 +21,7 @@ def run_sweep(
     weak_scaling: bool = True,
     on_point_done: Callable[[], None] = lambda: None,
 ) -> SweepGrid:
-    """Predict every strategy at every point, and return the grid with its crossovers and warnings.
+    """Predict every strategy at every point, and return the grid with its crossovers.
 
     Args:
         base_specs: The run to vary, once for each strategy.
@@ -39,4 +38,4 @@ def run_sweep(
         on_point_done()
     grid = SweepGrid(tuple(axes), tuple(str(spec.strategy) for spec in base_specs), tuple(points))
     crossovers = tuple(find_crossovers(grid, base_specs, weak_scaling))
-    return replace(grid, crossovers=crossovers, warnings=tuple(find_anomalies(grid)))
+    return replace(grid, crossovers=crossovers)

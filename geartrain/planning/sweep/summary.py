@@ -17,7 +17,7 @@ _TIE_TOLERANCE = 0.05  # as in a comparison
 
 def summarize_sweep(grid: SweepGrid) -> list[str]:
     """Return sentences on which strategy is fastest as the first swept parameter varies, and when one node wins."""
-    curves = list(grid.curves_along(0))
+    curves = list(grid.curves())
     shown = curves
     if len(curves) > MAX_SUMMARIZED_SLICES:
         shown = [curves[0], curves[len(curves) // 2], curves[-1]]

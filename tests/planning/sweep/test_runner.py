@@ -1,20 +1,16 @@
 """Test sweeps on a model that is simple enough to derive its crossover points by hand."""
 
 import re
-from dataclasses import replace
 
 import pytest
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.units import format_bandwidth
 from geartrain.perf.cluster.files import load_cluster
-from geartrain.perf.compute.models import ConstantCompute
 from geartrain.planning.sweep.axis import parse_sweep_axis
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL
 from geartrain.planning.sweep.runner import run_sweep
 from geartrain.planning.sweep.summary import summarize_sweep
-from geartrain.prediction.analytical import predict
-from geartrain.prediction.what_if import get_cluster_value
 from tests.prediction.toy_setup import FLOPS, MEBI, cluster, make_spec, workload
 
 SIZE = 16 * MEBI
@@ -98,45 +94,6 @@ def test_fastest_strategy_does_not_win_if_none_fits():
     assert [point.fastest_strategy_index for point in grid.points] == [0, 0]
     assert [point.winner_index for point in grid.points] == [None, 0]
     assert not grid.points[0].predictions[0].fits
-
-
-@pytest.mark.parametrize(
-    ("vary", "strategies", "more", "message"),
-    [
-        ("links.bandwidth=1Gbit/s,2Gbit/s", ("single",), {"ranks": 1}, "all ranks are on one node"),
-        ("links.bandwidth=1Tbit/s,2Tbit/s", ("pipe_sgd",), {}, "all communication is hidden behind compute"),
-        (
-            "device.memory_bandwidth=1TB/s,2TB/s",
-            (PLAIN,),
-            {"compute_model": ConstantCompute(1e-3)},
-            "not from the device",
-        ),
-        ("strategy.period=2,4", ("local_sgd", PLAIN), {}, "it has no such option"),
-        ("device.memory=1GiB,2GiB", (PLAIN,), {}, "it only decides whether a run fits"),
-    ],
-)
-def test_parameter_without_effect_warns(vary, strategies, more, message):
-    warnings = sweep_small_model(vary, strategies=strategies, **more).warnings
-    assert any("had no effect on" in line and message in line for line in warnings), warnings
-
-
-def test_plateau_warns():
-    (line,) = sweep_small_model("links.bandwidth=1Gbit/s..1000000Gbit/s:13").warnings
-    assert line.startswith("above links.bandwidth ") and "100% of the step is compute there" in line
-
-
-def test_change_in_the_wrong_direction_warns():
-    """A step time that grows with the bandwidth produces a warning that names the phase."""
-
-    def faulty_predict(spec):
-        item, more = predict(spec), get_cluster_value(spec.cluster, "links.bandwidth") / 1e7
-        return replace(item, step_time=item.step_time + more, wait=more)
-
-    grid = run_sweep(
-        [make_spec(PLAIN)], [parse_sweep_axis("links.bandwidth=1Gbit/s,2Gbit/s")], predict_fn=faulty_predict
-    )
-    (line,) = [line for line in grid.warnings if "which is unexpected" in line]
-    assert "links.bandwidth from 1 Gbit/s to 2 Gbit/s" in line and "its wait grows" in line
 
 
 def test_strategy_that_takes_more_samples_in_a_longer_step_is_ranked_by_throughput():
