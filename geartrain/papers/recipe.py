@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
+from typing import Any
 
 from geartrain.display.charts import ChartAxis
 from geartrain.display.number_format import format_number
@@ -15,6 +16,7 @@ from geartrain.papers.findings import ExactComparison, LinePlot, ResultTable
 from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
 from geartrain.papers.payoff import find_payoff
 from geartrain.papers.quantities import QuantityName
+from geartrain.papers.tuning import Timeable
 from geartrain.run.arguments import ClusterLike
 from geartrain.strategies import parse
 from geartrain.training.task.definition import Task
@@ -162,12 +164,24 @@ class Outcome:
         return [batch_ratio * ratio for ratio in speedups(self.steps(baseline), self.steps(name))]
 
     def payoff(
-        self, lab: Lab, job: FullSizeJob, name: str, quantity: QuantityName, exact: str = "exact"
+        self,
+        lab: Lab,
+        job: FullSizeJob,
+        name: str,
+        quantity: QuantityName,
+        exact: str = "exact",
+        timed: Timeable | None = None,
+        **options: Any,
     ) -> ExactComparison:
-        """Compare `name` in time to target with the best exact strategy, which learns like the method `exact`."""
-        methods = {name: self.recipe.methods[name].strategy}
+        """Compare `name` in time to target with the best exact strategy, which learns like the method `exact`.
+
+        Args:
+            timed: What to time on `job`, if not the strategy that was trained.
+            options: Further arguments of `find_payoff`.
+        """
+        methods = {name: timed or self.recipe.methods[name].strategy}
         ratios = self.sample_ratios(name, exact)
-        return find_payoff(lab, job, methods, quantity, measure=self.measure, sample_ratios=ratios)
+        return find_payoff(lab, job, methods, quantity, measure=self.measure, sample_ratios=ratios, **options)
 
     def check_speedup(self, name: str, baseline: str, published: float | tuple[float, float] | None) -> ClaimCheck:
         """Check that `name` reaches the target sooner than `baseline`."""

@@ -37,11 +37,18 @@ class MNIST(FashionMNIST):
 
     @staticmethod
     def load_images(split: str) -> TensorDataset:
-        pixels = _read_idx_file(f"{split}-images-idx3-ubyte.gz", header_size=16).astype(np.float32)
-        labels = _read_idx_file(f"{split}-labels-idx1-ubyte.gz", header_size=8).astype(np.int64)
+        raw_pixels, labels = load_raw_split(split)
+        pixels = raw_pixels.astype(np.float32)
         pixels -= _PIXEL_MEAN
         pixels /= _PIXEL_STD
         return TensorDataset(torch.from_numpy(pixels.reshape(-1, 1, 28, 28)), torch.from_numpy(labels))
+
+
+def load_raw_split(split: str) -> tuple[np.ndarray, np.ndarray]:
+    """Return the uint8 pixels of "train" or "t10k", of shape `(count, 784)`, and their int64 labels."""
+    pixels = _read_idx_file(f"{split}-images-idx3-ubyte.gz", header_size=16)
+    labels = _read_idx_file(f"{split}-labels-idx1-ubyte.gz", header_size=8).astype(np.int64)
+    return pixels.reshape(-1, 28 * 28), labels
 
 
 def _read_idx_file(name: str, header_size: int) -> np.ndarray:

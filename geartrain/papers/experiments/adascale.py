@@ -16,7 +16,6 @@ from geartrain.papers.image_task import (
     ImageTask,
 )
 from geartrain.papers.lab import FullSizeJob, Lab
-from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 
 PAPER = PaperSetting(
@@ -100,8 +99,7 @@ def run(lab: Lab) -> Findings:
     workers = lab.pick(short=2, default=FULL_SIZE_WORKERS)
     job = FullSizeJob(workload=cifar_resnet18(), cluster="p3", workers=workers, batch=largest * FULL_SIZE_BATCH)
     strategy = f"adascale:num_microbatches={largest // workers}"
-    ratios = outcome.sample_ratios(ours)
-    exact = find_payoff(lab, job, {"AdaScale": strategy}, "bandwidth", measure=outcome.measure, sample_ratios=ratios)
+    exact = outcome.payoff(lab, job, ours, "bandwidth", timed=strategy)
     outcome.step_times = {ours: lab.simulate(job, strategy).step_time, "exact": exact.step_time}
     return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])
 

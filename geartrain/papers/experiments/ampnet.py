@@ -17,7 +17,6 @@ from geartrain.papers.image_task import (
     ImageTask,
 )
 from geartrain.papers.lab import FullSizeJob, Lab
-from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.tuning import timed_by_training
 from geartrain.perf.cluster import Cluster
@@ -89,8 +88,7 @@ def run(lab: Lab) -> Findings:
     synchronous = timed_by_training(lab, timed_task, SYNCHRONOUS, steps=40)
     times = {"AMPNet": outcome.runs["AMPNet"].step_time, "synchronous": synchronous.step_time(job)}
     outcome.step_times = times
-    methods = {"AMPNet": timed_by_training(lab, timed_task, RECIPE.methods["AMPNet"].strategy, steps=40)}
-    ratios = outcome.sample_ratios("AMPNet", "synchronous")
+    timed = timed_by_training(lab, timed_task, RECIPE.methods["AMPNet"].strategy, steps=40)
     relative_steps = outcome.sample_ratios("synchronous", "AMPNet")
     return Findings(
         checks=[
@@ -98,7 +96,7 @@ def run(lab: Lab) -> Findings:
             within("steps, relative to synchronous training", relative_steps, -math.inf, MAX_STEP_RATIO),
             gain("throughput, relative to synchronous training", times["synchronous"] / times["AMPNet"], None),
         ],
-        exact=find_payoff(lab, job, methods, "bandwidth", measure=outcome.measure, sample_ratios=ratios),
+        exact=outcome.payoff(lab, job, "AMPNet", "bandwidth", exact="synchronous", timed=timed),
         tables=outcome.tables(),
         plots=[outcome.plot()],
     )

@@ -12,7 +12,6 @@ from geartrain.papers.image_task import (
     MNIST_EPOCH,
 )
 from geartrain.papers.lab import FullSizeJob, Lab
-from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import changed_cluster, uniform_workload
 from geartrain.papers.tuning import Timed, step_time
@@ -102,8 +101,6 @@ def run(lab: Lab) -> Findings:
     outcome = run_recipe(lab, RECIPE)
     outcome.set_target_below("DASO", "S-SGD")
     outcome.step_times = {"DASO": first.daso, "S-SGD": first.baseline}
-    methods = {"DASO": Timed(DASO, _predict_mean_step)}
-    ratios = outcome.sample_ratios("DASO", "S-SGD")
 
     bars = {"1 GPU": alone}
     for label, step in times.items():
@@ -119,7 +116,7 @@ def run(lab: Lab) -> Findings:
             ),
             outcome.check_accuracy("DASO", "S-SGD"),
         ],
-        exact=find_payoff(lab, first_job, methods, "bandwidth", measure=outcome.measure, sample_ratios=ratios),
+        exact=outcome.payoff(lab, first_job, "DASO", "bandwidth", exact="S-SGD", timed=Timed(DASO, _predict_mean_step)),
         tables=[
             _table("Step time of ResNet-50", times),
             _table("Step time of HRNet-OCR", {f"{counts[0]} GPUs": segmentation}),

@@ -19,7 +19,6 @@ from geartrain.papers.cpu_clusters import cpu_cluster
 from geartrain.papers.findings import Findings, PaperSetting
 from geartrain.papers.graph_tasks import package_graph, simulate_graph_steps
 from geartrain.papers.lab import FullSizeJob, Lab
-from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.tuning import Timed
 from geartrain.perf.cluster import Cluster
@@ -133,14 +132,7 @@ def run(lab: Lab) -> Findings:
     checks += [outcome.check_accuracy(name, "exact") for name in VARIANTS]
     checks.append(needs_hardware("speedup of the cache-blocked kernel", "3.7x", "a 28-core Xeon"))
     fastest = min(VARIANTS, key=lambda name: fmean(outcome.seconds(name)))
-    exact = find_payoff(
-        lab,
-        job,
-        {fastest: timed[fastest]},
-        "bandwidth",
-        measure=outcome.measure,
-        sample_ratios=outcome.sample_ratios(fastest),
-        rivals=[timed["exact"]],
-        factors=(0.01,),
+    exact = outcome.payoff(
+        lab, job, fastest, "bandwidth", timed=timed[fastest], rivals=[timed["exact"]], factors=(0.01,)
     )
     return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])

@@ -14,7 +14,6 @@ from geartrain.papers.image_task import (
     MNIST_EPOCH,
 )
 from geartrain.papers.lab import FullSizeJob, Lab
-from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import changed_cluster
 
@@ -91,10 +90,9 @@ def run(lab: Lab) -> Findings:
         over_local_sgd.append(speedups(outcome.seconds("local SGD"), outcome.seconds("DreamDDP")))
         rows.append([link, *(f"{1e3 * seconds:,.0f}" for seconds in times.values())])
     local_check = gain("largest speedup over local SGD in time to target", max(over_local_sgd, key=fmean), 1.56)
-    ratios = outcome.sample_ratios("DreamDDP", "ASC-WFBP")
     return Findings(
         checks=[*target_checks, *step_checks, local_check, outcome.check_accuracy("DreamDDP", "ASC-WFBP")],
-        exact=find_payoff(lab, job, {"DreamDDP": DREAMDDP}, "bandwidth", measure=outcome.measure, sample_ratios=ratios),
+        exact=outcome.payoff(lab, job, "DreamDDP", "bandwidth", exact="ASC-WFBP", timed=DREAMDDP),
         tables=[ResultTable("Step time of GPT-2 [ms]", ["link", *times], rows), *outcome.tables()],
         plots=[outcome.plot()],
     )

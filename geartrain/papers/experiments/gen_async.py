@@ -138,7 +138,7 @@ def _twin_distances(lab: Lab, strategy: str) -> list[float]:
     steps = lab.pick(short=2, default=30)
     original = replace(FEW_IMAGES, schedule=CONSTANT)
     distances = []
-    for seed in lab.recipe_seeds:
+    for seed in lab.seeds:
         weights = []
         for task in (original, replace(original, replaces_first_sample=True)):
             with lab.stage(f"measuring the stability of {strategy}"):

@@ -19,7 +19,6 @@ from geartrain.papers.image_task import (
     ImageTask,
 )
 from geartrain.papers.lab import FullSizeJob, Lab
-from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import uniform_workload
 from geartrain.papers.tuning import Timed
@@ -145,8 +144,7 @@ def run(lab: Lab) -> Findings:
     ]
 
     outcome.step_times = {name: total.step_time for name, total in totals.items()}
-    methods = {"GossipFL": Timed("gossipfl", lambda job: lab.simulate(job, "gossipfl", timed_steps).step_time)}
-    ratios = outcome.sample_ratios("GossipFL")
+    timed = Timed("gossipfl", lambda job: lab.simulate(job, "gossipfl", timed_steps).step_time)
     rows = []
     for name, total in totals.items():
         values = (fmean(total.steps), fmean(total.traffic) / 1e6, fmean(total.communication))
@@ -156,9 +154,7 @@ def run(lab: Lab) -> Findings:
     times = {name: fmean(totals[name].communication) for name in CHEAP_METHODS}
     return Findings(
         checks=checks,
-        exact=find_payoff(
-            lab, full_size, methods, "bandwidth", measure=outcome.measure, sample_ratios=ratios, private_data=True
-        ),
+        exact=outcome.payoff(lab, full_size, "GossipFL", "bandwidth", timed=timed, private_data=True),
         tables=[
             ResultTable("Until the target", ["", "steps", "sent [MB]", "communication [s]"], rows),
             *outcome.tables(),

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from geartrain.display.charts import ChartAxis
+from geartrain.models.tasks.mnist import load_raw_split
 from geartrain.papers.checks import gain, speedups
 from geartrain.papers.findings import Findings, LinePlot, PaperSetting, against_exact
 from geartrain.papers.lab import Lab
@@ -38,6 +39,7 @@ PAPER = PaperSetting(
     "distance that motivates the maps between levels.",
     based_on="The abstract and the authors' code.",
     guessed_setting=False,
+    full_scale="The same autoencoder and budget on MNIST, resized to 32 x 32, as in the authors' default script.",
 )
 
 # From the authors' code.
@@ -84,6 +86,12 @@ def signals(size: int, count: int, seed: int) -> TensorDataset:
     return TensorDataset(((offsets >= 0) & (offsets < size // 8)).float())
 
 
+def digits(split: str) -> TensorDataset:
+    """Return MNIST's images, resized to 32 x 32 and flattened, with pixels between 0 and 1."""
+    pixels = torch.tensor(load_raw_split(split)[0]).view(-1, 1, 28, 28) / 255
+    return TensorDataset(nn.functional.interpolate(pixels, size=32, mode="bilinear").flatten(1))
+
+
 def autoencoder(sizes: tuple[int, ...]) -> nn.Module:
     """Return the authors' network: sigmoid layers with Glorot's initialization."""
     layers: list[nn.Module] = []
@@ -117,10 +125,11 @@ def cumulative_updates(strategy: MsANN, budget: float) -> list[float]:
 def run(lab: Lab) -> Findings:
     """Train MsANN for a tenth of the budget, and ordinarily for all of it, at the paper's rate and the best."""
     sizes = lab.pick(short=(32, 16, 32), default=LAYER_SIZES)
+    is_full = lab.length == "full"
     task = Task(
         model=lambda: autoencoder(sizes),
-        train_data=signals(sizes[0], 8192, seed=0),
-        eval_data=signals(sizes[0], 1000, seed=1),
+        train_data=digits("train") if is_full else signals(sizes[0], 8192, seed=0),
+        eval_data=digits("t10k") if is_full else signals(sizes[0], 1000, seed=1),
         eval_batch_size=500,
         loss=reconstruction_error,
         optimizer=lambda model: TensorFlowRMSProp(model.parameters(), LR),
@@ -128,7 +137,7 @@ def run(lab: Lab) -> Findings:
     updates = cumulative_updates(MULTIGRID, lab.pick(short=1, default=BUDGET / 10))
     multigrid = Method(str(MULTIGRID), samples=(len(updates) - 1) * BATCH)
     recipe = PaperRecipe(
-        title="Autoencoder on signals with one object",
+        title="Autoencoder on MNIST" if is_full else "Autoencoder on signals with one object",
         task=task,
         samples=BUDGET * BATCH,
         workers=1,

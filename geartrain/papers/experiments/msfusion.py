@@ -21,7 +21,6 @@ from geartrain.papers.image_task import (
     ImageTask,
 )
 from geartrain.papers.lab import FullSizeJob, Lab
-from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, Outcome, PaperRecipe, Sources, run_recipe
 from geartrain.papers.tuning import timed_by_training
 from geartrain.training.task.definition import Task
@@ -104,16 +103,7 @@ def _find_payoff(lab: Lab, outcome: Outcome) -> ExactComparison:
     job = FullSizeJob(workload=task_workload(task), cluster="ethernet-1g", workers=workers, batch=RECIPE.batch)
     # MSfusion slices real modules, so meta tensors will not do. It runs one round after the warm-up step.
     ours = timed_by_training(lab, task, OURS, steps=1 + PERIOD)
-    exact = find_payoff(
-        lab,
-        job,
-        {"MSfusion": ours},
-        "bandwidth",
-        measure=outcome.measure,
-        sample_ratios=outcome.sample_ratios("MSfusion"),
-        private_data=True,
-        factors=(100,),
-    )
+    exact = outcome.payoff(lab, job, "MSfusion", "bandwidth", timed=ours, private_data=True, factors=(100,))
     outcome.step_times = {"MSfusion": ours.step_time(job), "exact": exact.step_time}
     return exact
 

@@ -16,7 +16,6 @@ from geartrain.papers.image_task import (
     ImageTask,
 )
 from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns
-from geartrain.papers.payoff import find_payoff
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.tuning import timed_by_training
 
@@ -84,8 +83,7 @@ def run(lab: Lab) -> Findings:
     workers = lab.pick(short=2, default=RECIPE.workers)
     job = FullSizeJob(workload=task_workload(task), cluster="ethernet-10g", workers=workers, batch=RECIPE.batch)
     sasg = timed_by_training(lab, task, "sasg", steps=30)  # real gradients decide who uploads
-    ratios = outcome.sample_ratios("SASG", "SGD")
-    exact = find_payoff(lab, job, {"SASG": sasg}, "bandwidth", measure=outcome.measure, sample_ratios=ratios)
+    exact = outcome.payoff(lab, job, "SASG", "bandwidth", exact="SGD", timed=sasg)
     outcome.step_times = {"SASG": sasg.step_time(job), "SGD": exact.step_time}
     curves = {name: runs.curve(harmonic_mean(uploads[name])) for name, runs in outcome.runs.items()}
     plot = replace(outcome.plot(), x=ChartAxis(title="uploads, at each method's mean rate"), lines=curves)

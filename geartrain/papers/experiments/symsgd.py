@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
+from types import ModuleType
 from typing import Any
 
-from geartrain.models.tasks.fashion_mnist import load_raw_split
+from geartrain.models.tasks import fashion_mnist, mnist
 from geartrain.models.tasks.sparse_linear.libsvm import load_package_word_counts
 from geartrain.models.tasks.sparse_linear.task import SparseLinearTask
 from geartrain.papers.checks import gain, needs_hardware
@@ -34,20 +36,20 @@ PAPER = PaperSetting(
     differences="Only the synchronous algorithm is implemented. By default we estimate the period from the data.",
     based_on="The ICLR 2017 submission, and the abstract of the arXiv version.",
     guessed_setting=False,
+    full_scale="The paper's linear classifier on MNIST, for its 100 epochs. Like the paper's, it runs on the CPU.",
 )
 
 CORES = 16
 MACHINE = cpu_cluster("16-cores", CPU_CORE, CORES, SHARED_MEMORY, SHARED_MEMORY)
 BATCH = 8192  # only the interval between evaluations: the weights are updated after every sample
-EPOCHS = 5
 PERIODS = (32, 128)  # besides the default; the paper searches them too
 
 
-def load_images(count: int, *, test: bool = False) -> tuple[Any, Any]:
+def load_images(dataset: ModuleType, count: int, *, test: bool = False) -> tuple[Any, Any]:
     """Return images as a sparse matrix of pixels between 0 and 1, like LIBSVM's MNIST, and their labels."""
     from scipy.sparse import csr_array  # slow to import
 
-    pixels, labels = load_raw_split("t10k" if test else "train")
+    pixels, labels = dataset.load_raw_split("t10k" if test else "train")
     return csr_array(pixels[:count]) / 255, labels[:count]
 
 
@@ -60,18 +62,23 @@ def load_words(count: int, *, test: bool = False) -> tuple[Any, Any]:
     return words[rows], sections[rows]
 
 
-DATASETS = {"packages": (load_words, 32768), "Fashion-MNIST": (load_images, 16384)}
+DATASETS = {
+    "packages": (load_words, 32768),
+    "Fashion-MNIST": (partial(load_images, fashion_mnist), 16384),
+    "MNIST": (partial(load_images, mnist), 60_000),
+}
 
 
 def run(lab: Lab) -> Findings:
     """Train each task sequentially and with three periods, and time s-step SGD on the same cores."""
     cores = lab.pick(short=2, default=CORES)
+    epochs = lab.pick(short=1, default=5, full=100)
     speedups = {}
     outcomes = {}
     parity_checks = []
     tables = []
     plots = []
-    for name in lab.pick(short=["packages"], default=list(DATASETS)):
+    for name in lab.pick(short=["packages"], default=["packages", "Fashion-MNIST"], full=["MNIST"]):
         load, count = DATASETS[name]
         count = lab.pick(short=256, default=count)
         task = SparseLinearTask(load(count), eval_data=load(count, test=True), loss="squared_margin")
@@ -80,9 +87,9 @@ def run(lab: Lab) -> Findings:
         for period in lab.pick(short=(), default=PERIODS):
             methods[f"period {period}"] = Method(f"symsgd:period={period}")
         recipe = PaperRecipe(
-            title=f"{name}, {EPOCHS} epochs",
+            title=f"{name}, {epochs} epochs",
             task=task.with_lr_scale(0.25),
-            samples=EPOCHS * count,
+            samples=epochs * count,
             workers=cores,
             batch=batch,
             cluster=MACHINE,
