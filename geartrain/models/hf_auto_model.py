@@ -55,7 +55,8 @@ def language_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset
             option = _OPTION_NAMES.get(key, key)
             keys[option] = key
             options[option] = value
-    seq_len = min(values.get("max_position_embeddings") or MAX_DEFAULT_SEQ_LEN, MAX_DEFAULT_SEQ_LEN)
+    context_length = values.get("max_position_embeddings") or values.get("n_positions") or MAX_DEFAULT_SEQ_LEN
+    seq_len = min(context_length, MAX_DEFAULT_SEQ_LEN)
 
     def model(seq_len: int = seq_len, attention: str = "fused", **overrides: int) -> nn.Module:
         changes = {keys.get(option, option): value for option, value in overrides.items()}
@@ -70,7 +71,7 @@ def language_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset
         optimizer=adamw,
         options={**options, "seq_len": seq_len, **TEXT_MODEL_OPTIONS},
         is_transformer=True,
-        repeat_blocks=True,
+        repeat_blocks=not values.get("is_encoder_decoder"),
         model_type=values["model_type"],
     )
 

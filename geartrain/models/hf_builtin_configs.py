@@ -54,18 +54,6 @@ def _bert_config(hidden_size: int, num_layers: int, heads: int, num_parameters: 
     return HFConfig(config=config, num_parameters=num_parameters)
 
 
-def _t5_config(hidden_size: int, num_layers: int, heads: int, intermediate_size: int, num_parameters: int) -> HFConfig:
-    config = {
-        "model_type": "t5",
-        "d_model": hidden_size,
-        "num_layers": num_layers,
-        "num_heads": heads,
-        "d_ff": intermediate_size,
-        "d_kv": 64,
-    }
-    return HFConfig(config={**config, "vocab_size": 32_128, "n_positions": 512}, num_parameters=num_parameters)
-
-
 def _llama_config(
     hidden_size: int,
     num_layers: int,
@@ -101,9 +89,6 @@ KNOWN_CONFIGS: Mapping[str, HFConfig] = {
     "gpt2-xl": _gpt2_config(1600, 48, 25, 1_557_611_200),
     "bert-base-uncased": _bert_config(768, 12, 12, 109_482_240),
     "bert-large-uncased": _bert_config(1024, 24, 16, 335_141_888),
-    "t5-small": _t5_config(512, 6, 8, 2048, 60_506_624),
-    "t5-base": _t5_config(768, 12, 12, 3072, 222_903_552),
-    "t5-large": _t5_config(1024, 24, 16, 4096, 737_668_096),
     "whisper-tiny": _whisper_config(384, 4, 37_760_640),
     "whisper-base": _whisper_config(512, 6, 72_593_920),
     "whisper-small": _whisper_config(768, 12, 241_734_912),
@@ -136,7 +121,7 @@ KNOWN_CONFIGS: Mapping[str, HFConfig] = {
 }
 """Built-in configurations by Hub name."""
 
-_OPTIONAL_ORG_PREFIXES = ("openai", "openai-community", "google-bert", "google-t5")
+_OPTIONAL_ORG_PREFIXES = ("openai", "openai-community", "google-bert")
 """Hugging Face organizations that may be omitted from model names, as in "gpt2" for "openai-community/gpt2"."""
 
 

@@ -49,6 +49,5 @@ def missing_transformers_error(model_name: str) -> ConfigurationError:
     """Return the error that says how to install Transformers, which the model needs."""
     return ConfigurationError(
         f"{model_name} needs the package transformers, which is not installed\n"
-        "  install it (pip install transformers), or give a preset such as llama3-8b, gpt2,"
-        " bert-base or t5-base"
+        "  install it (pip install transformers), or give a preset such as llama3-8b, gpt2 or bert-base"
     )

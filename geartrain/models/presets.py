@@ -8,7 +8,7 @@ from dataclasses import replace
 from geartrain.models.hf_auto_model import language_model_preset
 from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.models.tracing.model_preset import ModelPreset
-from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, inception, llama, resnet, t5, vgg
+from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, inception, llama, resnet, vgg
 
 
 def _transformers_presets() -> dict[str, ModelPreset]:
@@ -32,7 +32,6 @@ PRESETS: Mapping[str, ModelPreset] = {
     **gpt2.GPT3_PRESETS,
     **llama.PRESETS,
     **_transformers_presets(),
-    **t5.PRESETS,
     **dlrm.PRESETS,
 }
 """All model presets by name. Register a new one in the `PRESETS` of its model's file."""

@@ -44,7 +44,6 @@ def _block_activation_bytes(workload):
         # Transformers computes the default, "gelu_new", in eight operators. The preset has the single kernel.
         ("gpt2:num_layers=2", "gpt2", {"n_layer": 2, "activation_function": "gelu_pytorch_tanh"}),
         ("bert-base-512:num_layers=2", "bert-base-uncased", {"num_hidden_layers": 2}),
-        ("t5-small", "t5-small", {"dropout_rate": 0.0}),
         ("llama2-7b:num_layers=2", "meta-llama/Llama-2-7b-hf", {"num_hidden_layers": 2}),
         ("llama3.2-1b:num_layers=2", "meta-llama/Llama-3.2-1B", {"num_hidden_layers": 2}),
     ],

@@ -43,7 +43,6 @@ TRANSFORMERS = {
     "llama2-70b": (8192, 80, 4096, 3 * 28_672, 32_000),
     "llama3-70b": (8192, 80, 8192, 3 * 28_672, 128_256),
 }
-ENCODER_DECODERS = ("t5-small", "t5-base", "t5-large", "t5-3b", "t5-11b")
 RECOMMENDERS = ("dlrm", "dlrm-ddp", "dlrm-mlperf")
 QUICK = {"resnet18", "resnet50", "alexnet", "vgg16", "googlenet", "inception-v3", "bert-base", "gpt2"}
 
@@ -59,7 +58,7 @@ def defaults(name):
 
 
 def test_every_workload_has_a_source():
-    assert set(PRESETS) == {*IMAGE_MULTIPLY_ADDS, *TRANSFORMERS, *ENCODER_DECODERS, *RECOMMENDERS, *NAMED_CONFIGS}
+    assert set(PRESETS) == {*IMAGE_MULTIPLY_ADDS, *TRANSFORMERS, *RECOMMENDERS, *NAMED_CONFIGS}
     assert all(preset.source for preset in PRESETS.values())
     with pytest.raises(UnknownNameError, match="'resnet50'"):
         get_workload("resnet5")

@@ -4,7 +4,6 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.tracing.model_preset import classification_loss
 from geartrain.models.tracing.traceable_model import Model
 from geartrain.models.tracing.traceable_model import trace_model as traced_model
@@ -13,7 +12,6 @@ from geartrain.models.zoo.attention import SelfAttention
 from geartrain.models.zoo.bert import bert
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
 from geartrain.models.zoo.llama import LlamaSize, RotaryEmbedding, llama
-from geartrain.models.zoo.t5 import T5, T5Attention, T5Size, _relative_position_buckets
 
 SMALL_LLAMA = {
     "hidden_size": 8,
@@ -155,56 +153,3 @@ def test_initial_gpt2_predictions_are_near_uniform():
     )
     loss = F.cross_entropy(model(TOKENS)[0], TOKENS[0])
     assert float(loss.detach()) == pytest.approx(torch.tensor(11.0).log().item(), abs=0.15)
-
-
-T5_SIZE = T5Size(hidden_size=8, num_layers=2, num_heads=2, intermediate_size=12, head_dim=4, vocab_size=11, seq_len=6)
-
-
-def test_t5_decoder_is_causal_and_encoder_is_bidirectional():
-    model = T5(T5_SIZE)
-    encoded = model.encoder(model.embedding(TOKENS))
-    other = TOKENS.clone()
-    other[0, 4] = 2
-    before, after = (model.decoder(model.embedding(words), encoded) for words in (TOKENS, other))
-    assert torch.equal(before[:, :4], after[:, :4]) and not torch.equal(before[:, 4], after[:, 4])
-    assert not torch.equal(encoded[:, 0], model.encoder(model.embedding(other))[:, 0])
-    assert model(TOKENS).shape == (1, 6, 11)
-
-
-def test_t5_attention_matches_unscaled_sdpa():
-    attention, x, context = T5Attention(T5_SIZE), torch.randn(3, 5, 8), torch.randn(3, 6, 8)
-    bias = torch.randn(2, 5, 6)
-    q, k, v = (
-        part(of).unflatten(-1, (2, 4)).transpose(1, 2)
-        for part, of in ((attention.query, x), (attention.key, context), (attention.value, context))
-    )
-    expected = F.scaled_dot_product_attention(q, k, v, attn_mask=bias, scale=1.0)
-    torch.testing.assert_close(attention(x, context, bias), attention.out(expected.transpose(1, 2).flatten(2)))
-
-
-def test_t5_relative_position_buckets_match_formula():
-    """Check the bucket of a distance d.
-
-    Bidirectional: 16 per side, 8 exact, then 8 + 8 ln(d / 8) / ln 16. Causal: 16 exact, then 16 + 16 ln(d / 16) / ln 8.
-    """
-    both = _relative_position_buckets(torch.tensor([0, -3, 3, -7, 20, -20, 127, 500, -500]), 32, bidirectional=True)
-    assert both.tolist() == [0, 3, 19, 7, 26, 10, 31, 31, 15]
-    one = _relative_position_buckets(torch.tensor([5, 0, -1, -15, -20, -100, -500]), 32, bidirectional=False)
-    assert one.tolist() == [0, 0, 1, 15, 17, 30, 31]
-
-
-def test_t5_matmul_flops_match_hand_calculation():
-    """Count each token's matmuls once for forward and twice for backward."""
-    width, inner, heads, length, depth = 8, 12, 8, 6, 2
-    workload = traced(lambda: T5(T5_SIZE), length)
-    found = sum(
-        kernel.count * kernel.flop[1]
-        for layer in workload.layers
-        for kernel in (*layer.forward_kernels, *layer.backward_kernels)
-        if kernel.op.split(".")[1] in ("mm", "bmm")
-    )
-    attention = 4 * width * heads + 2 * length * heads
-    block = 2 * width * inner
-    assert found == 6 * length * (depth * (attention + block) + depth * (2 * attention + block) + 11 * width)
-    names = [name for name, _ in TimingOnlyTask(workload).build_model(0).named_parameters()]
-    assert names == [name for name, _ in T5(T5_SIZE).named_parameters()]

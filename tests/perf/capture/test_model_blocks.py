@@ -24,9 +24,9 @@ def preset_blocks(name):
 
 OTHER_SIZES = {
     *("resnet152", "bert-base-512", "bert-large", "bert-large-512", "gpt2-medium", "gpt2-xl", "gpt3-1.3b"),
-    *("gpt3-6.7b", "gpt3-175b", "llama-7b", "llama2-13b", "llama3-70b", "t5-base", "t5-large", "t5-3b", "t5-11b"),
+    *("gpt3-6.7b", "gpt3-175b", "llama-7b", "llama2-13b", "llama3-70b"),
     *("dlrm-ddp", "dlrm-mlperf"),
-    *NAMED_CONFIGS.keys() - {"deepseek-v3"},
+    *NAMED_CONFIGS.keys() - {"deepseek-v3", "t5-small"},
 }
 """Presets that differ from another preset only in size, or in the kind of Transformers decoder."""
 
@@ -34,12 +34,16 @@ OTHER_SIZES = {
 @pytest.mark.matrix
 @pytest.mark.parametrize("name", [name for name in PRESETS if name not in OTHER_SIZES])
 def test_each_parameter_belongs_to_exactly_one_block(name):
-    """Tied parameters are counted under their first name only."""
+    """Tied parameters have a block for each name by which they are used."""
     module, found = preset_blocks(name)
     assert len(found) > 7
-    for parameter, _ in module.named_parameters():
-        homes = [part for part in found if part.contains(parameter)]
-        assert len(homes) == 1, parameter
+    used = set()
+    for path, parameter in module.named_parameters(remove_duplicate=False):
+        homes = [part for part in found if part.contains(path)]
+        assert len(homes) <= 1, path
+        if homes:
+            used.add(parameter)
+    assert used == set(module.parameters())
 
 
 def test_decoder_is_a_chain_ending_in_logits():
@@ -56,7 +60,7 @@ def test_tied_embedding_and_lm_head_are_reported():
 
 def test_decoder_block_output_includes_encoder_states():
     _, found = preset_blocks("t5-small")
-    decoding = next(part for part in found if part.modules == ("decoder.block.2",))
+    decoding = next(part for part in found if part.modules == ("model.decoder.block.2",))
     assert not decoding.has_single_output
     assert decoding.shape == (2 * 512 * 512,)  # encoder and decoder states
 
