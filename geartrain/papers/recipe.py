@@ -24,6 +24,7 @@ from geartrain.training.task.definition import Task
 ACCURACY_MARGIN = 0.01
 
 _OUR_CHOICE = "our choice"
+_UNTIMED = "constant:0 s"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,7 +75,8 @@ class PaperRecipe:
         batch: The global batch size.
         methods: The paper's method and its baselines, by name.
         target: A value of the task's main metric, if the paper measures the cost of reaching one.
-        cluster: Give it if times or links change what is learned. Otherwise training is not timed, which is faster.
+        cluster: Give it if times, machines or links change what is learned.
+        is_timed: False if compute times on that cluster do not matter. Training without them is faster.
     """
 
     title: str
@@ -86,6 +88,7 @@ class PaperRecipe:
     sources: Sources
     target: float | None = None
     cluster: ClusterLike | None = None
+    is_timed: bool = True
     num_evaluations: int = 20
 
     def training_job(self, method: Method) -> TrainingJob:
@@ -102,8 +105,8 @@ class PaperRecipe:
         job = TrainingJob(task=task, workers=workers, batch=batch, steps=steps, evaluate_every=evaluate_every)
         cluster = method.cluster or self.cluster
         if cluster is None or method.one_worker_suffices:
-            return replace(job, compute="constant:0 s")
-        return replace(job, cluster=cluster)
+            return replace(job, compute=_UNTIMED)
+        return replace(job, cluster=cluster, compute=None if self.is_timed else _UNTIMED)
 
 
 @dataclass

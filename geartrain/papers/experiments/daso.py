@@ -64,6 +64,7 @@ RECIPE = PaperRecipe(
     workers=16,
     batch=16 * 32,
     cluster=CLUSTER,
+    is_timed=False,
     # Of the 586 steps, `BLOCKING_SHARE` are blocking.
     methods={"DASO": Method(f"{DASO},warmup=26,cooldown=560"), "S-SGD": EXACT},
     sources=Sources(optimizer="the authors' code, without weight decay", baselines="recalled", figures="the abstract"),

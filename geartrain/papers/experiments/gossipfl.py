@@ -92,6 +92,7 @@ def _recipe(title: str, task: ImageTask, epochs: int, target: float, sources: So
             "exact": EXACT,
         },
         target=target,
+        is_timed=False,
         num_evaluations=4 * epochs,
         sources=sources,
     )

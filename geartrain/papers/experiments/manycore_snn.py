@@ -15,7 +15,7 @@ from geartrain.models.tasks.spiking.network import LIFNeuron
 from geartrain.models.tasks.spiking.task import SpikingTask
 from geartrain.papers.checks import needs_hardware
 from geartrain.papers.findings import Findings, PaperSetting, against_exact
-from geartrain.papers.lab import Lab
+from geartrain.papers.lab import Lab, TrainingJob
 from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 
 PAPER = PaperSetting(
@@ -28,7 +28,7 @@ PAPER = PaperSetting(
     "active neurons to between 1 and 10 % costs no significant accuracy.",
     trained="Spiking layers of 512 and 128 neurons, as the authors use for N-MNIST, on Fashion-MNIST as random spike "
     "trains of 16 time steps, with batches of 48.",
-    simulated="The same runs on one A100, only to compare with dense training.",
+    simulated="Their first 20 steps on one A100, only to compare with dense training.",
     assumed="The authors train for 50 epochs with 250 time steps; we train on 14,400 images three times.",
     differences="Workers exchange a whole sequence of spikes at once, without padding. The "
     "gradient threshold has no warm-up. Evaluation drops no spikes; dropping them there too gained at most a point.",
@@ -90,7 +90,6 @@ def run(lab: Lab) -> Findings:
         samples=EPOCHS * IMAGES,
         workers=1,
         batch=BATCH,
-        cluster="dgx-a100",
         methods={"dense": Method("single", build_task(LIFNeuron(grad_threshold=-math.inf))), **sparse},
         num_evaluations=6,
         sources=Sources(
@@ -98,7 +97,9 @@ def run(lab: Lab) -> Findings:
         ),
     )
     outcome = run_recipe(lab, recipe)
-    outcome.step_times = {name: runs.step_time for name, runs in outcome.runs.items()}
+    for name, method in recipe.methods.items():
+        start = TrainingJob(task=method.task or recipe.task, cluster="dgx-a100", workers=1, batch=BATCH, steps=20)
+        outcome.step_times[name] = lab.train(start, method.strategy).step_time
     checks = [needs_hardware("speedup over dense training on an A100", "5x to 10x", "a Graphcore IPU")]
     checks += [outcome.check_accuracy(name, "dense") for name in sparse]
     speedup = outcome.step_times["dense"] / outcome.step_times["10 % active"]

@@ -54,6 +54,7 @@ RECIPE = PaperRecipe(
     workers=8,
     batch=8 * 32,
     cluster=CLUSTER,
+    is_timed=False,
     methods={
         "PC-ASGD": Method("pc_asgd:delay=20,theta=none"),
         "weight 0.1": Method("pc_asgd:delay=20,theta=0.1"),
