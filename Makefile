@@ -36,7 +36,7 @@ help:
 	@echo "make format       format the sources"
 	@echo "make docs         build the documentation in build/site"
 	@echo "make benchmarks   regenerate the published tables and figures (hours), or only NAMES=..."
-	@echo "make papers       record the results of the papers (an hour), or only NAMES=..."
+	@echo "make papers       record the results of the papers (hours), or only NAMES=..."
 	@echo "make constraints  pin the versions that are installed in .venv"
 	@echo "make clean        remove environments, caches and builds"
 

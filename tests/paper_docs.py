@@ -26,9 +26,10 @@ Rounding does as much: Gear Training's baseline took 391 to 619 steps with four 
 
 - **Nothing ran on a GPU.** Step times come from a simulation of the paper's full-size job, and learning from a real
   but small task. An effect that we do not see does not refute the paper.
-- **An entry with a recipe** trains whole schedules. Each method's learning rate is halved or doubled until both
-  neighbors are worse, in steps to the target or else in final quality. Tables give the mean and range of three seeds.
-  The command repeats the first seed at these rates, and `--full` searches again. Other entries mostly have one rate.
+- **A claim about learning** has a recipe, which trains whole schedules. Unless the claim is about a given learning
+  rate, each method's is halved or doubled until both neighbors are worse, in steps to the target or else in final
+  quality. Tables give the mean and range of three seeds.
+  The command repeats the first seed at these rates, and `--full` searches again.
 - **Fidelity** says whether our code is the authors' method. It *matches outside code* if a test compares it with the
   outputs of another implementation; the entry says whose, and which part. It *follows the paper's text* if we could
   read the method, there or in the authors' code, but compared no outputs. Otherwise it is *our reading*.
@@ -43,10 +44,10 @@ Rounding does as much: Gear Training's baseline took 391 to 619 steps with four 
 - **The best exact strategy** computes the same weights as one process. It is the fastest by prediction that the
   planner finds for the same batch on the same workers, without further machines, per-layer plans or the method itself.
   A speedup below 1 means that it beats the paper's method. The entry says if fewer workers beat both.
-  Entries that say "the same or fewer workers" have no sweep yet, and let the exact strategy drop workers.
 - **When it pays** repeats that comparison across the bandwidth, latency, straggler or memory that the method is for.
   Both sides are tuned again at three or more values. A method that changes learning is charged the steps that it
-  needed in the experiment's own setting. The figure's last panel shows the result.
+  needed in the experiment's own setting. The figure's last panel shows the result. Studies and methods for one device
+  have no such panel.
 
 geartrain also has [strategies from other papers](strategies/index.md), such as FSDP, DiLoCo and PowerSGD."""
 

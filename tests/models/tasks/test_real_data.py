@@ -4,6 +4,7 @@ import gzip
 import hashlib
 import http.server
 import io
+import math
 import socket
 import tarfile
 import threading
@@ -18,8 +19,10 @@ from geartrain.common.errors import TaskError, UnknownNameError
 from geartrain.models.tasks import cifar, fashion_mnist, mnist, text
 from geartrain.models.tasks.downloads import download
 from geartrain.models.tasks.registry import get_task
+from geartrain.papers.catalog import load_experiment, recorded_verdicts
 from geartrain.papers.image_task import CIFAR_RESNET, ImageTask
 from geartrain.papers.lab import Lab, TrainingJob
+from geartrain.papers.recipe import run_recipe
 from tests.user_scripts.fake_cuda.child_process import with_fake_gpus
 
 
@@ -153,6 +156,46 @@ def test_mnist_and_cifar_train_on_a_gpu(generated_images):
             assert 1 < run.final_loss < 5 and run.metric in (0, 0.5, 1)
         assert torch.cuda.max_memory_allocated() > 4 * 11_000_000  # the weights of ResNet-18
 
+    with_fake_gpus(work)
+
+
+class Trained(Exception):
+    """Ends an experiment after its recipe."""
+
+
+class TwoStepLab(Lab):
+    """Trains each method for two small steps."""
+
+    def __init__(self):
+        super().__init__("full", device="cuda", lr_scales={})
+        self.runs = []
+
+    def train_tuned(self, name, job, strategy, target=None):
+        return self.train_seeds(name, job, strategy, 1.0, [0])
+
+    def train_seeds(self, name, job, strategy, lr_scale, seeds):
+        workers = min(job.workers, 2)
+        small = replace(job, cluster="ethernet-10g", workers=workers, batch=2 * workers, steps=2, evaluate_every=0)
+        trained = self.train(small, strategy)
+        self.runs += trained.runs
+        return trained
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", [result.name for result in recorded_verdicts().results if result.paper.full_scale])
+def test_full_recipe_starts_on_a_gpu(name, generated_images, monkeypatch):
+    def train_and_stop(*arguments):
+        run_recipe(*arguments)
+        raise Trained
+
+    def work(rank):
+        lab = TwoStepLab()
+        with pytest.raises(Trained):
+            experiment.run(lab)
+        assert lab.runs and all(math.isfinite(run.final_loss) for run in lab.runs)
+
+    experiment = load_experiment(name)
+    monkeypatch.setattr(experiment, "run_recipe", train_and_stop)
     with_fake_gpus(work)
 
 
