@@ -112,7 +112,7 @@ PROBLEMS = (
             InexactFamily("DiLoCo", "diloco"),
             InexactFamily("DiLoCo with warmup", "diloco", warmup=250),
             InexactFamily("gossip", "dpsgd"),
-            InexactFamily("asynchronous", "async_sgd", 0.5),
+            InexactFamily("asynchronous", "async_sgd:lr_schedule=static", 0.5),
             InexactFamily("Gear", "gear:split_points=block1,speeds=1-2,workers=2-2"),
         ),
     ),

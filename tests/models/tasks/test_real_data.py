@@ -192,7 +192,7 @@ def test_full_recipe_starts_on_a_gpu(name, generated_images, monkeypatch):
         lab = TwoStepLab()
         with pytest.raises(Trained):
             experiment.run(lab)
-        assert lab.runs and all(math.isfinite(run.final_loss) for run in lab.runs)
+        assert lab.runs and all(math.isfinite(run.metric) for run in lab.runs)
 
     experiment = load_experiment(name)
     monkeypatch.setattr(experiment, "run_recipe", train_and_stop)
