@@ -205,7 +205,7 @@ class Outcome:
         rows = []
         for name, runs in self.runs.items():
             task = self.recipe.methods[name].task or self.recipe.task
-            rate = f"{runs.lr_scale * task.lr:.3g}" if hasattr(task, "lr") else f"{runs.lr_scale:.3g}x"
+            rate = f"{runs.lr_scale * task.lr:.3g}" if hasattr(task, "lr") else f"{runs.lr_scale:g}x"
             step_time = format_number(1e3 * self.step_times[name]) if name in self.step_times else "-"
             row = [name, rate, _format_seeds(runs.metrics, "#.3g", "diverged"), step_time]
             if self.target is not None:
