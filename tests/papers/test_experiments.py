@@ -9,8 +9,11 @@ import pytest
 from geartrain.display.progress import make_progress
 from geartrain.papers import fidelity
 from geartrain.papers.catalog import load_experiment, paper_names, recorded_verdicts, run_experiment
+from geartrain.papers.image_task import ImageClassifier
 from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
+from geartrain.papers.quantities import QUANTITIES
 from geartrain.papers.result import Reproduction
+from geartrain.papers.tuning import timed_by_training
 from geartrain.results.run_result import RunResult
 from geartrain.strategies import STRATEGY_REGISTRY
 from tests.cli.calls import run_cli
@@ -73,6 +76,19 @@ def test_gossipfl_is_judged_against_the_authors_fedavg():
     # FedAvg sends the model once in 86 steps, and GossipFL a hundredth of it in each.
     saving = (int(steps["FedAvg"]) / 86) / (int(steps["GossipFL"]) / 100)
     assert findings.checks[0].value == pytest.approx(saving, rel=0.02)
+
+
+@pytest.mark.slow
+def test_scaled_round_of_msfusion_matches_a_simulation_at_that_bandwidth():
+    msfusion = load_experiment("msfusion")
+    lab = Lab("default")
+    task = replace(msfusion.TASK, network=ImageClassifier((512, 512)), test_samples=10)
+    job = FullSizeJob(workload=None, cluster="ethernet-1g", workers=6, batch=12)
+    scaled = msfusion.time_one_round(lab, task, job)
+    simulated = timed_by_training(lab, task, msfusion.OURS, steps=1 + msfusion.PERIOD)
+    for factor in (0.01, 100):
+        other = replace(job, cluster=QUANTITIES["bandwidth"].scale(job.placement(), factor)[0])
+        assert scaled.step_time(other) == pytest.approx(simulated.step_time(other), rel=0.05)
 
 
 def test_progress_claims_no_total(capsys):

@@ -20,9 +20,9 @@ from geartrain.papers.image_task import (
     ImageClassifier,
     ImageTask,
 )
-from geartrain.papers.lab import FullSizeJob, Lab
+from geartrain.papers.lab import FullSizeJob, Lab, TrainingJob
 from geartrain.papers.recipe import EXACT, Method, Outcome, PaperRecipe, Sources, run_recipe
-from geartrain.papers.tuning import timed_by_training
+from geartrain.papers.tuning import Timed
 from geartrain.training.task.definition import Task
 
 PAPER = PaperSetting(
@@ -101,11 +101,21 @@ def _find_payoff(lab: Lab, outcome: Outcome) -> ExactComparison:
     task: Task = lab.pick(short=TASK, default=_resnet_task())
     workers = lab.pick(short=2, default=RECIPE.workers)
     job = FullSizeJob(workload=task_workload(task), cluster="ethernet-1g", workers=workers, batch=RECIPE.batch)
-    # MSfusion slices real modules, so meta tensors will not do. It runs one round after the warm-up step.
-    ours = timed_by_training(lab, task, OURS, steps=1 + PERIOD)
-    exact = outcome.payoff(lab, job, "MSfusion", "bandwidth", timed=ours, private_data=True, factors=(100,))
+    ours = time_one_round(lab, task, job)
+    exact = outcome.payoff(lab, job, "MSfusion", "bandwidth", timed=ours, private_data=True)
     outcome.step_times = {"MSfusion": ours.step_time(job), "exact": exact.step_time}
     return exact
+
+
+def time_one_round(lab: Lab, task: Task, job: FullSizeJob) -> Timed:
+    """Simulate a round on `job`, and scale its communication, which overlaps nothing, to other bandwidths."""
+    # MSfusion slices real modules, so meta tensors will not do, and each simulation takes minutes.
+    one_round = TrainingJob(task=task, cluster=job.cluster, workers=job.workers, batch=job.batch, steps=1 + PERIOD)
+    trained = lab.train(one_round, OURS)
+    compute = trained.runs[0].compute
+    assert compute is not None, "the run is timed"
+    num_bytes = (trained.step_time - compute) * job.placement().bandwidth(0, 1)
+    return Timed(OURS, lambda other: compute + num_bytes / other.placement().bandwidth(0, 1))
 
 
 def _resnet_task() -> Task:
