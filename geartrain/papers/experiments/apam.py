@@ -65,7 +65,7 @@ RECIPE = PaperRecipe(
     batch=10 * LENET_BATCH,
     cluster="ethernet-10g",  # The mean delay is 9 updates on any cluster.
     methods={
-        "10 workers": Method(APAM),
+        "APAM": Method(APAM),
         "1 worker": Method(APAM, workers=1, batch=LENET_BATCH),
         # One worker with the global batch has no delay, and so is synchronous AMSGrad.
         "exact": Method(APAM, workers=1),
@@ -94,15 +94,15 @@ def run(lab: Lab) -> Findings:
 
     task = lab.pick(short=replace(TASK, test_samples=100), default=TASK)
     outcome = run_recipe(lab, replace(RECIPE, task=task), FULL_RECIPE)
-    outcome.set_target_below("10 workers", "exact")
-    exact = outcome.payoff(lab, _full_size(LENET, LENET_BATCH, LENET_THROUGHPUT, workers), "10 workers", "stragglers")
-    outcome.step_times = {"10 workers": step_times[workers], "1 worker": step_times[1], "exact": exact.step_time}
+    outcome.set_target_below("APAM", "exact")
+    exact = outcome.payoff(lab, _full_size(LENET, LENET_BATCH, LENET_THROUGHPUT, workers), "APAM", "stragglers")
+    outcome.step_times = {"APAM": step_times[workers], "1 worker": step_times[1], "exact": exact.step_time}
     lines = {"the authors'": list(PUBLISHED_SPEEDUPS.items()), "ours": list(ours.items())}
     scaling = LinePlot("An epoch of LeNet-5", ChartAxis(title="workers"), ChartAxis(title="speedup"), lines)
     return Findings(
         checks=[
             gain("speedup of an epoch on 10 workers", ours[workers], PUBLISHED_SPEEDUPS[10]),
-            outcome.check_accuracy("10 workers", "1 worker"),
+            outcome.check_accuracy("APAM", "1 worker"),
             agreement("speedups of an epoch on 2 to 20 workers", list(ours.values()), published, 0.25),
             gain("speedup of an epoch over synchronous AMSGrad", over_synchronous, PUBLISHED_OVER_SYNCHRONOUS),
         ],
