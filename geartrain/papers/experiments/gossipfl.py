@@ -54,7 +54,8 @@ LOCAL_BATCH = 50
 EPOCH = 86  # steps
 PARTICIPATION = 0.5
 OUR_FEDAVG = "FedAvg, ours"  # with momentum and all clients
-CHEAP_METHODS = ("GossipFL", "FedAvg", OUR_FEDAVG)
+UNTUNED_FEDAVG = "FedAvg, untuned"  # at the rate of the authors' scripts
+CHEAP_METHODS = ("GossipFL", "FedAvg", UNTUNED_FEDAVG, OUR_FEDAVG)
 # The abstract's savings, as ratios.
 PUBLISHED_TRAFFIC = 1.63
 PUBLISHED_TIME = 1.99
@@ -76,6 +77,7 @@ class _Totals:
 
 def _recipe(title: str, task: ImageTask, epochs: int, target: float, sources: Sources) -> PaperRecipe:
     task = replace(task, lr=0.05, momentum=0.9, weight_decay=1e-4, schedule=Decay(0.992**epochs))
+    fedavg = Method(f"local_sgd:period={EPOCH},participation={PARTICIPATION}", replace(task, momentum=0.0))
     return PaperRecipe(
         title=f"{title}, {epochs} epochs",
         task=task,
@@ -85,7 +87,8 @@ def _recipe(title: str, task: ImageTask, epochs: int, target: float, sources: So
         methods={
             # The links decide the pairs, so the small model trains on them too.
             "GossipFL": Method("gossipfl", cluster="sites-14"),
-            "FedAvg": Method(f"local_sgd:period={EPOCH},participation={PARTICIPATION}", replace(task, momentum=0.0)),
+            "FedAvg": fedavg,
+            UNTUNED_FEDAVG: replace(fedavg, is_tuned=False),
             OUR_FEDAVG: Method(f"local_sgd:period={EPOCH}"),
             "top 0.1 %": Method("top_k:density=0.001,bucket_size=none"),
             "D-PSGD": Method("dpsgd"),
@@ -124,7 +127,7 @@ def run(lab: Lab) -> Findings:
         steps = outcome.steps(name)
         if name == "GossipFL":
             totals[name] = _totals(steps, gossip_step)
-        elif name == "FedAvg":
+        elif name in ("FedAvg", UNTUNED_FEDAVG):
             totals[name] = _totals(steps, *sampled_rounds, period=EPOCH)
         elif name == OUR_FEDAVG:
             totals[name] = _totals(steps, server_step, period=EPOCH)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from types import ModuleType
@@ -62,7 +63,7 @@ def load_words(count: int, *, test: bool = False) -> tuple[Any, Any]:
     return words[rows], sections[rows]
 
 
-DATASETS = {
+DATASETS: dict[str, tuple[Callable[..., tuple[Any, Any]], int]] = {
     "packages": (load_words, 32768),
     "Fashion-MNIST": (partial(load_images, fashion_mnist), 16384),
     "MNIST": (partial(load_images, mnist), 60_000),
