@@ -144,7 +144,7 @@ def test_invalid_layout_raises():
         parse("pipeline:pp=4").roles(6)
     with pytest.raises(StrategyError, match=r"virtual_stages=2.*schedule=1f1b"):
         parse("pipeline:virtual_stages=2")
-    with pytest.raises(StrategyError, match=r"t5-small.*\b3 block"):
+    with pytest.raises(StrategyError, match=r"t5-small.*\b6 block"):
         Run(workload="t5-small", cluster="ethernet-10g", workers=16, strategy="pipeline:pp=16").predict()
     with pytest.raises(StrategyError, match=r"multiple of 4"):
         choose_num_microbatches("interleaved", 4, [6], 8)
