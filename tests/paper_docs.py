@@ -30,7 +30,6 @@ Rounding does as much: Gear Training's baseline took 391 to 619 steps with four 
   rate, each method's is halved or doubled until both neighbors are worse, in steps to the target or else in final
   quality. Tables give the mean and range of three seeds.
   The command repeats the first seed at these rates, and `--full` searches again.
-  Spiking networks and Gear Training's recommender have no recipe yet, and one seed at one rate.
 - **Fidelity** says whether our code is the authors' method. It *matches outside code* if a test compares it with the
   outputs of another implementation; the entry says whose, and which part. It *follows the paper's text* if we could
   read the method, there or in the authors' code, but compared no outputs. Otherwise it is *our reading*.

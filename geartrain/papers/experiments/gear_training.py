@@ -9,14 +9,13 @@ import math
 from dataclasses import replace
 from statistics import fmean
 
-from geartrain.display.charts import ChartAxis
 from geartrain.models.tasks.fashion_mnist import FashionMNIST
+from geartrain.models.tasks.package_recommendation import PackagesRecommend
 from geartrain.models.tasks.workload_cache import cached_task_workload
-from geartrain.papers.checks import ClaimCheck, gain, speedups
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable
+from geartrain.papers.findings import Findings, PaperSetting, ResultTable
 from geartrain.papers.image_task import MNIST_EPOCH
 from geartrain.papers.lab import FullSizeJob, Lab, TrainedRuns, TrainingJob
-from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
+from geartrain.papers.recipe import EXACT, Method, Outcome, PaperRecipe, Sources, run_recipe
 from geartrain.perf.cluster.files import parse_cluster
 
 PAPER = PaperSetting(
@@ -32,7 +31,7 @@ PAPER = PaperSetting(
     simulated="The same two models on four workers of 10 GFLOP/s at 1 Gbit/s, and a fifth machine for the server of "
     "asynchronous SGD.",
     assumed="We could read only the abstract, so the whole setting is ours, and we take the claim to mean less time to "
-    "a given quality. The recommender has one seed, and its learning rates are searched only in the full form. The "
+    "a given quality. The "
     "result depends on the cluster: in a first run, with far slower devices by mistake, both speedups were 1.1x.",
     differences="Both algorithms are our readings. gear updates the last layers several times per batch. cached_gear "
     "follows a recollection of the paper that we could not verify.",
@@ -80,12 +79,25 @@ RECIPE = PaperRecipe(
     sources=Sources(baselines="the abstract", figures="none in the abstract"),
 )
 
-# Exact training passes this recall after about 250 steps. The others get twice the steps.
-TARGET_RECALL = 0.47
-PACKAGES = TrainingJob(task="packages-recommend", cluster=CLUSTER, workers=WORKERS, batch=4, steps=300)
-
 UNCACHED = "cached_gear:ttl=1,accumulate=1"  # exact training, which also counts the encoder's items
-FROZEN = "cached_gear:accumulate=none"
+PACKAGES = PaperRecipe(
+    title="A recommender of packages, 600 steps",
+    task=PackagesRecommend(),
+    samples=600 * WORKERS,
+    workers=WORKERS,
+    batch=WORKERS,
+    cluster=CLUSTER,
+    methods={
+        "cached_gear": Method("cached_gear"),
+        ASYNC: Method(ASYNC_STRATEGY),
+        # The loss does not depend on the split of a batch, so one worker learns what four would.
+        "exact": Method(UNCACHED, workers=1),
+        "frozen encoder": Method("cached_gear:accumulate=none"),
+    },
+    target=0.47,
+    num_evaluations=6,
+    sources=RECIPE.sources,
+)
 BACKWARD_COST = 2  # in forward passes
 
 
@@ -96,71 +108,36 @@ def run(lab: Lab) -> Findings:
     images.time_steps(lab, job, steps=12)
     exact = images.payoff(lab, job, "gear", "bandwidth")
     images.step_times["exact"] = exact.step_time
-    package_check, package_table, package_plot = _compare_on_packages(lab)
+    packages = _train_recommender(lab)
     return Findings(
-        checks=[images.check_speedup("gear", ASYNC, None), images.check_accuracy("gear", ASYNC), package_check],
+        checks=[
+            images.check_speedup("gear", ASYNC, None),
+            images.check_accuracy("gear", ASYNC),
+            packages.check_speedup("cached_gear", ASYNC, None),
+        ],
         exact=exact,
-        tables=[*images.tables(), package_table],
-        plots=[images.plot(), package_plot],
+        tables=[*images.tables(), *packages.tables(), _encoder_table(packages)],
+        plots=[images.plot(), packages.plot()],
     )
 
 
-def _train(lab: Lab, job: TrainingJob, strategy: str, lr_scale: float = 1.0) -> TrainedRuns:
-    job = replace(job, steps=lab.pick(short=2, default=job.steps))
-    if lab.length == "full":
-        return lab.train_tuned(f"Packages: {strategy}", job, strategy, TARGET_RECALL)
-    return lab.train(replace(job, lr_scales=(lr_scale,)), strategy)
-
-
-def _format_mean(values: list[float], digits: int) -> str:
-    mean = fmean(values)
-    return f"{mean:.{digits}f}" if math.isfinite(mean) else "missed"
-
-
-def _compare_on_packages(lab: Lab) -> tuple[ClaimCheck, ResultTable, LinePlot]:
-    """Compare `cached_gear` with asynchronous SGD, with exact training, and with a frozen encoder."""
-    short_job = replace(PACKAGES, task="packages-recommend:min_dependents=100", workers=2, batch=2)
-    job = lab.pick(short=short_job, default=replace(PACKAGES, evaluate_every=100))
-    # The loss does not depend on the split of a batch, so one worker learns what four would.
-    exact = _train(lab, replace(job, workers=1), UNCACHED)
-    timing_job = replace(job, steps=lab.pick(short=2, default=10))
+def _train_recommender(lab: Lab) -> Outcome:
+    task = lab.pick(short=PackagesRecommend(min_dependents=100), default=PACKAGES.task)
+    outcome = run_recipe(lab, replace(PACKAGES, task=task))
+    outcome.step_times = {name: runs.step_time for name, runs in outcome.runs.items()}
+    start = TrainingJob(task=task, cluster=CLUSTER, workers=WORKERS, batch=PACKAGES.batch, steps=10)
     exact_strategies = lab.pick(short=["ddp"], default=["ddp", UNCACHED])
-    exact_step_time = min(lab.train(timing_job, name, seeds=[0]).step_time for name in exact_strategies)
-    longer_job = replace(job, steps=2 * job.steps)
-    trained = {
-        "exact": exact,
-        "cached_gear": _train(lab, longer_job, "cached_gear"),
-        "frozen encoder": _train(lab, longer_job, FROZEN),
-        # It divides Adam's rate by 4, for a quarter of the batch. The square root rule would divide by 2.
-        "asynchronous SGD": _train(lab, replace(longer_job, target_metric=TARGET_RECALL), ASYNC_STRATEGY, lr_scale=2),
-    }
+    outcome.step_times["exact"] = min(lab.train(start, strategy).step_time for strategy in exact_strategies)
+    return outcome
 
-    seconds = {}
+
+def _encoder_table(outcome: Outcome) -> ResultTable:
     rows = []
-    curves = {}
-    for name, runs in trained.items():
-        step_time = exact_step_time if name == "exact" else runs.step_time
-        seconds[name] = [step_time * count for count in runs.steps_to_reach(TARGET_RECALL)]
-        curves[name] = runs.curve(step_time)
-        steps = fmean(run.steps for run in runs.runs)
-        row = [name, f"{steps:.0f}", "-", f"{steps * step_time:.0f}", _format_mean(seconds[name], 0)]
-        if name != "asynchronous SGD":
-            row[2] = f"{100 * _encoder_work(runs) / _encoder_work(exact):.0f}"
-        for metric in ("recall", "recall_new"):
-            row.append(_format_mean([100 * run.metrics.get(metric, math.nan) for run in runs.runs], 1))
-        rows.append(row)
-
-    over_async = speedups(seconds["asynchronous SGD"], seconds["cached_gear"])
-    headers = ["training", "steps", "encoder [%]", "time [s]", "to 47 % [s]", "known", "new"]
-    axes = (
-        ChartAxis(title="training time", quantity="time"),
-        ChartAxis(title="recall at 10, known items", include_zero=False),
-    )
-    return (
-        gain("speedup of cached_gear over asynchronous SGD in time to 47 % recall", over_async, None),
-        ResultTable("Packages: encoder work, time, and recall at 10 [%] of known and new items", headers, rows),
-        LinePlot("cached_gear on package recommendation", *axes, curves, target=TARGET_RECALL),
-    )
+    for name, trained in outcome.runs.items():
+        work = "-" if name == ASYNC else f"{100 * _encoder_work(trained) / _encoder_work(outcome.runs['exact']):.0f}"
+        recall = fmean(run.metrics.get("recall_new", math.nan) for run in trained.runs)
+        rows.append([name, work, f"{recall:.3f}"])
+    return ResultTable("The recommender's encoder", ["method", "work [%]", "recall of new items"], rows)
 
 
 def _encoder_work(trained: TrainedRuns) -> float:

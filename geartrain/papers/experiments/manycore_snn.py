@@ -6,19 +6,17 @@ The paper's speedup comes from hand-written kernels for the IPU, of which we hav
 from __future__ import annotations
 
 import math
-from dataclasses import replace
-from statistics import fmean
 
 import torch
 from torch.utils.data import TensorDataset
 
-from geartrain.display.charts import ChartAxis
 from geartrain.models.tasks.fashion_mnist import load_raw_split
 from geartrain.models.tasks.spiking.network import LIFNeuron
 from geartrain.models.tasks.spiking.task import SpikingTask
-from geartrain.papers.checks import needs_hardware, parity
-from geartrain.papers.findings import Findings, LinePlot, PaperSetting, ResultTable, against_exact
+from geartrain.papers.checks import needs_hardware
+from geartrain.papers.findings import Findings, PaperSetting, against_exact
 from geartrain.papers.lab import Lab, TrainingJob
+from geartrain.papers.recipe import Method, PaperRecipe, Sources, run_recipe
 
 PAPER = PaperSetting(
     short_title="Spiking networks on manycore processors",
@@ -30,8 +28,8 @@ PAPER = PaperSetting(
     "active neurons to between 1 and 10 % costs no significant accuracy.",
     trained="Spiking layers of 512 and 128 neurons, as the authors use for N-MNIST, on Fashion-MNIST as random spike "
     "trains of 16 time steps, with batches of 48.",
-    simulated="The same runs on one A100, only to compare with dense training.",
-    assumed="The authors train for 50 epochs with 250 time steps; we train on 14,400 images once, at their rate.",
+    simulated="Their first 20 steps on one A100, only to compare with dense training.",
+    assumed="The authors train for 50 epochs with 250 time steps; we train on 14,400 images three times.",
     differences="Workers exchange a whole sequence of spikes at once, without padding. The "
     "gradient threshold has no warm-up. Evaluation drops no spikes; dropping them there too gained at most a point.",
     based_on="The introduction and the authors' code.",
@@ -44,9 +42,10 @@ LR = 0.003  # the authors' rate for this batch size
 MAX_ACTIVITIES = (0.1, 0.05, 0.01)  # the authors' typical limits
 TIME_STEPS = 16
 MAX_SPIKE_PROBABILITY = 0.2
-STEPS = 300
+IMAGES = 14_400
+EPOCHS = 3
 TEST_IMAGES = 3000
-MARGIN = 0.01  # of accuracy
+CODE = "the authors' code"
 
 
 def spike_trains(lab: Lab, count: int, *, test: bool) -> TensorDataset:
@@ -67,8 +66,8 @@ def spike_trains(lab: Lab, count: int, *, test: bool) -> TensorDataset:
 
 def run(lab: Lab) -> Findings:
     """Train densely with all gradients, and sparsely with three limits on the activity."""
-    steps = lab.pick(short=2, default=STEPS, full=4 * STEPS)
-    train_data = spike_trains(lab, steps * BATCH, test=False)
+    steps = EPOCHS * IMAGES // BATCH
+    train_data = spike_trains(lab, IMAGES, test=False)
     test_data = spike_trains(lab, TEST_IMAGES, test=True)
 
     def build_task(neuron: LIFNeuron) -> SpikingTask:
@@ -83,35 +82,26 @@ def run(lab: Lab) -> Findings:
             lr_scheduler=lambda optimizer: torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps, 0.02 * LR),
         )
 
-    job = TrainingJob(
-        task=build_task(LIFNeuron(grad_threshold=-math.inf)),
+    limits = lab.pick(short=MAX_ACTIVITIES[:1], default=MAX_ACTIVITIES)
+    sparse = {f"{100 * limit:g} % active": Method(f"manycore_snn:max_activity={limit}") for limit in limits}
+    recipe = PaperRecipe(
+        title="Spike trains of Fashion-MNIST, 3 epochs",
+        task=build_task(LIFNeuron()),
+        samples=EPOCHS * IMAGES,
         workers=1,
         batch=BATCH,
-        steps=steps,
-        cluster="dgx-a100",
-        evaluate_every=math.ceil(steps / 4),
-        lr_scales=lab.pick(short=(1.0,), default=(1.0,), full=(0.3, 1.0)),
+        methods={"dense": Method("single", build_task(LIFNeuron(grad_threshold=-math.inf))), **sparse},
+        num_evaluations=6,
+        sources=Sources(
+            model=CODE, optimizer=CODE, schedule=f"{CODE}, but shorter", baselines=CODE, figures="the introduction"
+        ),
     )
-    seeds = lab.seeds if lab.length == "full" else [0]
-    dense = lab.train(job, "single", seeds)
-    dense_step = dense.step_time
+    outcome = run_recipe(lab, recipe)
+    for name, method in recipe.methods.items():
+        start = TrainingJob(task=method.task or recipe.task, cluster="dgx-a100", workers=1, batch=BATCH, steps=20)
+        outcome.step_times[name] = lab.train(start, method.strategy).step_time
     checks = [needs_hardware("speedup over dense training on an A100", "5x to 10x", "a Graphcore IPU")]
-    rows = [["dense", f"{fmean(dense.metrics):.3f}", "-", f"{1e3 * dense_step:.1f}"]]
-    lines = {"dense": dense.curve()}
-    step_times = {}
-    for limit in lab.pick(short=MAX_ACTIVITIES[:1], default=MAX_ACTIVITIES):
-        sparse = lab.train(replace(job, task=build_task(LIFNeuron())), f"manycore_snn:max_activity={limit}", seeds)
-        name = f"at most {100 * limit:g} % active"
-        checks.append(parity(f"accuracy with {name}", sparse.metrics, dense.metrics, MARGIN, lower_is_better=False))
-        logged = sparse.runs[0].strategy_metrics
-        spikes_per_step = fmean(logged["activity"].values()) * BATCH * TIME_STEPS * sum(HIDDEN_SIZES)
-        dropped = fmean(logged["dropped_spikes"].values()) / spikes_per_step
-        step_times[limit] = sparse.step_time
-        rows.append([name, f"{fmean(sparse.metrics):.3f}", f"{100 * dropped:.0f}", f"{1e3 * step_times[limit]:.1f}"])
-        lines[name] = sparse.curve()
-    return Findings(
-        checks=checks,
-        exact=against_exact("single", "step time on an A100, not an IPU", dense_step / step_times[MAX_ACTIVITIES[0]]),
-        tables=[ResultTable("Training", ["run", "test accuracy", "spikes dropped [%]", "A100 step [ms]"], rows)],
-        plots=[LinePlot("Sparse against dense", ChartAxis(title="step"), ChartAxis(title="test accuracy"), lines)],
-    )
+    checks += [outcome.check_accuracy(name, "dense") for name in sparse]
+    speedup = outcome.step_times["dense"] / outcome.step_times["10 % active"]
+    exact = against_exact("single", "step time on an A100, not an IPU", speedup)
+    return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])
