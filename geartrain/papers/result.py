@@ -212,11 +212,7 @@ class RecordedVerdicts(Result):
         effects = Counter(result.effect for result in self.results)
         by_fidelity = ", ".join(f"{name} {fidelities[name]}" for name in get_args(Fidelity))
         by_effect = ", ".join(f"{name} {effects[name]}" for name in get_args(Effect))
-        one_seed = sum(result.findings.checks[0].seeds == 1 for result in self.results)
-        return (
-            f"{len(self.results)} papers, tested without a GPU. Fidelity: {by_fidelity}. Effect: {by_effect}. "
-            f"{one_seed} of these results rest on one seed."
-        )
+        return f"{len(self.results)} papers, tested without a GPU. Fidelity: {by_fidelity}. Effect: {by_effect}."
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the counts and a table of verdicts. `details` adds each paper's first line."""

@@ -65,17 +65,17 @@ def _simulate(
     from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 
     warmup = _WARMUP_STEPS + strategy.profiling_steps
-    steps = warmup + strategy.steps_per_period * _NUM_MEASURED_PERIODS
+    steps = warmup + strategy.steps_per_wait * _NUM_MEASURED_PERIODS
     run = _MetaTrainingProgram(strategy, TimingOnlyTask(workload), steps, batch, placement.speeds)
     record = SimulatedEngine(compute_model).run(
         run, placement.cluster, workers=placement.num_workers, services=placement.services, meta=True
     )
-    mean = mean_step_statistics(compute_run_time_breakdown(record), warmup, strategy.steps_per_period)
+    mean = mean_step_statistics(compute_run_time_breakdown(record), warmup, strategy.steps_per_wait)
     assert mean is not None, "a finished run has steps"
     allocated: _StrategyMemory = record.results[0]
     samples = max(local_batch_sizes(placement, batch))
     sent = traffic_per_step(record, warmup, steps - warmup)
-    last_cycle = traffic_per_step(record, steps - strategy.steps_per_period, strategy.steps_per_period)
+    last_cycle = traffic_per_step(record, steps - strategy.steps_per_wait, strategy.steps_per_wait)
     is_steady = math.isclose(sum(rank.nbytes for rank in sent), sum(rank.nbytes for rank in last_cycle), rel_tol=0.01)
     notes = [SIMULATED_COST_NOTE]
     if not is_steady:

@@ -48,9 +48,12 @@ def test_fidelity_changes_without_a_new_record(monkeypatch):
     assert "Gearbox" in str(result)
 
 
-def test_a_result_of_one_seed_says_so():
-    for result in RECORDED.values():
-        assert ("one seed" in result.headline) == (result.findings.checks[0].seeds == 1)
+def test_no_record_has_one_seed_and_a_rerun_says_so():
+    assert not [name for name, result in RECORDED.items() if result.findings.checks[0].seeds == 1]
+    record = RECORDED["gear-training"]
+    check = replace(record.findings.checks[0], seeds=1)
+    rerun = replace(record, findings=replace(record.findings, checks=[check]))
+    assert "one seed" in rerun.headline and "one seed" not in record.headline
 
 
 def test_sasg_saves_exactly_the_uploads_that_it_skips():

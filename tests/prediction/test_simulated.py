@@ -85,3 +85,11 @@ def test_analytical_traffic_matches_simulation():
 def test_simulation_covers_full_cycles():
     """With a period of four, three steps would not include an averaging step."""
     assert simulate(make_spec("local_sgd:period=4"), steps=3).exposed_communication > 0
+
+
+@pytest.mark.parametrize(("options", "steps"), [("delay=4", 4), ("delay=4,theta=0", 5)])
+def test_a_worker_that_runs_ahead_pays_the_latency_once_per_delay(options, steps):
+    far = CLUSTER.model_copy(update={"topology": Star(link=LinkSpec(bandwidth=2e12, latency=10.0))})
+    spec = RunSpec(workload=WORKLOAD, cluster=far, strategy=parse(f"pc_asgd:{options}"), ranks=2, batch=64)
+    assert predict(spec).step_time == pytest.approx(10.0 / steps, rel=0.02)
+    assert simulate(spec).step_time == pytest.approx(10.0 / steps, rel=0.02)

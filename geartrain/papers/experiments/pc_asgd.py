@@ -19,7 +19,7 @@ from geartrain.papers.image_task import (
 from geartrain.papers.lab import FullSizeJob, Lab
 from geartrain.papers.recipe import EXACT, Method, PaperRecipe, Sources, run_recipe
 from geartrain.papers.setups import changed_cluster, uniform_workload
-from geartrain.papers.tuning import Timed
+from geartrain.papers.tuning import step_time
 
 PAPER = PaperSetting(
     short_title="PC-ASGD",
@@ -100,9 +100,6 @@ def run(lab: Lab) -> Findings:
     outcome.set_target_below(ours, "exact")
     job = FullSizeJob(workload=PRERESNET, cluster=CLUSTER, workers=RECIPE.workers, batch=RECIPE.batch)
     job = job.with_throughput(THROUGHPUT)
-    # If the latency exceeds the delay, only every fourth step waits. A prediction times too few steps to see that.
-    strategy = RECIPE.methods[ours].strategy
-    timed = Timed(strategy, lambda job: lab.simulate(job, strategy, lab.pick(short=2, default=41)).step_time)
-    exact = outcome.payoff(lab, job, ours, "latency", timed=timed)
-    outcome.step_times = {ours: timed.step_time(job), "exact": exact.step_time}
+    exact = outcome.payoff(lab, job, ours, "latency")
+    outcome.step_times = {ours: step_time(job, RECIPE.methods[ours].strategy), "exact": exact.step_time}
     return Findings(checks=checks, exact=exact, tables=outcome.tables(), plots=[outcome.plot()])

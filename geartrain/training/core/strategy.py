@@ -311,6 +311,14 @@ class Strategy(ABC):
         return 1
 
     @property
+    def steps_per_wait(self) -> int:
+        """The number of steps after which a worker's waits repeat. Simulated step times average over such cycles.
+
+        A worker that runs ahead of its messages takes several steps at full speed, and then waits once.
+        """
+        return self.steps_per_period
+
+    @property
     def profiling_steps(self) -> int:
         """The number of initial steps in which the strategy takes measurements or has not reached steady state.
 

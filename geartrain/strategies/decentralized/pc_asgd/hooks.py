@@ -44,8 +44,7 @@ class PCASGDHooks(StepHooks):
         ages = None
         if strategy.delay is not None:
             ages = _staleness_steps_by_rank(ctx, strategy.delay)
-        predicts = strategy.theta != 0 and strategy.compensation is not None
-        self._exchange = StaleModelExchange(ctx, sources, targets, ages, send_updates=predicts)
+        self._exchange = StaleModelExchange(ctx, sources, targets, ages, send_updates=strategy.predicts)
         # The model as the step began, and after averaging. Both are empty between steps.
         self._start_model: list[Tensor] = []
         self._mixed: list[Tensor] = []

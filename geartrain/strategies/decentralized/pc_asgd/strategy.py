@@ -75,6 +75,19 @@ class PCASGD(Strategy):
     compensation: float | None = 0.1
 
     @property
+    def predicts(self) -> bool:
+        """Whether stale models are extrapolated, for which their updates are sent too."""
+        return self.theta != 0 and self.compensation is not None
+
+    @property
+    def steps_per_wait(self) -> int:
+        from geartrain.strategies.decentralized.pc_asgd.stale_models import MAX_DELAY
+
+        delay = MAX_DELAY if self.delay is None else self.delay
+        # A model leaves as its step begins, and the update as it ends.
+        return max(1, delay) if self.predicts else delay + 1
+
+    @property
     def profiling_steps(self) -> int:
         return _STEPS_TO_ADAPT_DELAY if self.delay is None else self.delay
 
