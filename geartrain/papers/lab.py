@@ -31,7 +31,6 @@ from geartrain.prediction.prediction import Prediction
 from geartrain.prediction.run_spec import RunSpec
 from geartrain.prediction.simulated import simulate
 from geartrain.results.run_result import RunResult
-from geartrain.results.trials import best_trials
 from geartrain.run.arguments import (
     ClusterLike,
     StrategyLike,
@@ -118,7 +117,7 @@ class TrainingJob:
 
     Attributes:
         cluster: It changes the learning only where timing does, as with asynchronous strategies.
-        lr_scales: One multiple of the task's learning rate, or several to search.
+        lr_scale: The multiple of the task's learning rate.
     """
 
     task: TaskLike
@@ -127,10 +126,8 @@ class TrainingJob:
     steps: int
     cluster: ClusterLike = "ethernet-10g"
     compute: str | None = None
-    target_metric: float | None = None
-    target_loss: float | None = None
     evaluate_every: int = 0
-    lr_scales: tuple[float, ...] = (1.0,)
+    lr_scale: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -142,11 +139,6 @@ class TrainedRuns:
     @property
     def lr_scale(self) -> float:
         return self.runs[0].lr_scale or 1.0
-
-    @property
-    def steps(self) -> list[float]:
-        """The steps to the target, or infinity if it was not reached."""
-        return [run.steps_to_target or math.inf for run in self.runs]
 
     @property
     def metrics(self) -> list[float]:
@@ -242,14 +234,13 @@ class Lab:
         with self.stage(f"timing {model} with {strategy} on {format_workers(job.workers)}"):
             return simulate(spec, steps=steps)
 
-    def train(self, job: TrainingJob, strategy: StrategyLike, seeds: Sequence[int] = (0,)) -> TrainedRuns:
+    def train(self, job: TrainingJob, strategy: StrategyLike, seed: int = 0) -> TrainedRuns:
         """Train with `geartrain.compare`. Divergence is a result, and any other failure raises `RunError`.
 
-        The short form trains for a few steps, with one seed and one learning rate.
+        The short form trains for a few steps.
         """
         if self.length == "short":
-            job = replace(job, steps=min(job.steps, _SHORT_STEPS), lr_scales=job.lr_scales[:1])
-            seeds = seeds[:1]
+            job = replace(job, steps=min(job.steps, _SHORT_STEPS))
         with self.stage(f"training {strategy} on {format_workers(job.workers)}"):
             results = compare(
                 task=job.task,
@@ -259,10 +250,8 @@ class Lab:
                 batch=job.batch,
                 compute=job.compute,
                 steps=job.steps,
-                seeds=list(seeds),
-                lr_scales=job.lr_scales,
-                target_metric=job.target_metric,
-                target_loss=job.target_loss,
+                seeds=[seed],
+                lr_scales=[job.lr_scale],
                 evaluate_every=job.evaluate_every,
                 jobs=1,
                 device=self.device,
@@ -270,11 +259,10 @@ class Lab:
             )
         if results.interrupted:
             raise KeyboardInterrupt
-        for result in results.results:
-            if result.error and not result.diverged:
-                raise RunError(f"{result.description} failed: {result.error}")
-        (trial,) = best_trials(results.results)
-        return TrainedRuns(trial.runs)
+        (result,) = results.results
+        if result.error and not result.diverged:
+            raise RunError(f"{result.description} failed: {result.error}")
+        return TrainedRuns([result])
 
     def train_tuned(self, name: str, job: TrainingJob, strategy: str, target: float | None = None) -> TrainedRuns:
         """Train at the best learning rate, and note it as `lr_scales[name]`. All methods get this same search.
@@ -309,10 +297,10 @@ class Lab:
         self, name: str, job: TrainingJob, strategy: str, lr_scale: float, seeds: Sequence[int]
     ) -> TrainedRuns:
         """Train at one multiple of the task's learning rate, unless the method `name` was saved before."""
-        job = replace(job, lr_scales=(lr_scale,))
+        job = replace(job, lr_scale=lr_scale)
 
         def train(seed: int) -> RunResult:
-            return self.train(job, strategy, [seed]).runs[0].replace(lr_scale=lr_scale)
+            return self.train(job, strategy, seed).runs[0].replace(lr_scale=lr_scale)
 
         if self._folder is None:
             return TrainedRuns([train(seed) for seed in seeds])

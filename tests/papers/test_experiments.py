@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+import geartrain as gt
 from geartrain.display.progress import make_progress
 from geartrain.papers import fidelity
 from geartrain.papers.catalog import load_experiment, paper_names, recorded_verdicts, run_experiment
@@ -138,8 +139,9 @@ def test_steps_to_a_later_target_equal_those_of_early_stopping():
     job = TrainingJob(task="digits", workers=1, batch=64, steps=40, evaluate_every=5)
     lab = Lab("default")
     runs = lab.train(job, "ddp")
-    stopped = lab.train(replace(job, target_metric=0.3), "ddp")
-    assert runs.steps_to_reach(0.3) == pytest.approx(stopped.steps) and stopped.steps[0] < 40
+    options = {"task": "digits", "cluster": job.cluster, "workers": 1, "batch": 64, "steps": 40, "evaluate_every": 5}
+    (stopped,) = gt.compare(strategies="ddp", target_metric=0.3, jobs=1, **options).results
+    assert runs.steps_to_reach(0.3) == pytest.approx([stopped.steps_to_target]) and stopped.steps_to_target < 40
     assert runs.steps_to_reach(1.0) == [float("inf")]
 
 
@@ -153,6 +155,6 @@ def test_steps_to_several_targets_are_interpolated_and_averaged():
 
 
 def test_divergence_is_a_result():
-    job = TrainingJob(task="digits", workers=1, batch=16, steps=8, target_metric=0.9, lr_scales=(1e30,))
+    job = TrainingJob(task="digits", workers=1, batch=16, steps=8, lr_scale=1e30)
     runs = Lab("default").train(job, "ddp")
     assert runs.steps_to_reach(0.9) == [float("inf")] and str(runs.metrics) == "[nan]"

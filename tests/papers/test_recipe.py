@@ -34,10 +34,9 @@ class FormulaLab(Lab):
         self.diverges = diverges
         self.jobs = []
 
-    def train(self, job, strategy, seeds):
+    def train(self, job, strategy, seed):
         self.jobs.append(job)
-        (scale,) = job.lr_scales
-        (seed,) = seeds
+        scale = job.lr_scale
         run = RunResult(strategy=strategy, seed=seed, steps=job.steps, batch=job.batch, lower_is_better=("loss",))
         if self.diverges(scale, seed):
             return TrainedRuns([run.replace(diverged=True)])
@@ -55,7 +54,7 @@ def scales_and_seeds(lab, recipe=RECIPE):
 def test_best_rate_is_inside_the_search_and_gets_three_seeds(best):
     lab = FormulaLab(best, diverges=lambda scale, seed: scale > 2 * best)
     assert scales_and_seeds(lab) == [(best, 0), (best, 1), (best, 2)]
-    assert {(best / 2,), (best * 2,)} <= {job.lr_scales for job in lab.jobs}
+    assert {best / 2, best * 2} <= {job.lr_scale for job in lab.jobs}
     rerun = FormulaLab(lr_scales=lab.lr_scales)
     assert scales_and_seeds(rerun) == [(best, 0)] and len(rerun.jobs) == 1
 

@@ -146,4 +146,4 @@ def _principal_component(lab: Lab) -> tuple[ResultTable, float]:
 def _pca_errors(lab: Lab, batch: int, samples: int, num_seeds: int) -> list[float]:
     task = KrasulinaPCATask(c=PUBLISHED_PCA[batch][0], samples=samples)
     job = TrainingJob(task=task, workers=1, batch=batch, steps=samples // batch)
-    return lab.train(job, "streams", seeds=range(num_seeds)).metrics
+    return [lab.train(job, "streams", seed).metrics[0] for seed in range(num_seeds)]
