@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 import geartrain
-from geartrain.common.errors import ConfigurationError, StrategyError
+from geartrain.common.errors import ConfigurationError
 from geartrain.engines.real.engine import RealEngine, launch_script
 from geartrain.engines.real.script_context import script_context
 from geartrain.engines.simulated.engine import SimulatedEngine
@@ -148,7 +148,7 @@ def test_example_options_keep_ranks_in_sync(options, capsys):
     assert first.partition("sum")[2] == second.partition("sum")[2] != ""
 
 
-DEFERRED = """
+DEAR_LOOP = """
 import torch
 import geartrain
 
@@ -164,8 +164,7 @@ with geartrain.attach(geartrain.DeAR(), model, torch.optim.SGD(model.parameters(
 
 @pytest.mark.multi
 @pytest.mark.extended
-def test_the_check_refuses_deferred_updates_instead_of_blaming_the_script(tmp_path):
+def test_the_check_follows_a_loop_with_dear(tmp_path):
     script = tmp_path / "loop.py"
-    script.write_text(DEFERRED)
-    with pytest.raises(StrategyError, match="ddp"):
-        geartrain.check_script(script)
+    script.write_text(DEAR_LOOP)
+    assert not geartrain.check_script(script).findings

@@ -2,25 +2,21 @@
 
 Consecutive modules form buckets, numbered in forward order. A bucket's reduction starts during backward, and its
 optimizer step runs just before the next forward pass needs it. The weights are those of synchronous training.
+
+Only a task defers. A user's loop may read gradients and weights at any time, so there the reduction ends with backward.
 """
 
 from __future__ import annotations
 
-import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
-import torch.distributed as dist
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from geartrain.common.errors import RunError
-from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.training_steps import partial_update
 from geartrain.perf.gradient_buckets import group_consecutive_by_size
-from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.backward import step_in_place
 from geartrain.training.core.buckets import (
     Bucket,
@@ -45,24 +41,21 @@ class DeferredUpdateReducer(ABC):
     Attributes:
         parameters: The trainable parameters.
         weight: Factor applied to this worker's gradients.
-        unused: Parameters that the next update skips.
-        locally_unused: Parameters that it skips unless another worker used them.
     """
 
-    def __init__(self, ctx: Context, model: nn.Module, optimizer: Optimizer) -> None:
-        reject_lbfgs(optimizer)
+    def __init__(self, ctx: Context, loop: TrainingLoop) -> None:
+        reject_lbfgs(loop.optimizer)
         self._ctx = ctx
-        self._model = model
-        self._optimizer = optimizer
-        self.parameters = trainable_parameters(model)
-        self._first_use = ForwardParameterUseTracker(model, self._update_buckets_up_to)
-        self._module_parameters = parameters_per_module(model)
+        self._model = loop.model
+        self._optimizer = loop.optimizer
+        self.parameters = trainable_parameters(loop.model)
+        self._first_use: ForwardParameterUseTracker | None = None
+        if isinstance(loop, TaskLoop):
+            self._first_use = ForwardParameterUseTracker(loop.model, self._update_buckets_up_to)
+        self._module_parameters = parameters_per_module(loop.model)
         self._used: set[nn.Parameter] = set()
         self._hyperparameters: list[dict[str, Any]] = []
-        self._checksums: dict[nn.Parameter, str] = {}
         self.weight = 1.0
-        self.unused = frozenset[nn.Parameter]()
-        self.locally_unused = frozenset[nn.Parameter]()
 
     @abstractmethod
     def _start_reduction(self, index: int) -> None:
@@ -113,7 +106,8 @@ class DeferredUpdateReducer(ABC):
         for parameter, gradient in zip(self.parameters, saved_grads, strict=True):
             parameter.grad = gradient
 
-        self._first_use.assign_groups(self._bucket_of)
+        if self._first_use is not None:
+            self._first_use.assign_groups(self._bucket_of)
         self._next_bucket_to_update = len(layouts)  # No update is pending yet.
         return self.buckets.flat_buffers[::-1]
 
@@ -122,7 +116,7 @@ class DeferredUpdateReducer(ABC):
 
         `last` is False in backward passes that only accumulate gradients.
         """
-        if not self._first_use.parameter_group_was_used(parameter):
+        if self._first_use is not None and not self._first_use.parameter_group_was_used(parameter):
             raise RunError(self._stale_parameter_error_message(parameter), rank=self._ctx.rank)
         self._used.add(parameter)
         self.buckets.move_grad_to_bucket(parameter)
@@ -143,14 +137,8 @@ class DeferredUpdateReducer(ABC):
         # A bucket that forward did not use still holds the previous step's sum. Apply it before it is overwritten.
         self.update_unused_buckets()
         self.buckets.flush()
-        self._first_use.end_step(self._used)
-
-    def discard_gradients(self) -> None:
-        """Wait for the reductions of a backward pass that no step followed, so that the buckets can be reused.
-
-        Nothing is left to wait for if `wait_after_backward` completes them.
-        """
-        return
+        if self._first_use is not None:
+            self._first_use.end_step(self._used)
 
     def _on_bucket_ready(self, bucket: Bucket) -> None:
         if self.weight != 1:
@@ -173,6 +161,7 @@ class DeferredUpdateReducer(ABC):
         update_all()
 
     def _defer_updates_to_next_forward(self) -> None:
+        assert self._first_use is not None, "only a task defers"
         # Save the hyperparameters: a scheduler may change them before this step's deferred update runs.
         self._hyperparameters = [_copy_hyperparameters(group) for group in self._optimizer.param_groups]
         self._next_bucket_to_update = 0
@@ -185,36 +174,16 @@ class DeferredUpdateReducer(ABC):
             index = self._next_bucket_to_update
             self._wait_for_reduction(index)
             self._next_bucket_to_update += 1
-            if self._checksums:
-                self._warn_if_weights_changed()
             self._step_optimizer_for_bucket(self._gradients[index])
-
-    def watch_pending_weights(self) -> None:
-        """Warn later if the weights change before the pending update. This reads all of them twice."""
-        with uncharged():
-            self._checksums = {p: tensor_checksum(p) for p in self.parameters if self.has_pending_update(p)}
-
-    def _warn_if_weights_changed(self) -> None:
-        with uncharged():
-            has_changed = any(tensor_checksum(p) != checksum for p, checksum in self._checksums.items())
-        self._checksums = {}
-        if has_changed:
-            warnings.warn(
-                "the loop changes weights after the step, but this strategy applies that step only afterwards; "
-                "call apply_pending_updates() first, or use a strategy like ddp",
-                RuntimeWarning,
-                stacklevel=1,
-            )
 
     def _step_optimizer_for_bucket(self, gradients: Sequence[tuple[nn.Parameter, Tensor]]) -> None:
         """Step the optimizer for one parameter bucket, by hiding the gradients of all other parameters."""
         saved_grads = [(p, p.grad) for p in self.parameters if p.grad is not None]
         for parameter, _ in saved_grads:
             parameter.grad = None
+        locally_unused = set(self.buckets.locally_unused)
         for parameter, gradient in gradients:
-            if parameter in self.unused:
-                continue
-            if parameter in self.locally_unused and is_gradient_unused(gradient):
+            if parameter in locally_unused and is_gradient_unused(gradient):
                 continue
             parameter.grad = gradient
 
@@ -248,22 +217,20 @@ class DeferredUpdateReducer(ABC):
 
     def discard_pending_updates(self) -> None:
         """Drop the optimizer updates deferred from the last step, because a checkpoint is being loaded."""
-        self._checksums = {}
         while self._next_bucket_to_update < len(self._gradients):
             self._wait_for_reduction(self._next_bucket_to_update)
             self._next_bucket_to_update += 1
 
     def close(self) -> None:
         """Remove all hooks and release the gradients."""
-        self._first_use.close()
+        if self._first_use is not None:
+            self._first_use.close()
         self.buckets.close()
 
 
 class DeferredUpdateHooks(StepHooks):
-    """Step hooks that drive a `DeferredUpdateReducer`. Gradients are None after backward, being only partly reduced."""
+    """Step hooks that drive a `DeferredUpdateReducer`."""
 
-    owns_step = True
-    consumes_gradients = True
     sums_gradients = True
 
     def __init__(self, ctx: Context, loop: TrainingLoop, reducer: DeferredUpdateReducer) -> None:
@@ -271,9 +238,8 @@ class DeferredUpdateHooks(StepHooks):
         self._loop = loop
         self._reducer = reducer
         self._backward_started = False
-        self._has_gradients = False
+        self.owns_step = isinstance(loop, TaskLoop)
         self._needs_all_gradients = isinstance(loop, TaskLoop) and loop.needs_all_gradients()
-        self._watch_next_step = not (isinstance(loop, TaskLoop) or ctx.uses_meta_tensors)  # a task has its own guard
 
     def apply_update_to(self, parameter: nn.Parameter) -> None:
         if self._reducer.has_pending_update(parameter):
@@ -283,34 +249,24 @@ class DeferredUpdateHooks(StepHooks):
         self._reducer.buckets.signal_nonfinite_loss(parameter, value)
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
-        self._discard_unapplied_gradients()
         if last:
             self._begin_backward_once()
         self._reducer.on_grad_ready(parameter, last=last)
 
     def after_backward(self) -> None:
-        self._discard_unapplied_gradients()
         self._begin_backward_once()
-        parameters = self._reducer.parameters
-        used = [parameter.grad is not None for parameter in parameters]
-        self._reducer.flush()
-        if self._loop.skip_unused:
-            used_on_any_rank = torch.tensor(used, dtype=torch.uint8, device=parameters[0].device)
-            dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=self._ctx.workers)
-            self._reducer.unused = _unused_parameters(parameters, used_on_any_rank.tolist())
-        if isinstance(self._loop, TaskLoop):
-            self._reducer.locally_unused = _unused_parameters(parameters, used)
-        self._reducer.wait_after_backward()
-        for parameter in parameters:
-            parameter.grad = None
+        reducer = self._reducer
+        reducer.flush()
+        reducer.wait_after_backward()
         self._backward_started = False
-        self._has_gradients = True
-
-    def _discard_unapplied_gradients(self) -> None:
-        # A loop may run backward without a step, for example to skip a batch. Its all-reduces may still be running.
-        if self._has_gradients:
-            self._reducer.discard_gradients()
-            self._has_gradients = False
+        if self.owns_step:
+            for parameter in reducer.parameters:
+                parameter.grad = None  # It is only partly reduced.
+            return
+        buckets = reducer.buckets  # Tuning may replace them.
+        reducer.end_step(update_all=lambda: None)  # The user's loop steps the optimizer.
+        if self._loop.skip_unused:
+            buckets.clear_globally_unused(self._ctx.workers)
 
     def _begin_backward_once(self) -> None:
         if not self._backward_started:
@@ -319,16 +275,10 @@ class DeferredUpdateHooks(StepHooks):
             self._reducer.buckets.reset_pending()
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        if not self._has_gradients:  # A loop may step before its first backward pass.
-            return
         if self._needs_all_gradients:
             self._reducer.end_step(update_all=optimizer_step)
         else:
             self._reducer.end_step()
-        if self._watch_next_step:
-            self._watch_next_step = False
-            self._reducer.watch_pending_weights()
-        self._has_gradients = False
 
     def apply_pending_updates(self) -> None:
         self._reducer.apply_pending_updates()
@@ -340,19 +290,11 @@ class DeferredUpdateHooks(StepHooks):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._reducer.discard_pending_updates()
 
-    def on_weights_loaded(self) -> None:
-        if not self._backward_started:  # otherwise the forward pass has already applied them
-            self._reducer.discard_pending_updates()
-
     def finish(self) -> None:
         self._reducer.apply_pending_updates()
 
     def close(self) -> None:
         self._reducer.close()
-
-
-def _unused_parameters(parameters: Sequence[nn.Parameter], used: Sequence[bool]) -> frozenset[nn.Parameter]:
-    return frozenset(parameter for parameter, is_used in zip(parameters, used, strict=True) if not is_used)
 
 
 def _copy_hyperparameters(param_group: dict[str, Any]) -> dict[str, Any]:

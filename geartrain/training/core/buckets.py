@@ -22,6 +22,7 @@ from itertools import pairwise
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
@@ -278,6 +279,16 @@ class GradientBuckets:
         for bucket in self.buckets:
             if bucket.num_pending >= 0:
                 self._dispatch_bucket(bucket)
+
+    def clear_globally_unused(self, group: dist.ProcessGroup) -> None:
+        """After `flush`, set the gradients that no rank of `group` computed to None. Call on all of its ranks."""
+        locally_unused = set(self.locally_unused)
+        used = [parameter not in locally_unused for parameter in self._slots]
+        used_on_any_rank = torch.tensor(used, dtype=torch.uint8, device=self.flat_buffers[0].device)
+        dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=group)
+        for parameter, flag in zip(self._slots, used_on_any_rank.tolist(), strict=True):
+            if not flag:
+                parameter.grad = None
 
     def _pending_copies(self) -> Hashable:
         """Return what determines the operators of `move_all_grads_to_buckets`."""

@@ -331,7 +331,7 @@ class GradientSyncHooks(StepHooks):
             self._begin_sync()
         self._buckets.flush()
         if self._skip_unused:
-            self._clear_unused_grads()
+            self._buckets.clear_globally_unused(self._workers)
 
     def wait_for_all(self) -> None:
         """Block until all gradients are synchronized."""
@@ -352,16 +352,6 @@ class GradientSyncHooks(StepHooks):
     def on_loss_scale_changed(self, factor: float) -> None:
         for tensor in self.exchange.gradient_history():
             tensor.mul_(factor)
-
-    def _clear_unused_grads(self) -> None:
-        # `flush` has given every parameter a gradient, but it remembers which had none.
-        locally_unused = set(self._buckets.locally_unused)
-        used = [parameter not in locally_unused for parameter in self._parameters]
-        used_on_any_rank = torch.tensor(used, dtype=torch.uint8, device=self._parameters[0].device)
-        dist.all_reduce(used_on_any_rank, dist.ReduceOp.MAX, group=self._workers)
-        for parameter, flag in zip(self._parameters, used_on_any_rank.tolist(), strict=True):
-            if not flag:
-                parameter.grad = None
 
     def _begin_sync(self) -> None:
         self._sync_started = True

@@ -31,11 +31,6 @@ class AttachedStrategy:
         self._check_attached()
         self.step_hooks.observe(loss)
 
-    def apply_pending_updates(self) -> None:
-        """Apply deferred updates so that the model can be read between steps. Call on all workers."""
-        self._check_attached()
-        self.step_hooks.apply_pending_updates()
-
     def state_dict(self) -> dict[str, Any]:
         """Return the strategy's state on this worker. Call between steps."""
         self._check_attached()

@@ -72,7 +72,7 @@ class ForwardParameterUseTracker:
         # `deepcopy` and `torch.save` of the model reach this object through its hooks.
         raise TypeError(
             "the model cannot be copied or pickled while a strategy updates it during forward.\n"
-            "  copy it before attach; to refresh the copy, call apply_pending_updates() and load the model's state dict"
+            "  copy its state dict instead, or use ddp"
         )
 
     def assign_groups(self, group_of: Mapping[nn.Parameter, int]) -> None:

@@ -1,6 +1,4 @@
-"""Tests of DeAR in a user's loop, where weights lag by one update until it is applied."""
-
-from dataclasses import dataclass
+"""Tests of DeAR in a user's loop, where it defers nothing."""
 
 import pytest
 import torch
@@ -13,7 +11,7 @@ from tests.conformance.cases import real_engine
 from tests.strategies.data_parallel.test_dear import equal
 from tests.training.loops import CLUSTER, UserLoop, data, uneven
 
-GROUPS = ["dear:modules_per_bucket=1", "dear", "dear:modules_per_bucket=2,exchange=ring"]
+GROUPS = ["dear:modules_per_bucket=1", "dear", "dear:modules_per_bucket=2,exchange=ring", "bytescheduler"]
 
 
 def results(train, workers=2):
@@ -26,7 +24,7 @@ def results(train, workers=2):
     "settings",
     [
         {},
-        {"adam": True},
+        {"adam": True, "clip": 0.1},
         {"num_microbatches": 2},
         {"weighted": True},
         {"keep_grads": True},
@@ -37,71 +35,16 @@ def results(train, workers=2):
     ids=lambda settings: ",".join(settings) or "plain",
 )
 def test_attached_loop_matches_synchronous(text, settings):
-    """Also with schedulers, which step between a step and the update that belongs to it."""
     actual = results(UserLoop(text, **settings))
     other = results(UserLoop("ddp", **settings))
     for rank in range(2):
         assert equal(actual[rank]["weights"], other[rank]["weights"])
         assert actual[rank]["rates"] == other[rank]["rates"] and actual[rank]["names"]
-        assert actual[rank]["hooks"] == other[rank]["hooks"] and not actual[rank]["same"]
+        assert actual[rank]["hooks"] == other[rank]["hooks"] and actual[rank]["same"]
 
 
 def test_single_worker_loop_is_unchanged():
     assert equal(results(UserLoop("dear"), 1)[0]["weights"], results(UserLoop("none"), 1)[0]["weights"])
-
-
-@dataclass(frozen=True)
-class InspectingLoop:
-    """A `main(ctx)` whose loop inspects and saves its model between steps."""
-
-    text: str = "dear:modules_per_bucket=1"
-
-    def __call__(self, ctx):
-        model = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 2))
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        seen = {}
-        with geartrain.attach(parse(self.text), model, optimizer, ctx) as stepper:
-            stepper.step()  # a loop may step before its first backward, to please a scheduler
-            for step in range(4):
-                inputs, targets = data(ctx.rank, step)
-                stepper.zero_grad()
-                nn.functional.mse_loss(model(inputs), targets).backward()
-                seen.setdefault("gradients", []).append(
-                    [bool(p.grad.any()) for p in model.parameters() if p.grad is not None]
-                )
-                stepper.step()
-                if step == 1:
-                    seen["before"] = model[0].weight.detach().clone()
-                    if ctx.rank == 0:  # evaluation needs no other rank
-                        model.eval()
-                        with torch.no_grad():
-                            seen["behind"] = model(torch.ones(1, 3))
-                        model.train()
-                    geartrain.attached(stepper).apply_pending_updates()
-                    seen["settled"] = model[0].weight.detach().clone()
-                    model.eval()
-                    with torch.no_grad():
-                        seen["current"] = model(torch.ones(1, 3))
-                    model.train()
-                    seen["state"] = geartrain.attached(stepper).state_dict()
-        seen["weights"] = [p.detach().clone() for p in model.parameters()]
-        return seen
-
-
-@pytest.mark.filterwarnings("ignore:the loop reads")
-def test_applying_pending_update_between_steps_has_no_side_effects():
-    actual, other = (
-        SimulatedEngine().run(InspectingLoop(text), CLUSTER, workers=2).results for text in (GROUPS[0], "ddp")
-    )
-    assert torch.equal(actual[0]["settled"], other[0]["settled"]) and torch.equal(
-        other[0]["before"], other[0]["settled"]
-    )
-    assert not torch.equal(actual[0]["before"], actual[0]["settled"])
-    assert torch.equal(actual[0]["current"], other[0]["current"])
-    assert not torch.equal(actual[0]["behind"], actual[0]["current"])
-    assert equal(actual[0]["weights"], other[0]["weights"]) and equal(actual[0]["weights"], actual[1]["weights"])
-    assert actual[0]["gradients"] == [[False] * 4, [], [], []]  # the probe's zeros, and no partly reduced gradients
-    assert actual[0]["state"] == {}
 
 
 def test_tuner_state_is_saved_and_restored():

@@ -17,7 +17,7 @@ def run_steps(ctx, model, optimizer, steps=2):
         optimizer.step()
 
 
-@pytest.mark.parametrize("strategy", ["dear", "pipe_sgd"])
+@pytest.mark.parametrize("strategy", ["dpsgd", "pipe_sgd"])
 def test_stepping_original_optimizer_raises_if_strategy_owns_step(strategy):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
@@ -29,7 +29,7 @@ def test_stepping_original_optimizer_raises_if_strategy_owns_step(strategy):
     assert caught.value.step == 0
 
 
-@pytest.mark.parametrize("strategy", ["dear", "diloco:period=2"])
+@pytest.mark.parametrize("strategy", ["dpsgd", "diloco:period=2"])
 def test_second_optimizer_on_same_parameters_raises(strategy):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
@@ -123,7 +123,7 @@ def test_manually_assigned_gradients_are_synced():
 def test_optimizer_wrapper_can_be_reattached_after_block():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with geartrain.attach(parse("dear"), model, optimizer, ctx) as stepper:
+        with geartrain.attach(parse("dpsgd"), model, optimizer, ctx) as stepper:
             running = geartrain.attached(stepper)
             run_steps(ctx, model, stepper)
         with pytest.raises(RunError, match="block has ended"):

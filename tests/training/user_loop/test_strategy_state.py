@@ -92,7 +92,7 @@ def test_overflow_skips_only_its_own_step(text):
     assert run(main) == [4.0, 4.0]
 
 
-@pytest.mark.parametrize(("text", "announced", "warns"), [("dear", 1, True), ("dear", 2, False), ("ddp", 1, False)])
+@pytest.mark.parametrize(("text", "announced", "warns"), [("top_k", 1, True), ("top_k", 2, False), ("dear", 1, False)])
 def test_unannounced_accumulation_warns_if_it_changes_the_result(text, announced, warns, recwarn):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
@@ -128,52 +128,11 @@ def test_growing_loss_scale_changes_nothing(text):
     torch.testing.assert_close(run(lambda ctx: train_with_scaler(ctx, text)), expected)
 
 
-@pytest.mark.parametrize(("text", "fused"), [("dear", False), ("pipe_sgd", False), ("dpsgd", True)])
+@pytest.mark.parametrize(("text", "fused"), [("pipe_sgd", False), ("dpsgd", True)])
 def test_scaler_that_cannot_unscale_is_refused(text, fused):
     run(lambda ctx: train_with_scaler(ctx, text, enabled=False, fused=fused))
     with pytest.raises(RunError, match="gradient scaler"):
         run(lambda ctx: train_with_scaler(ctx, text, fused=fused))
-
-
-@pytest.mark.parametrize("foreach", [False, True])
-@pytest.mark.parametrize(("text", "warns"), [("dear", True), ("pipe_sgd", False)])
-def test_clipping_warns_if_it_has_no_effect(text, warns, foreach, recwarn):
-    def main(ctx):
-        model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
-            model(rank_inputs(ctx)).sum().backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=foreach)
-            optimizer.step()
-
-    run(main)
-    assert any(warning.category is RuntimeWarning for warning in recwarn) == warns
-
-
-@pytest.mark.parametrize("text", ["dear", "bytescheduler"])
-@pytest.mark.parametrize("name", ["weight", "bias"])
-@pytest.mark.parametrize("change", ["drop", "replace", "mask", "data", "norm", "shape"])
-def test_using_any_one_deferred_gradient_warns(text, name, change, recwarn):
-    def main(ctx):
-        model, optimizer = make_linear_model(ctx)
-        parameter = model.get_parameter(name)
-        with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
-            model(rank_inputs(ctx)).sum().backward()
-            if change == "drop":
-                parameter.grad = None
-            elif change == "replace":
-                parameter.grad = parameter.grad.sign()
-            elif change == "mask":
-                parameter.grad[0] = 0
-            elif change == "data":
-                parameter.grad.data.clamp_(-1, 1)
-            elif change == "norm":
-                nn.utils.get_total_norm([parameter.grad], foreach=True)
-            else:
-                assert parameter.grad.shape == parameter.shape
-            optimizer.step()
-
-    run(main)
-    assert any(warning.category is RuntimeWarning for warning in recwarn) == (change != "shape")
 
 
 @pytest.mark.parametrize("set_to_none", [False, True])
@@ -191,7 +150,7 @@ def test_a_first_batch_that_is_skipped_leaves_no_trace(set_to_none):
 
 
 @pytest.mark.parametrize("set_to_none", [False, True])
-@pytest.mark.parametrize("text", ["ddp", "powersgd", "mg_wfbp", "adascale"])
+@pytest.mark.parametrize("text", ["ddp", "powersgd", "mg_wfbp", "adascale", "dear"])
 def test_assigning_the_data_of_a_gradient_is_like_changing_it_in_place(text, set_to_none):
     def main(ctx, assigns):
         model, optimizer = make_linear_model(ctx)
@@ -210,7 +169,7 @@ def test_assigning_the_data_of_a_gradient_is_like_changing_it_in_place(text, set
 
 
 @pytest.mark.parametrize("text", ["dear", "bytescheduler"])
-def test_a_deferred_update_comes_before_the_hooks_of_pruning(text):
+def test_a_pruned_model_trains_as_with_ddp(text):
     def main(ctx, text):
         model, optimizer = make_linear_model(ctx)
         prune.custom_from_mask(model, "weight", torch.tensor([[1, 0, 1]]))
@@ -222,20 +181,6 @@ def test_a_deferred_update_comes_before_the_hooks_of_pruning(text):
         return dict(model.state_dict())
 
     torch.testing.assert_close(run(lambda ctx: main(ctx, text)), run(lambda ctx: main(ctx, "ddp")))
-
-
-@pytest.mark.parametrize("applies_update", [False, True])
-def test_clamping_weights_before_their_deferred_update_warns(applies_update, recwarn):
-    def main(ctx):
-        model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse("dear"), model, optimizer, ctx) as optimizer:
-            take_steps(ctx, model, optimizer, 1)
-            if applies_update:
-                model(rank_inputs(ctx))
-            model.weight.data.clamp_(-1e-3, 1e-3)
-
-    run(main)
-    assert any(warning.category is RuntimeWarning for warning in recwarn) != applies_update
 
 
 @pytest.mark.parametrize("loading_ranks", [[0], [0, 1]])
@@ -251,12 +196,10 @@ def test_replicas_that_differ_cause_a_warning(loading_ranks, recwarn):
     assert any(warning.category is RuntimeWarning for warning in recwarn) == (loading_ranks == [0])
 
 
-def test_copying_or_converting_the_model_is_refused():
+def test_converting_the_model_is_refused():
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
         with gt.attach(parse("dear"), model, optimizer, ctx):
-            with pytest.raises(TypeError, match="before attach"):
-                copy.deepcopy(model)
             model.double()(rank_inputs(ctx).double()).sum().backward()
 
     with pytest.raises(RunError, match="was converted"):
@@ -267,7 +210,7 @@ def test_copying_or_converting_the_model_is_refused():
 def test_discarding_part_of_a_step_warns(num_discarded, warns, recwarn):
     def main(ctx):
         model, optimizer = make_linear_model(ctx)
-        with gt.attach(parse("dear"), model, optimizer, ctx, num_microbatches=2) as optimizer:
+        with gt.attach(parse("top_k"), model, optimizer, ctx, num_microbatches=2) as optimizer:
             for num_passes in (num_discarded, 2):
                 optimizer.zero_grad()
                 for _ in range(num_passes):

@@ -83,8 +83,8 @@ def test_a_wrapper_that_always_steps_changes_nothing():
 
 @pytest.mark.parametrize("wrap", [Prepared, SetUp])
 def test_step_owning_strategy_rejects_wrapped_optimizer(wrap):
-    with pytest.raises(StrategyError, match=r"dear and (Prepared|SetUp)"):
-        weights(wrap, "dear", 1)
+    with pytest.raises(StrategyError, match=r"demo and (Prepared|SetUp)"):
+        weights(wrap, "demo", 1)
 
 
 def test_wrapper_without_optimizer_attribute_raises():

@@ -412,12 +412,6 @@ with gt.attach(parse(sys.argv[1]), model, torch.optim.SGD(model.parameters()), g
 
 
 @pytest.mark.extended
-def test_the_deferred_updates_of_several_buckets_are_one_step(simulate):
-    deferred = simulate(ATTACHED, "dear")
-    assert deferred.step_time == pytest.approx(simulate(ATTACHED, "ddp").step_time, rel=0.02)
-
-
-@pytest.mark.extended
 @pytest.mark.parametrize(("steps", "is_complete"), [(None, False), (6, True)])
 def test_timing_a_part_of_a_strategys_period_narrows_the_verdict(simulate, steps, is_complete):
     not_timed = simulate(ATTACHED, "local_sgd:period=4", steps=steps).diagnosis.speed.not_timed

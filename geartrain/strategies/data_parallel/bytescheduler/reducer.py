@@ -22,7 +22,7 @@ class PriorityReducer(DeferredUpdateReducer):
     """
 
     def __init__(self, ctx: Context, loop: TrainingLoop, partition_size: int, credit: int) -> None:
-        super().__init__(ctx, loop.model, loop.optimizer)
+        super().__init__(ctx, loop)
         self._partitions = []
         for flat in self._allocate_buckets(partition_size):
             numels = partition_numels(flat.numel(), flat.element_size(), partition_size)
@@ -51,10 +51,6 @@ class PriorityReducer(DeferredUpdateReducer):
         for _ in self._partitions[index]:
             self._completions[index].get()
         self._num_buckets_in_flight -= 1
-
-    def discard_gradients(self) -> None:
-        for index in range(len(self._partitions)):
-            self._wait_for_reduction(index)
 
     def _schedule_partitions(self) -> None:
         unsent: dict[int, list[torch.Tensor]] = {}

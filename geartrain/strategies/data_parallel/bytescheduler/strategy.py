@@ -37,7 +37,7 @@ class ByteScheduler(CheckpointingStrategy):
     all workers use the same order. Memory: one extra copy of the gradients.
 
     Use it if the last layers hold most parameters, as in VGG, and the latency is low. As with `dear`, clipping by the
-    global norm prevents the overlap with forward, and in your own loop gradients are None after backward.
+    global norm prevents the overlap with forward. So does your own loop, where it gains nothing over `ddp`.
 
     Example:
         >>> str(ByteScheduler(credit=2))

@@ -17,7 +17,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from geartrain.distributed.collectives.autotune import benchmark_collectives
 from geartrain.distributed.collectives.background import BackgroundCollectives
@@ -28,7 +27,7 @@ from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_s
 from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
 from geartrain.strategies.data_parallel.dear.cost import CollectiveImplementation, DeARExchange, pick_faster_collective
 from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
-from geartrain.training.strategy_api import Context
+from geartrain.training.strategy_api import Context, TrainingLoop
 
 
 def _make_ring_or_backend_selector(exchange: DeARExchange, ctx: Context) -> Callable[[int], CollectiveImplementation]:
@@ -84,7 +83,7 @@ class DeARReducer(DeferredUpdateReducer):
     """Reduce-scatters one worker's gradients during backward, and all-gathers them during the next forward.
 
     Args:
-        ctx, model, optimizer: The worker's context, model and optimizer.
+        ctx, loop: The worker's context and training loop.
         bucket_size: Size in bytes below which a group takes the next module; None for a single group.
         modules_per_bucket: Number of modules per group. Overrides `bucket_size`.
         exchange: Use the native collectives, geartrain's ring, or whichever is measured to be faster.
@@ -94,15 +93,14 @@ class DeARReducer(DeferredUpdateReducer):
     def __init__(
         self,
         ctx: Context,
-        model: nn.Module,
-        optimizer: Optimizer,
+        loop: TrainingLoop,
         *,
         bucket_size: int | None,
         modules_per_bucket: int | None,
         exchange: DeARExchange,
         tuner: BayesianTuner | None,
     ) -> None:
-        super().__init__(ctx, model, optimizer)
+        super().__init__(ctx, loop)
         self._bucket_size = bucket_size
         self._modules_per_bucket = modules_per_bucket
         self.tuner = tuner
@@ -187,7 +185,6 @@ class DeARReducer(DeferredUpdateReducer):
         """Rebuild the gradient buckets for a new size in bytes, keeping the parameters and optimizer state."""
         assert self.tuner is not None, "the bucket size changes only while tuning"
         self.tuner.set_current_value(value)
-        self.buckets.close()
         self._groups = self._build_buckets()
 
     def close(self) -> None:

@@ -92,10 +92,8 @@ class DeAR(CheckpointingStrategy):
 
     Use it if communication takes about as long as compute: what backward cannot hide is hidden by the next forward. If
     a task's update needs all gradients at once, as with `max_grad_norm` or float16, it still trains correctly, but the
-    all-gathers no longer overlap with forward. In your own loop, gradients are None after backward, so gradient
-    clipping, gradient scalers and optimizers that need all gradients at once do not work. If you run forward between
-    steps for another purpose, it waits for the update. Small first groups expose less communication; large groups save
-    latency.
+    all-gathers no longer overlap with forward. Nor do they in your own loop, where it gains nothing over `ddp`. Small
+    first groups expose less communication; large groups save latency.
 
     Example:
         >>> str(DeAR(modules_per_bucket=4, exchange="ring"))
@@ -152,8 +150,7 @@ class DeAR(CheckpointingStrategy):
             tuner = BayesianTuner(_MIN_TUNED_BUCKET_BYTES, _MAX_TUNED_BUCKET_BYTES, start=float(self.bucket_size))
         reducer = DeARReducer(
             ctx,
-            loop.model,
-            loop.optimizer,
+            loop,
             bucket_size=self.bucket_size,
             modules_per_bucket=self.modules_per_bucket,
             exchange=self.exchange,
