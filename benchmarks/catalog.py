@@ -162,6 +162,7 @@ BENCHMARKS = (
         needs="`pip install torchft==0.2.0 opentelemetry-sdk==1.39.0`",
     ),
     Benchmark("speed-one-worker", "speed.one_worker:step_times", 1, "one worker against a plain loop", timed=True),
+    Benchmark("speed-trial", "speed.trial:cost", 1, "the trial before a training", timed=True),
     Benchmark("speed-train", "speed.training:overhead", 4, "gt.train against torchrun scripts", timed=True),
     Benchmark(
         "switchml", "speed.switchml:all_reduce", 2, "an emulated switch against rings", timed=True, needs=NAMESPACES

@@ -72,6 +72,15 @@ def left_as_found() -> Iterator[None]:
     assert before == (torch.get_default_dtype(), torch.is_grad_enabled(), torch.get_num_threads())
 
 
+@pytest.fixture(autouse=True)
+def no_trial(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Leave out the trial before `gt.train`, which takes longer than most tests. Other processes keep it."""
+    with pytest.MonkeyPatch.context() as patches:
+        if not request.node.get_closest_marker("trial"):
+            patches.setattr("geartrain.run.conformance.trial.TaskTrial.findings", lambda self: [])
+        yield
+
+
 @pytest.fixture
 def workdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty current directory."""

@@ -41,7 +41,7 @@ from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy, check_batch_size
 from geartrain.training.task.definition import Task
-from geartrain.training.task.split_dependence import has_batch_norm
+from geartrain.training.task.dry_run import has_batch_norm
 from geartrain.training.trainer import Trainer
 
 

@@ -21,6 +21,7 @@ from geartrain.run.arguments import StrategyLike, resolve_strategy
 from geartrain.run.callbacks import callbacks_of_rank_zero
 from geartrain.run.config import DistributionOptions, TrainConfig, option_values, takes_fields_of
 from geartrain.run.config_file import CONFIG_FILE, format_config, read_saved_config
+from geartrain.run.conformance.trial import TaskTrial
 from geartrain.run.engines import select_device
 from geartrain.run.epochs import steps_of_epochs
 from geartrain.run.execute import OUTPUT_NAMES, execute
@@ -33,7 +34,8 @@ from geartrain.training.callbacks import EarlyStopping
 from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
 from geartrain.training.compilation import check_can_compile
-from geartrain.training.task.dry_run import check_has_metric, validate_task
+from geartrain.training.task.definition import Task
+from geartrain.training.task.dry_run import check_has_metric, is_builtin, validate_task
 
 
 @accepts_ranks
@@ -89,9 +91,10 @@ def default_num_workers(engine: str, device: str | None = None, strategy: Strate
 def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterator[tuple[Run, RunOptions, Preflight]]:
     """Check a training and lock its folder. Yield the arguments of `execute`, completed from the last checkpoint."""
     launch = current_launch(run.engine)
+    given_task = run.task
     (run,) = agree_on_runs([run], options)
     task = run.task
-    assert task is not None, "training requires a task"
+    assert task is not None and given_task is not None, "training requires a task"
     if isinstance(task, TimingOnlyTask):
         raise ConfigurationError(f"{task.name} is a workload, which has no weights or data; give a task")
     options.check(run)
@@ -151,7 +154,25 @@ def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterato
                 preflight = preflight.with_notes(*epoch_notes)
             warnings = (*warnings, *task.warnings_for_steps(options.steps))
         preflight = replace(preflight, warnings=warnings, config_file=format_config(config, run))
+        if not is_builtin(task) and not launch.is_simulated:  # a simulated process cannot start another simulation
+            preflight = launch.on_rank_zero(lambda: _with_trial_findings(given_task, run, options, preflight))
         yield run, options, preflight.with_notes(*strategy_notes)
+
+
+def _with_trial_findings(task: Task, run: Run, options: RunOptions, preflight: Preflight) -> Preflight:
+    trial = TaskTrial(
+        task=task,
+        run=run,
+        seed=options.seed,
+        saves_checkpoints=options.out is not None and bool(options.checkpoint_every),
+        is_resumed=preflight.start is not None,
+    )
+    for finding in trial.findings():
+        if finding.is_warning:
+            preflight = replace(preflight, warnings=(*preflight.warnings, finding.message))
+        else:
+            preflight = preflight.with_notes(finding.message)
+    return preflight
 
 
 def _for_shapes_only(options: RunOptions) -> RunOptions:

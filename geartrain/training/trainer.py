@@ -57,7 +57,6 @@ from geartrain.training.task.evaluation import evaluate_metrics, with_loss
 from geartrain.training.task.rng import seed_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.stream import check_shards_can_be_shared
-from geartrain.training.task.unsaved_state import UnsavedState
 
 logger = logging.getLogger(__name__)
 
@@ -333,7 +332,6 @@ class _WorkerLoop:
         self._optimizer: Optimizer | None = None
         if isinstance(worker, HasOptimizerStep):
             self._optimizer = worker.optimizer_step.optimizer
-        self._unsaved_state = UnsavedState(trainer.task, worker.model, self._optimizer)
         self._steps_at_zero_lr = 0  # in a row
         self._nonfinite_flag_param = worker.nonfinite_flag_param
         self._rng_stream, _ = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
@@ -429,7 +427,7 @@ class _WorkerLoop:
         return notes
 
     def _warnings(self) -> list[str]:
-        warnings = [*self._guard.notes, *self._unsaved_state.warnings()]
+        warnings = list(self._guard.notes)
         if isinstance(self._worker, HookedWorker) and self._worker.optimizer_step.scaler:
             warnings += self._worker.optimizer_step.scaler.notes()
         # Many schedules begin or end with one such step. A task that knows its schedule has warned before training.
@@ -657,7 +655,6 @@ class _WorkerLoop:
             "worker": self._worker.state_dict(),
             "batches": self._batches.state_dict(),
             "guard": self._guard.state_dict(),
-            "unsaved": self._unsaved_state.state_dict(),
             **self._reporter.state_dict(),
             "losses": self._losses,
             "samples": self._samples,
@@ -675,7 +672,6 @@ class _WorkerLoop:
     def _load_state(self, checkpoint_manager: CheckpointManager, state: dict[str, Any]) -> None:
         self._worker.load_state_dict(state["worker"])
         self._guard.load_state_dict(state["guard"])
-        self._unsaved_state.load_state_dict(state["unsaved"])
         if isinstance(self._batches, ShardedBatches):
             self._batches.load_state_dict(state["batches"], checkpoint_manager.read_data_positions())
         else:

@@ -8,8 +8,8 @@ from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import StrategyError, TaskError
+from geartrain.run.conformance.trial import RESUME_WARNING, UNREPEATABLE_WARNING
 from geartrain.run.learning import loss_warnings
-from geartrain.training.task.unsaved_state import LOST_STATE_WARNING, OUTSIDE_STATE_WARNING
 from tests.training.task.parts import cross_entropy, make_task, network
 
 train = partial(gt.train, workers=2, batch=8, steps=4, engine="simulated", cluster="ethernet-10g")
@@ -44,12 +44,13 @@ class CountingSGD(torch.optim.SGD):
         super().step()
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize(
     ("changes", "lost"),
     [
-        ({"model": WarmingUp}, ["model.calls"]),
+        ({"model": WarmingUp}, ["weight"]),
         ({"model": WarmingUpWithState}, []),
-        ({"optimizer": lambda model: CountingSGD(model.parameters())}, ["optimizer.calls"]),
+        ({"optimizer": lambda model: CountingSGD(model.parameters())}, ["0.weight"]),
     ],
 )
 def test_resumed_run_equals_an_uninterrupted_one_or_warns(changes, lost, tmp_path):
@@ -58,11 +59,12 @@ def test_resumed_run_equals_an_uninterrupted_one_or_warns(changes, lost, tmp_pat
     assert uninterrupted.warnings == ()
     for steps in (2, 4):
         resumed = train(task, workers=1, steps=steps, out=tmp_path, resume=True)
-    assert resumed.warnings == tuple(LOST_STATE_WARNING.format(name) for name in lost)
+    assert resumed.warnings == tuple(RESUME_WARNING.format(name) for name in lost)
     assert (resumed.losses != uninterrupted.losses) == bool(lost)
     assert (resumed.headline() != uninterrupted.headline()) == bool(lost)
 
 
+@pytest.mark.trial
 @pytest.mark.parametrize("rate", [0.0, 0.5])
 def test_teacher_outside_the_model_warns_only_if_it_changes(rate):
     teacher = network()
@@ -70,8 +72,11 @@ def test_teacher_outside_the_model_warns_only_if_it_changes(rate):
     def update(model, step):
         teacher[0].bias.data.lerp_(model[0].bias, rate)
 
-    result = train(make_task(after_step=update))
-    assert result.warnings == (OUTSIDE_STATE_WARNING.format("teacher.0.bias"),) * (rate > 0)
+    def loss(model, batch):
+        return cross_entropy(model, batch) + (model[0].bias - teacher[0].bias.detach()).square().sum()
+
+    result = train(make_task(loss=loss, after_step=update))
+    assert result.warnings == (UNREPEATABLE_WARNING,) * (rate > 0)
 
 
 @pytest.mark.parametrize(("decay_steps", "num_warnings"), [(2, 1), (4, 0)])

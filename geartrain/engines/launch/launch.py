@@ -72,7 +72,10 @@ class LaunchedJob:
         store: The launcher's store, under a prefix that no earlier call or restart has used.
         timeout: Seconds to wait for the other processes at an exchange.
         is_broken: Whether the processes are out of step, so that this one can only exit.
+        is_simulated: Whether `geartrain simulate` stands in for the launcher.
     """
+
+    is_simulated = False
 
     def __init__(self, topology: LaunchTopology | None = None, store: Any = None, timeout: float | None = None) -> None:
         self.topology = topology

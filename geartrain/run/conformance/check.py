@@ -12,13 +12,12 @@ from geartrain.display.progress import ProgressOption, make_progress
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, default_strategies, validate_batch_size
-from geartrain.run.conformance.checks import ConformanceSuite
+from geartrain.run.conformance.checks import BATCH_PER_WORKER, ConformanceSuite
 from geartrain.run.conformance.report import CheckOutcome, CheckReport, passed_without_reference
 from geartrain.training.core.strategy import check_batch_size
 from geartrain.training.task.dry_run import validate_task
 from geartrain.training.task.rng import fork_rng
 
-_BATCH_PER_WORKER = 8
 _NUM_REFERENCE_MODEL_COPIES = 2
 
 
@@ -63,7 +62,7 @@ def check(
     workers = arguments.resolve_worker_count(workers)
     check_can_start_ranks(workers, simulated=True)
     if batch is None:
-        batch = _BATCH_PER_WORKER * workers
+        batch = BATCH_PER_WORKER * workers
     batch = validate_batch_size(batch)
     check_int_range(Option("steps"), arguments.require_int("steps", steps), minimum=1)
     check_int_range(Option("seed"), arguments.require_int("seed", seed), minimum=0, maximum=MAX_SEED)

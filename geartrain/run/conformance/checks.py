@@ -28,7 +28,6 @@ from geartrain.run.conformance.report import CheckOutcome
 from geartrain.run.conformance.weight_capture import (
     WeightCaptureTask,
     Weights,
-    is_batch_norm,
     tensor_lists_differ,
 )
 from geartrain.strategies import parse
@@ -36,9 +35,11 @@ from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.core.strategy import Equivalence, Strategy, check_task_kind
 from geartrain.training.task.definition import Task
+from geartrain.training.task.dry_run import is_batch_norm
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.trainer import Trainer
 
+BATCH_PER_WORKER = 8
 MAX_CHECKED_PERIOD_STEPS = 32
 """Longest synchronization period, in steps, for which the checks lengthen their runs to two full periods.
 
@@ -51,7 +52,7 @@ _UNMODELED_TRAFFIC_BYTES_PER_RANK = 64  # item counts, gradient norms and overfl
 
 @dataclass(frozen=True)
 class _Mismatch:
-    """A parameter on which two runs disagree, and the L2 distance between its two values."""
+    """A parameter or buffer on which two runs disagree, and the L2 distance between its two values."""
 
     parameter: str
     distance: float
@@ -70,6 +71,8 @@ class ConformanceSuite:
         seed: Seed of the weights and the data.
         tolerance: Relative and absolute tolerance for each element; 0 demands equal bits. If None, it is measured; see
             `ReferenceRun`. Resumed runs must always have equal bits.
+        is_trial: Make no further runs to find the step and the cause of a difference. Compare with a plain loop without
+            the learning-rate schedule, whose warm-up would leave a few steps without effect.
     """
 
     task: Task
@@ -79,6 +82,7 @@ class ConformanceSuite:
     steps: int
     seed: int = 0
     tolerance: float | None = None
+    is_trial: bool = False
     _reference_runs: dict[int, ReferenceRun] = field(default_factory=dict, init=False, repr=False)
 
     def run(self, strategy: Strategy) -> Iterator[CheckOutcome]:
@@ -127,9 +131,24 @@ class ConformanceSuite:
         outcome = self._check_same_weights(
             f"{workers} worker(s) against a plain loop",
             partial(self._trained_weights, strategy, workers),
-            lambda steps: train_in_one_process(self._deterministic_task, steps, self.batch, self.seed),
+            self._plain_weights,
         )
+        if self.is_trial:
+            return outcome
         return _add_advice_on_mismatch(outcome, lambda: self._likely_mismatch_cause(strategy, workers))
+
+    def is_repeatable(self) -> bool:
+        """Return whether a plain loop gives the same weights twice. If not, differences between runs mean nothing."""
+        first = self._plain_weights(self.steps)
+        second = train_in_one_process(self._deterministic_task, self.steps, self.batch, self.seed)
+        return _first_differing_parameter(first, second, {}) is None
+
+    @property
+    def split_advice(self) -> str:
+        """What to look for in a task whose result depends on how a batch is split."""
+        if self._has_batch_norm:
+            return "Batch norm uses the statistics of each micro-batch and, without sync_batch_norm, of each worker."
+        return "Samples must not affect each other, and a mean over tokens must be returned as (loss, item count)."
 
     def check_workers_share_updates(self, strategy: Strategy) -> CheckOutcome:
         """Check that workers exchange updates: changing the other workers' data must change the trained weights."""
@@ -214,7 +233,7 @@ class ConformanceSuite:
             return _first_differing_parameter(resumed.weights, uninterrupted.weights, {})
 
         subject = f"resumed at step {saved_steps} against uninterrupted"
-        outcome = _find_first_differing_step(subject, difference, range(saved_steps, 2 * saved_steps))
+        outcome = _find_first_differing_step(subject, difference, self._searched(saved_steps, 2 * saved_steps))
         if outcome.status == "passed" and not period:
             return CheckOutcome("skipped", f"equal in the first steps, but {_long_sync_period_hint(strategy)}")
         return _add_advice_on_mismatch(
@@ -248,7 +267,16 @@ class ConformanceSuite:
             steps //= 2
             if steps == 0:
                 return CheckOutcome("skipped", f"{subject}: rounding hides the updates; use float32 or more steps")
-        return _find_first_differing_step(f"{subject}, {steps} step(s)", difference, range(steps))
+        return _find_first_differing_step(f"{subject}, {steps} step(s)", difference, self._searched(0, steps))
+
+    def _searched(self, start: int, stop: int) -> range:
+        """Return the steps among which to look for the first difference."""
+        return range(stop - 1 if self.is_trial else start, stop)
+
+    def _plain_weights(self, steps: int) -> Weights:
+        if self.tolerance is None:
+            return self._reference_run(steps).weights
+        return train_in_one_process(self._deterministic_task, steps, self.batch, self.seed)
 
     def _trained_weights(self, strategy: Strategy, workers: int, steps: int) -> Weights:
         self._train(self._deterministic_task, strategy, workers, steps)
@@ -289,7 +317,7 @@ class ConformanceSuite:
 
     @cached_property
     def _deterministic_task(self) -> WeightCaptureTask:
-        return WeightCaptureTask(self.task).without_randomness(self.batch, self.workers)
+        return WeightCaptureTask(self.task, has_schedule=not self.is_trial).without_randomness(self.batch, self.workers)
 
     @cached_property
     def _has_unavoidable_randomness(self) -> bool:
@@ -315,9 +343,9 @@ class ConformanceSuite:
         if strategy.effect != "exact":
             return "If one worker is not meant to equal a plain loop, set `matches_single_process = False`."
         if self._has_batch_norm and workers > 1:
-            return "Batch norm uses the statistics of each micro-batch and, without sync_batch_norm, of each worker."
+            return self.split_advice
         if strategy == parse("ddp") or self._ddp_baseline_outcome.status == "differs":
-            return "The cause is in the task: its loss is not a mean over independent samples, or needs an item count."
+            return f"The cause is in the task. {self.split_advice}"
         if self._ddp_baseline_outcome.status != "passed":
             return "The cause may be in the task or in the strategy."
         return 'The task passes with ddp. A strategy that changes learning must say so, like `effect = "local"`.'

@@ -54,7 +54,8 @@ def l2_distance(left: Tensor, right: Tensor) -> float:
     """Return the 2-norm of the difference, or infinity if the shapes differ or it is not finite."""
     if left.shape != right.shape:
         return math.inf
-    norm = (left - right).abs().double().norm().item()  # abs first, since weights may be complex
+    dtype = torch.promote_types(left.dtype, torch.float32)  # a buffer may be boolean
+    norm = (left.to(dtype) - right.to(dtype)).abs().double().norm().item()  # abs first, since weights may be complex
     return norm if math.isfinite(norm) else math.inf
 
 

@@ -5,35 +5,38 @@ from __future__ import annotations
 import copy
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from geartrain.perf.workload.spec import Block
 from geartrain.training.task.batch import Batch, Batches
 from geartrain.training.task.definition import LossOutput, Task
-from geartrain.training.task.rng import fork_rng
+from geartrain.training.task.dry_run import is_batch_norm
+from geartrain.training.task.rng import fork_rng, peek_random_numbers
 from geartrain.training.task.sharded_batches import ShardedBatches
 
 _T = TypeVar("_T")
 
 Weights = dict[str, Tensor]
-"""A model's parameters by name."""
+"""A model's parameters and buffers by name."""
 
 _SEEDS_TO_DETECT_RANDOMNESS = 4
 
 
 def copy_weights(model: nn.Module) -> Weights:
-    """Return a copy of the parameters of `model`."""
-    return {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
-
-
-def is_batch_norm(module: nn.Module) -> bool:
-    """Return whether `module` normalizes with statistics of the batch in training mode."""
-    return isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d | nn.SyncBatchNorm)
+    """Return a copy of the parameters of `model`, and of the dense buffers that it saves. The others are caches."""
+    weights = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
+    saved = model.state_dict()
+    for name, buffer in model.named_buffers():
+        if name in saved and buffer.layout is torch.strided:
+            weights[name] = buffer.detach().nan_to_num()  # a mask may hold infinities
+    return weights
 
 
 class WeightCaptureTask(Task):
@@ -44,15 +47,16 @@ class WeightCaptureTask(Task):
         changes: The ways in which `without_randomness` made it differ from `task`, for the user.
     """
 
-    def __init__(self, task: Task) -> None:
+    def __init__(self, task: Task, *, has_schedule: bool = True) -> None:
         self._task = task
+        self._has_schedule = has_schedule
         self.name = task.name
         self.after_step = task.after_step
         self.max_grad_norm = task.max_grad_norm
         self.autocast = task.autocast
         self.sync_batch_norm = task.sync_batch_norm
         self.kind = task.kind
-        self._disable_dropout = False
+        self._modules_in_eval_mode = set[str]()
         self._load_global_batch = False
         self._reshuffle_other_shards = False
         self._stream_shards: int | None = None
@@ -71,7 +75,7 @@ class WeightCaptureTask(Task):
             probe.autocast = None
             probe.changes += ("autocast off",)
         if self.has_random_loss(batch):
-            probe._disable_dropout = True
+            probe._modules_in_eval_mode = self._random_modules(batch)
             probe.changes += ("dropout off",)
         if self._has_random_data(batch):
             probe._load_global_batch = True
@@ -86,15 +90,46 @@ class WeightCaptureTask(Task):
 
     def has_random_loss(self, batch: int) -> bool:
         """Return whether the loss of a fixed batch depends on the random state."""
-        model = self.build_model(0)
         example = self.example_batch(batch)
         losses = []
-        state = copy.deepcopy(model.state_dict())
         for seed in range(_SEEDS_TO_DETECT_RANDOMNESS):
-            model.load_state_dict(state)  # a forward pass may update buffers
+            model = self.build_model(0)  # a forward pass may change it
             with fork_rng(seed):
                 losses.append([self.compute_loss(model, example.map(torch.clone)).mean.detach()])
         return tensor_lists_differ(losses)
+
+    def _random_modules(self, batch: int) -> set[str]:
+        """Return the modules whose own code draws random numbers, or did not run, as in a layer that was dropped.
+
+        The others must stay in training mode, where they may add a loss or update a buffer.
+        """
+        model = self.build_model(0)
+        example = self.example_batch(batch)
+        called = set()
+        drawing = set()
+        running: list[nn.Module] = []
+        numbers = peek_random_numbers()
+
+        def switch_module(module: nn.Module, *_: object, enters: bool) -> None:
+            nonlocal numbers
+            previous = numbers
+            numbers = peek_random_numbers()
+            if running and numbers != previous:
+                drawing.add(running[-1])
+            called.add(module)
+            if enters:
+                running.append(module)
+            else:
+                running.pop()
+
+        with (
+            register_module_forward_pre_hook(partial(switch_module, enters=True)),
+            register_module_forward_hook(partial(switch_module, enters=False)),
+            fork_rng(0),
+        ):
+            self.compute_loss(model, example)
+        steady = called - drawing
+        return {name for name, module in model.named_modules() if module not in steady and not is_batch_norm(module)}
 
     def _has_random_data(self, batch: int) -> bool:
         batches = self.batches(0, 1, batch, 0)
@@ -111,9 +146,8 @@ class WeightCaptureTask(Task):
 
     def build_model(self, seed: int) -> nn.Module:
         model = self._task.build_model(seed)
-        if self._disable_dropout:
-            for module in model.modules():
-                module.training &= is_batch_norm(module)
+        for name in self._modules_in_eval_mode:
+            model.get_submodule(name).training = False
         return model
 
     def batches(self, rank: int, num_workers: int, batch: int, seed: int) -> Batches:
@@ -140,7 +174,7 @@ class WeightCaptureTask(Task):
         return self._task.build_optimizer(model)
 
     def build_scheduler(self, optimizer: Optimizer) -> LRScheduler | None:
-        return self._task.build_scheduler(optimizer)
+        return self._task.build_scheduler(optimizer) if self._has_schedule else None
 
     def batch_loss(self, model: nn.Module, batch: Batch) -> LossOutput:
         return self._task.batch_loss(model, batch)

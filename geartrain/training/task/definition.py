@@ -513,11 +513,6 @@ def _check_model_is_fresh_instance(model: nn.Module) -> None:
         _BUILT_MODULES[id(module)] = module
 
 
-def loss_function(task: Task) -> Callable[..., LossOutput]:
-    """Return the task's `loss` argument, or else the method that a subclass has in its place."""
-    return task._parts.loss or task.batch_loss
-
-
 def loss_closure_and_globals(task: Task) -> dict[str, Any]:
     """Return the global and closure variables that the task's `loss` argument reads, if it is a plain function."""
     if not inspect.isfunction(task._parts.loss):

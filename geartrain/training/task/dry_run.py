@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 
 import torch
 from torch import nn
@@ -18,18 +18,11 @@ from geartrain.training.task.fingerprint import fingerprint
 from geartrain.training.task.item_encoder import ItemEncoderTask
 from geartrain.training.task.rng import fork_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
-from geartrain.training.task.split_dependence import NOT_CHECKED_NOTE, has_batch_norm, split_dependence_notes
 from geartrain.training.task.stream import choose_split
 
 _MAX_PARAMETERS_FOR_TRIAL_RUN = 200_000_000  # a forward pass of a larger model takes too long on the CPU
-_TOO_LARGE = f"the model has over {_MAX_PARAMETERS_FOR_TRIAL_RUN:,} parameters"
 _TRIAL_BATCH_SIZE = 2  # batch norm needs more than one
-_IGNORE_INDEX = -100
 
-UNCOUNTED_LABELS_NOTE = (
-    "the batches contain ignored labels (-100), but loss returns no item count, so the result depends on how a batch "
-    "is split; return (loss, number of labels that it averages)"
-)
 UNSEEDED_STREAM_NOTE = (
     "train_data gives other samples each time it is read. Every worker reads all of it and keeps a part, so if its "
     "order is random, samples are skipped and repeated; seed its generator, or shard it by rank"
@@ -54,23 +47,17 @@ def validate_task(
 
     Args:
         batch: Global batch size.
-        splits_batch, has_microbatches: Whether several workers share a batch, and whether each runs it in parts. If
-            either is set, the warnings say if that changes the result, or that this was not checked.
+        splits_batch, has_microbatches: Whether several workers share a batch, and whether each runs it in parts.
 
     Raises:
         TaskError: If a function fails or returns the wrong kind of value. The message names the argument.
     """
-    checks_split = splits_batch or has_microbatches
+    is_split = splits_batch or has_microbatches
     notes: tuple[str, ...] = ()
-
-    def not_checked(reason: str) -> tuple[str, ...]:
-        return (*notes, NOT_CHECKED_NOTE.format(reason)) if checks_split else notes
-
-    with fork_rng(seed), ExitStack() as stack:
+    with fork_rng(seed):
         with _wrap_task_argument_errors("train_data"):
             batches = task.batches(0, 1, batch, seed)
-        is_builtin = type(task) not in (Task, ItemEncoderTask) and type(task).__module__.startswith("geartrain.")
-        if is_builtin:
+        if is_builtin(task):
             return ()
         with _wrap_task_argument_errors("train_data or collate_fn"):
             first_batch = batches.take()
@@ -83,26 +70,37 @@ def validate_task(
         with _wrap_task_argument_errors("model"):
             model = _build_dry_run_model(task, seed)
         if model is None:
-            return not_checked(_TOO_LARGE)
+            return notes
         _check_optimizer(task, model)
         notes += _eval_mode_notes(model)
         if is_too_large_for_dry_run(model):
-            return not_checked(_TOO_LARGE)
+            return notes
         try:
-            counts_items = _dry_run_train_and_eval(task, model, example, checks_split)
+            _dry_run_train_and_eval(task, model, example, is_split)
         except TaskError:
             if not torch.cuda.is_available():
                 raise
             # The model may need a GPU. That is the second choice, because this process then keeps memory on it.
             model = task.build_model(seed).cuda()
-            first_batch = first_batch.to("cuda")
-            counts_items = _dry_run_train_and_eval(task, model, example.to("cuda"), checks_split)
-            stack.callback(_release_gpu_memory, model)
-        if not counts_items and _has_varying_ignored_label_counts(first_batch):
-            return (*notes, UNCOUNTED_LABELS_NOTE)
-        if checks_split:
-            return (*notes, *split_dependence_notes(task, model, first_batch, has_microbatches=has_microbatches))
+            _dry_run_train_and_eval(task, model, example.to("cuda"), is_split)
+            model.cpu()
+            torch.cuda.empty_cache()
     return notes
+
+
+def is_builtin(task: Task) -> bool:
+    """Return whether geartrain defines the model and the loss of `task`, so that its own tests cover them."""
+    return type(task) not in (Task, ItemEncoderTask) and type(task).__module__.startswith("geartrain.")
+
+
+def is_batch_norm(module: nn.Module) -> bool:
+    """Return whether `module` normalizes with statistics of the batch in training mode."""
+    return isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d | nn.BatchNorm3d | nn.SyncBatchNorm)
+
+
+def has_batch_norm(model: nn.Module) -> bool:
+    """Return whether `model` has a layer that normalizes over the batch."""
+    return any(is_batch_norm(module) for module in model.modules())
 
 
 def _check_microbatches(task: Task, example: Batch, first_batch: Batch, splits_batch: bool) -> tuple[str, ...]:
@@ -140,11 +138,6 @@ def _workers_read_different_streams(task: Task, first_batch: Batch, seed: int) -
     if fingerprint([batches.take().data]) == fingerprint([first_batch.data]):
         return False
     return choose_split(batches.source, 2).num_shards == 1
-
-
-def _release_gpu_memory(model: nn.Module) -> None:
-    model.cpu()
-    torch.cuda.empty_cache()
 
 
 def check_has_metric(task: Task, option: Option | str, name: str, seed: int) -> None:
@@ -215,8 +208,8 @@ def _check_optimizer(task: Task, model: nn.Module) -> None:
         raise TaskError("lr_scheduler does not schedule the optimizer it was given; use its argument")
 
 
-def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch, is_split: bool) -> bool:
-    """Try the task's loss, backward and metrics once, and return whether the loss counts items, such as tokens."""
+def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch, is_split: bool) -> None:
+    """Try the task's loss, backward and metrics once."""
     with _wrap_task_argument_errors("loss"), torch.enable_grad():
         loss = task.compute_loss(model, example)
         if is_split and any(p.grad is not None and p.grad.count_nonzero() for p in model.parameters()):
@@ -231,22 +224,6 @@ def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch, is_spl
     if task.after_step is not None:
         with _wrap_task_argument_errors("after_step"), torch.no_grad():
             task.after_step(model, 0)
-    modes = {module: module.training for module in model.modules()}
     with _wrap_task_argument_errors("eval_data or metrics"), torch.no_grad():
         for batch in itertools.islice(task.eval_batches(), 1):
             task.evaluate_batch(model.eval(), batch.to(next(model.parameters()).device))
-    for module, is_training in modes.items():
-        module.training = is_training
-    return loss.items is not None
-
-
-def _has_varying_ignored_label_counts(batch: Batch) -> bool:
-    """Return whether the samples have different numbers of labels that cross entropy ignores."""
-    for tensor in batch.tensors():
-        may_hold_labels = tensor.dtype == torch.long and tensor.layout == torch.strided
-        if not may_hold_labels or tensor.dim() == 0 or tensor.numel() == 0:
-            continue
-        ignored_per_sample = (tensor == _IGNORE_INDEX).reshape(len(tensor), -1).sum(1)
-        if len(ignored_per_sample.unique()) > 1:
-            return True
-    return False

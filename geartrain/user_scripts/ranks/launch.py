@@ -65,6 +65,8 @@ def connect_to_simulation(setup: RankSetup, timeout: float) -> Iterator[Launched
 class _SimulatedLaunch(LaunchedJob):
     """The simulated ranks. They are processes of one machine, and so share its files."""
 
+    is_simulated = True
+
     def __init__(self, setup: RankSetup) -> None:
         size = setup.placement.num_ranks
         env = LaunchEnv(

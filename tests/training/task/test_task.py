@@ -15,7 +15,6 @@ from geartrain.common.errors import StrategyError, TaskError
 from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.tracer import task_workload
 from geartrain.strategies import parse
-from geartrain.training.task.dry_run import UNCOUNTED_LABELS_NOTE, validate_task
 from geartrain.training.task.evaluation import evaluate_metrics
 from tests.plain_loop import lm_loss, padded_samples, train_plain
 from tests.training.task.parts import INPUTS, LABELS, compare, cross_entropy, make_task, network, sgd
@@ -56,11 +55,6 @@ def assert_matches_plain_loop(model, data, loss, strategies, workers=2, **option
 @pytest.mark.extended
 def test_counted_loss_matches_plain_loop_when_a_worker_has_no_items():
     assert_matches_plain_loop(network, PADDED, masked_mean, ["ddp", "ddp:num_microbatches=2", "fsdp", "pipeline"])
-
-
-def test_ignored_labels_without_a_count_give_a_warning():
-    assert validate_task(make_task(train_data=PADDED), 40) == (UNCOUNTED_LABELS_NOTE,)
-    assert validate_task(make_task(train_data=PADDED, loss=masked_mean), 40) == ()
 
 
 @pytest.mark.extended

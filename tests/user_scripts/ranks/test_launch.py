@@ -15,7 +15,6 @@ PREAMBLE = """
 import json, os, torch, geartrain as gt
 from torch import nn
 from torch.utils.data import TensorDataset
-from geartrain.training.task.dry_run import UNCOUNTED_LABELS_NOTE
 
 torch.manual_seed(0)
 inputs, labels = torch.randn(64, 4), torch.randint(3, (64,))
@@ -82,15 +81,18 @@ train(steps=8, strategy="{strategy}", out="run", checkpoint_every=2)
 
 
 def test_task_is_checked_before_training_even_if_it_needs_a_gpu(run):
-    warned = run("""
-labels[0] = -100
+    refused = run("""
+from geartrain.common.errors import TaskError
 def needs_gpu(model, batch):
     assert batch[0].is_cuda
     return cross_entropy(model, batch)
-for loss in (cross_entropy, needs_gpu):
-    report(UNCOUNTED_LABELS_NOTE in train(loss, steps=1).notes)
+report(train(needs_gpu, steps=1).steps)
+try:
+    train(lambda model, batch: needs_gpu(model, batch).detach(), steps=1)
+except TaskError as error:
+    report("detach" in str(error))
 """)
-    assert warned == [True, True]
+    assert refused == [1, True]
 
 
 @pytest.mark.extended

@@ -102,8 +102,8 @@ class CachedGear(Strategy):
         check_encoder_is_separable(task)
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
+        from geartrain.training.task.dry_run import has_batch_norm
         from geartrain.training.task.item_encoder import ItemEncoderTask
-        from geartrain.training.task.split_dependence import has_batch_norm
 
         if has_batch_norm(task.unwrap(ItemEncoderTask).find_encoder(task.build_model(0))):
             return ("the encoder's batch norm sees only the items that a worker encodes at once, which may be one",)
