@@ -16,7 +16,7 @@ from geartrain.papers.tuning import best_exact, step_time, tune
 
 WORKERS = 8
 BANDWIDTHS = ("100 Mbit/s", "1 Gbit/s", "10 Gbit/s", "100 Gbit/s")
-LOCAL_BATCHES = {"resnet18": 64, "resnet50": 32, "gpt2": 4, "gpt2-medium": 4}
+LOCAL_BATCHES = {"resnet18": 64, "resnet50": 32, "gpt2": 4, "gpt2-medium": 4, "gpt2-xl": 1}
 COLORS = {"one worker": "#e6eaee", "split the model": "#f7d3b5", "split the batch": "#bfdff2"}
 
 
@@ -57,5 +57,5 @@ def picture(quick: bool) -> Outputs:
         base.mark_text(dy=9, fontSize=12).encode(text="speedup:N"),
     )
     title = alt.Title("The fastest exact strategy on eight V100 machines", subtitle="Predicted speedup over one worker")
-    chart = chart.properties(title=title, width=460, height=200).configure(background="white", padding=12)
+    chart = chart.properties(title=title, width=460, height=250).configure(background="white", padding=12)
     yield File("docs/images/strategy-map.svg", render_svg(chart.configure_axis(labelFontSize=12, titleFontSize=12)))

@@ -51,7 +51,7 @@ def find_paper(name: str) -> str:
             related.append(result.name)
 
     suggestions = related or difflib.get_close_matches(spelled, paper_names(), cutoff=_MIN_SIMILARITY)
-    advice = "the papers with an experiment are listed in docs/reference/papers.md"
+    advice = "`geartrain reproduce --list` names the papers with an experiment"
     if suggestions:
         advice = f"closest: {', '.join(suggestions)}\n  {advice}"
     raise UnknownNameError("paper", name, paper_names(), advice)

@@ -149,17 +149,15 @@ class Reproduction(Result):
             if isinstance(plot, BarPlot):
                 charts[plot.title] = bar_chart([(name, value, name) for name, value in plot.bars.items()], plot.axis)
             else:
-                colors = {}
                 charts[plot.title] = line_chart(_line_series(plot, colors), plot.x, plot.y, target=plot.target)
         if self.payoff:
             plot = self.payoff.plot
             level = [(self.payoff.rivals[0][0], 1.0), (self.payoff.rivals[-1][0], 1.0)]
             exact = LineSeries(name="best exact", points=level, color=GRAY_PALETTE_INDEX, dash=1, markers=False)
-            # A method keeps the color that it has in the panel above.
             charts[plot.title] = line_chart([*_line_series(plot, colors), exact], plot.x, plot.y)
         chart = stack_charts(charts)
         # A figure is shared without its text, and must not pass for the paper's own or for a measurement on GPUs.
-        subtitle = textwrap.wrap(f"{self.effect_with_scope}. Fidelity: {self.fidelity}.", _SUBTITLE_COLUMNS)
+        subtitle = textwrap.wrap(self.headline.removeprefix(f"{self.paper.short_title}: "), _SUBTITLE_COLUMNS)
         subtitle += textwrap.wrap(_describe_check(self.findings.checks[0]), _SUBTITLE_COLUMNS)
         chart["title"] = {"text": self.paper.short_title, "subtitle": subtitle, "offset": 12}
         # A viewer's fallback font may be wider than the one that the labels were laid out with.
@@ -173,6 +171,7 @@ class Reproduction(Result):
     def as_json(self) -> dict[str, Any]:
         """Return what `geartrain reproduce NAME --json` prints."""
         answers = {"fidelity": self.fidelity, "outside_code": OUTSIDE_CODE.get(self.name), "effect": self.effect}
+        answers["pays"] = self.payoff.summary if self.payoff else None
         return {**answers, **TypeAdapter(Reproduction).dump_python(self, mode="json")}
 
     @classmethod
@@ -281,6 +280,9 @@ def _display_table(table: ResultTable) -> DisplayItem:
 
 def _line_series(plot: LinePlot, colors: dict[str, int]) -> list[LineSeries]:
     """Return the lines of a plot. Those whose names share the part before ", " share a color, and differ in dashes."""
+    # A method keeps its color from panel to panel, for as long as the palette lasts.
+    if len({*colors, *(name.partition(", ")[0] for name in plot.lines)}) > GRAY_PALETTE_INDEX:
+        colors.clear()
     dashes = Counter[str]()
     series = []
     for name, points in plot.lines.items():

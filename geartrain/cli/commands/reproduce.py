@@ -28,7 +28,9 @@ def reproduce(
     show_list: Annotated[
         bool, typer.Option("--list", help="Show the papers with their recorded verdicts, and run nothing.")
     ] = False,
-    full: Annotated[bool, typer.Option("--full", help="Use more seeds and longer runs; much slower.")] = False,
+    full: Annotated[
+        bool, typer.Option("--full", help="Three seeds at the paper's scale; needs a GPU for CIFAR.")
+    ] = False,
     device: Annotated[
         str | None, typer.Option(metavar="NAME", help="Train on cpu, cuda or mps. (default: cpu)")
     ] = None,

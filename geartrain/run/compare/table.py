@@ -51,7 +51,7 @@ def runs_table(grid: Grid, results: Sequence[RunResult], details: bool) -> Table
         values["steps"] = [_describe_steps(result) for result in results]
     values |= _step_time_columns(results, details)
     if details or not has_target:
-        values["loss"] = _column(results, "final_loss", format_metric)
+        values["train\nloss"] = _column(results, "final_loss", format_metric)
     if grid.options.target_loss is not None:
         values[_loss_heading(results)] = _column(results, "evaluation_loss", format_metric)
     values[_metric_heading(results)] = _column(results, "metric", format_metric)
@@ -167,7 +167,7 @@ def trials_table(grid: Grid, trials: Sequence[Trial]) -> Table:
         columns["time to target"] = [_describe_time_to_target(trial) for trial in trials]
     columns["step"] = column("step_time", format_table_time, "failed")
     if not grid.options.has_target:
-        columns["loss"] = column("final_loss", format_metric)
+        columns["train\nloss"] = column("final_loss", format_metric)
     if grid.options.target_loss is not None:
         columns[_loss_heading(runs)] = column("evaluation_loss", format_metric)
     columns[_metric_heading(runs)] = column("metric", format_metric)
