@@ -1,5 +1,6 @@
 """The trial before a training warns exactly if a split or a resume changes the result, and never harms the run."""
 
+import mmap
 import os
 import time
 from functools import partial
@@ -161,9 +162,8 @@ def spin():
 
 
 def allocate():
-    blocks = []
-    while len(blocks) < 100:
-        blocks.append(torch.ones(2**20))
+    block = mmap.mmap(-1, 2**27)  # malloc could reuse what earlier tests have freed
+    block.write(bytes(2**27))
     time.sleep(1000)
 
 

@@ -322,7 +322,7 @@ def test_default_steps_time_background_transfers_in_their_steady_state(strategy)
 def test_dataset_that_is_smaller_than_a_traced_batch(size):
     task = make_task(train_data=list(zip(INPUTS[:size], LABELS[:size], strict=True)))
     assert task.example_batch(3).data[0].shape == (3, 8)
-    assert len(validate_task(task, size, splits_batch=True)) == 1  # not checked
+    assert validate_task(task, size, splits_batch=True) == ()
     assert not compare("ddp,fsdp", task, workers=size, batch=size, steps=2).failed
 
 
