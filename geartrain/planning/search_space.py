@@ -147,8 +147,8 @@ def accumulation_steps(strategy: Strategy) -> int:
 def with_more_microbatches(strategy: Strategy, ranks: int, batch: int, factor: float) -> Strategy | None:
     """Multiply the number of micro-batches by `factor`, rounded up to a power of two.
 
-    Returns None if the strategy has no gradient accumulation, if accumulation would change its results, or if the local
-    batch is too small.
+    Returns None if the strategy has no analytical model of accumulation, if that would change its results, or if the
+    local batch is too small.
     """
     current = accumulation_steps(strategy) if strategy.effect == "exact" or isinstance(strategy, Parallel) else 0
     _, num_shards = strategy.data_shard(0, ranks)
@@ -156,7 +156,8 @@ def with_more_microbatches(strategy: Strategy, ranks: int, batch: int, factor: f
     if not current or current == local_batch or not 1 < factor <= local_batch / current:
         return None
     num_microbatches = min(current * max(2, 2 ** math.ceil(math.log2(factor))), local_batch)
-    return with_options(strategy, {"num_microbatches": str(num_microbatches)})
+    accumulating = with_options(strategy, {"num_microbatches": str(num_microbatches)})
+    return accumulating if accumulating.has_analytical_model else None
 
 
 def convergence_changing_strategies() -> list[str]:

@@ -112,6 +112,8 @@ def accumulate_until_fit(spec: RunSpec) -> Prediction | None:
             while count < limit and (count < needed or local_batch % count != 0):
                 count += 1
             spec = replace(spec, strategy=with_options(spec.strategy, {"num_microbatches": count}))
+            if not spec.strategy.has_analytical_model:
+                return None
             prediction = predict(spec)
     except ConfigurationError:
         return None

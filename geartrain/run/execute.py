@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import tempfile
@@ -63,6 +64,8 @@ from geartrain.training.task.definition import Task
 from geartrain.training.task.fingerprint import CHANGED_DATA_NOTE
 from geartrain.training.task.stream import uneven_epochs_notes
 from geartrain.training.trainer import Trainer, WorkerResult, check_finished
+
+logger = logging.getLogger(__name__)
 
 _HISTORY_NAMES = (CHECKPOINT_DIR, BEST_MODEL_DIR, RUN_FILE, STEPS_FILE, TRACE_FILE)
 
@@ -157,7 +160,7 @@ def _train_and_measure(
         callbacks.attach(trainer, result, display) as trainer,
     ):
         try:
-            record = _run_ranks(run, trainer, engine, folder if options.keep_model else None)
+            record = _run_ranks(run, trainer, engine, options, folder if options.keep_model else None)
         except RunError as error:
             record = error.record if isinstance(error.record, RunRecord) else None
             interrupted = record is not None and record.interrupted == str(error)
@@ -237,7 +240,9 @@ def begin_output(options: RunOptions, preflight: Preflight) -> None:
         write_files_atomically({options.out / CONFIG_FILE: preflight.config_file.encode(errors="replace")})
 
 
-def _run_ranks(run: Run, trainer: Trainer, engine: Engine, weights_parent: Path | None) -> RunRecord:
+def _run_ranks(
+    run: Run, trainer: Trainer, engine: Engine, options: RunOptions, weights_parent: Path | None
+) -> RunRecord:
     """Run `trainer` on all ranks. Raises `RunError`, with the record so far, unless it ran to its end."""
     launch = current_launch(run.engine)
     with launch.together(), ExitStack() as stack:
@@ -249,16 +254,25 @@ def _run_ranks(run: Run, trainer: Trainer, engine: Engine, weights_parent: Path 
                 weights_folder=(weights_parent / WEIGHTS_DIR).absolute().with_name(name),
                 target_weights_folder=weights_parent.absolute() / TARGET_WEIGHTS_DIR,
             )
-        record = engine.run(
-            trainer,
-            run.cluster,
-            workers=run.workers,
-            services=tuple(trainer.services(run.workers)),
-            seed=trainer.seed,
-            meta=run.workload is not None,
-        )
-        if launch.rank == 0 or record.interrupted:
-            check_finished(record)  # inside the block, so that unfinished weights never replace earlier ones
+        try:
+            record = engine.run(
+                trainer,
+                run.cluster,
+                workers=run.workers,
+                services=tuple(trainer.services(run.workers)),
+                seed=trainer.seed,
+                meta=run.workload is not None,
+            )
+            if launch.rank == 0 or record.interrupted:
+                check_finished(record)  # inside the block, so that unfinished weights never replace earlier ones
+        except BaseException:
+            weights = trainer.weights_folder
+            if launch.rank == 0 and options.out and weights and (weights / ".metadata").exists():
+                # The workers have written all weights, so only the final evaluation has failed.
+                stack.close()
+                _convert_weights(trainer, options.out / WEIGHTS_DIR, options.out / MODEL_DIR)
+                logger.warning("Training had finished, and the model is saved in %s", options.out / MODEL_DIR)
+            raise
     return record
 
 
@@ -349,10 +363,13 @@ def _convert_weights(trainer: Trainer, source: Path, target: Path | None, result
         warnings: list[str] = []
         if result is not None:
             warnings += loss_warnings(result.losses, result.evaluation_loss)
-            warnings += unchanged_weight_warnings(trainer.task, model, weights)
-            if not warnings:
-                warnings += no_improvement_warnings(trainer.task, model, weights, result.losses)
-            warnings += untied_weight_warnings(model, weights)
+            try:
+                warnings += unchanged_weight_warnings(trainer.task, model, weights)
+                if not warnings:
+                    warnings += no_improvement_warnings(trainer.task, model, weights, result.losses)
+                warnings += untied_weight_warnings(model, weights)
+            except Exception as error:  # the model has yet to be saved
+                warnings.append(f"whether the model has learned was not checked: {type(error).__name__}: {error}")
         if target is None:
             return warnings
         load_final_weights(model, weights)

@@ -40,7 +40,7 @@ from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy, check_batch_size
-from geartrain.training.task.definition import Task
+from geartrain.training.task.definition import Task, plateau_mode
 from geartrain.training.task.dry_run import has_batch_norm
 from geartrain.training.trainer import Trainer
 
@@ -100,6 +100,15 @@ def prepare(run: Run, options: RunOptions, preflight: Preflight, engines: Engine
     if strategy.needs_dense_gradients:
         reject_sparse_gradients(build_meta_model(task), strategy.name)
 
+    mode = plateau_mode(task)
+    if mode is not None and not options.evaluate_every:
+        num_samples = task.num_train_samples()
+        if num_samples is None:
+            raise ConfigurationError(
+                "ReduceLROnPlateau needs {}, since a stream has no epochs", Option("evaluate_every")
+            )
+        options = replace(options, evaluate_every=max(1, num_samples // run.batch))
+
     trainer = Trainer(
         strategy=strategy,
         task=task,
@@ -113,6 +122,7 @@ def prepare(run: Run, options: RunOptions, preflight: Preflight, engines: Engine
         compile=options.compile,
         checkpoints=_checkpoint_config(run, options, preflight, task),
         targets=options.targets,
+        plateau_mode=mode,
         worker_speeds=placement.speeds,
     )
     trainer.check(run.workers, options.seed)

@@ -188,7 +188,7 @@ def _all_equal(launch: LaunchedJob, checksums: list[int]) -> bool:
 
 def _describe_model(task: Task, seed: int, *, with_loss: bool) -> dict[str, Any]:
     values: dict[str, Any] = {}
-    for name in ("max_grad_norm", "autocast", "sync_batch_norm", "lr_scale"):
+    for name in ("ema_decay", "max_grad_norm", "autocast", "sync_batch_norm", "lr_scale"):
         values[name] = _text(getattr(task, name))
     model = build_meta_model(task)
     is_small = not is_too_large_for_dry_run(model)

@@ -298,6 +298,10 @@ def _train_models(
         if layer_groups:
             from geartrain.distributed.parallel.multi_model_offload.trainer import MultiModelOffloadTrainer
 
+            if any(trainer.plateau_mode or trainer.task.ema_decay for trainer in trainers):
+                raise ConfigurationError(
+                    "{} supports neither ReduceLROnPlateau nor ema_decay; leave it out", Option("layer_groups")
+                )
             steps = [model.options.steps - model.result.steps for model in models]
             main = MultiModelOffloadTrainer(
                 trainers=trainers,

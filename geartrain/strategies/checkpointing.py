@@ -8,32 +8,30 @@ from typing import TYPE_CHECKING
 from geartrain.common.errors import StrategyError
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_options import AccumulationOptions
 
 if TYPE_CHECKING:
-    from geartrain.training.strategy_api import Context, Task, TaskWorker, Worker
+    from geartrain.training.strategy_api import Context, Task, TaskWorker
 
 
 @dataclass(frozen=True, kw_only=True)
-class CheckpointingStrategy(CheckpointOptions, Strategy):
+class CheckpointingStrategy(AccumulationOptions, CheckpointOptions, Strategy):
     """Base class of strategies that train the whole model in the ordinary step, with optional checkpointing.
 
     A subclass calls `_reject_checkpointing_in_attach` in `attach`, and applies `checkpointed_workload` in `cost`.
     """
 
-    def bind(self, ctx: Context, task: Task) -> Worker:
-        return self._build_worker(ctx, task, num_microbatches=None)
-
-    def _build_worker(self, ctx: Context, task: Task, num_microbatches: int | None) -> TaskWorker:
+    def bind(self, ctx: Context, task: Task) -> TaskWorker:
         from geartrain.distributed.parallel.checkpointing_worker import CheckpointingWorker, checkpointed_timing_task
         from geartrain.training.strategy_api import TaskWorker
 
         if self.activation_checkpoint == "none":
-            return TaskWorker(ctx, task, self.attach, num_microbatches=num_microbatches)
+            return TaskWorker(ctx, task, self.attach, num_microbatches=self.num_microbatches)
         attach = replace(self, activation_checkpoint="none").attach
         if not ctx.uses_meta_tensors:
-            return CheckpointingWorker(ctx, task, attach, num_microbatches, self.activation_checkpoint)
+            return CheckpointingWorker(ctx, task, attach, self.num_microbatches, self.activation_checkpoint)
         timing_task = checkpointed_timing_task(task, self.activation_checkpoint)
-        return TaskWorker(ctx, timing_task, attach, num_microbatches=num_microbatches)
+        return TaskWorker(ctx, timing_task, attach, num_microbatches=self.num_microbatches)
 
     def _reject_checkpointing_in_attach(self) -> None:
         """Raise `StrategyError` if `activation_checkpoint` is set, which step hooks cannot apply."""

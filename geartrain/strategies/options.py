@@ -13,17 +13,6 @@ from geartrain.training.core.strategy_options import Count, OptionGroup
 
 
 @dataclass(frozen=True, kw_only=True)
-class AccumulationOptions(OptionGroup):
-    """Gradient accumulation.
-
-    Args:
-        num_microbatches: number of gradient accumulation steps, each on a part of the worker's batch; saves memory.
-    """
-
-    num_microbatches: Count = 1
-
-
-@dataclass(frozen=True, kw_only=True)
 class CheckpointOptions(OptionGroup):
     """Activation checkpointing, which trades time for memory.
 

@@ -9,7 +9,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -35,6 +35,7 @@ from geartrain.training.core.backward import first_element
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import LoopEvent
 from geartrain.training.core.deferred_read import DeferredRead
+from geartrain.training.core.optimizer_step import collect_plateau_optimizers
 from geartrain.training.core.parameter_guard import ParameterGuard
 from geartrain.training.core.protocols import EndsEarly, EvaluatesAcrossWorkers, HasOptimizerStep, PreparesData
 from geartrain.training.core.strategy import (
@@ -45,15 +46,23 @@ from geartrain.training.core.strategy import (
     check_task_kind,
 )
 from geartrain.training.core.strategy_metrics import checked_metrics
-from geartrain.training.core.sync_batch_norm import SyncBatchNormMode, check_sync_batch_norm, list_data_parallel_groups
+from geartrain.training.core.sync_batch_norm import (
+    SyncBatchNormMode,
+    check_sync_batch_norm,
+    join_own_group,
+    list_data_parallel_groups,
+)
 from geartrain.training.core.training_step import HookedWorker
 from geartrain.training.core.worker import Service, StepResult, Worker
 from geartrain.training.early_stopping import ReachedTarget, StoppingTargets
+from geartrain.training.moving_average import MovingAverage
+from geartrain.training.plateau import PlateauSchedule
 from geartrain.training.reporting import StepReporter
 from geartrain.training.requests import PREEMPTED, RequestKind
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import evaluate_metrics, with_loss
+from geartrain.training.task.loss_group import loss_group
 from geartrain.training.task.rng import seed_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.stream import check_shards_can_be_shared
@@ -124,6 +133,7 @@ class Trainer:
         compile: Compile each block of the model; see `CompiledBlocks`.
         checkpoints: Checkpoint and resume configuration.
         targets: Early stopping and periodic evaluation.
+        plateau_mode: The `mode` of the task's `ReduceLROnPlateau`, to step it after each periodic evaluation.
         worker_speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
         task_label: The task with its options, which must match on resume. Defaults to the task's name.
         weights_folder: An existing folder in which to save the final model; see `write_final_weights`.
@@ -151,6 +161,7 @@ class Trainer:
     compile: bool = False
     checkpoints: CheckpointConfig | None = None
     targets: StoppingTargets | None = None
+    plateau_mode: str | None = None
     worker_speeds: Sequence[float] | None = None
     task_label: str = ""
     weights_folder: Path | None = None
@@ -219,7 +230,11 @@ class Trainer:
             check_supports_meta(self.strategy)
         if self.max_trace_entries is not None:
             ctx.control_plane.limit_rank_log(self.max_trace_entries)
-        participant = worker or self.strategy.bind(ctx, self.task)
+        with collect_plateau_optimizers() as optimizers:
+            participant = worker or self.strategy.bind(ctx, self.task)
+        plateau = None
+        if self.plateau_mode is not None:
+            plateau = PlateauSchedule(ctx, self.task, self.plateau_mode, optimizers)
         checkpoint_manager = None
         if self.checkpoints:
             checkpoint_manager = CheckpointManager(
@@ -228,10 +243,12 @@ class Trainer:
         if isinstance(participant, Service):
             if checkpoint_manager:
                 checkpoint_manager.checkpoint_server_rank(participant)
+            if plateau:
+                ctx.spawn(plateau.follow_workers, "schedule", daemon=True)
             participant.run()
             return None
         try:
-            return _WorkerLoop(self, ctx, participant, checkpoint_manager).run()
+            return _WorkerLoop(self, ctx, participant, checkpoint_manager, plateau).run()
         finally:
             if checkpoint_manager:
                 checkpoint_manager.close()
@@ -310,8 +327,14 @@ class _WorkerLoop:
     """
 
     def __init__(
-        self, trainer: Trainer, ctx: Context, worker: Worker, checkpoint_manager: CheckpointManager | None
+        self,
+        trainer: Trainer,
+        ctx: Context,
+        worker: Worker,
+        checkpoint_manager: CheckpointManager | None,
+        plateau: PlateauSchedule | None,
     ) -> None:
+        self._plateau = plateau
         self._trainer = trainer
         self._ctx = ctx
         self._worker = worker
@@ -329,15 +352,20 @@ class _WorkerLoop:
         self._unchecked_steps: deque[_UncheckedStep] = deque()
         self._nonfinite_step: int | None = None
         self._guard = ParameterGuard(ctx, trainer.strategy, trainer.task, worker)
+        self._average = MovingAverage(ctx, trainer.strategy, trainer.task, worker)
         self._optimizer: Optimizer | None = None
         if isinstance(worker, HasOptimizerStep):
             self._optimizer = worker.optimizer_step.optimizer
         self._steps_at_zero_lr = 0  # in a row
         self._nonfinite_flag_param = worker.nonfinite_flag_param
         self._rng_stream, _ = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
+        self._data_group = None  # the workers that run the same forward passes on the other shards of the batch
+        may_communicate = trainer.task.sync_batch_norm or not ctx.uses_meta_tensors
+        if may_communicate and not trainer.strategy.requirements.dynamic_batch_size:
+            self._data_group = join_own_group(ctx, list_data_parallel_groups(trainer.strategy, ctx.num_workers))
         self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
         if trainer.task.sync_batch_norm:
-            self._batch_norm_mode = SyncBatchNormMode(ctx, list_data_parallel_groups(trainer.strategy, ctx.num_workers))
+            self._batch_norm_mode = SyncBatchNormMode(self._data_group)
         self._losses: list[float | None] = []
         self._samples = 0
         self._paused_seconds = 0.0
@@ -427,7 +455,7 @@ class _WorkerLoop:
         return notes
 
     def _warnings(self) -> list[str]:
-        warnings = list(self._guard.notes)
+        warnings = [*self._guard.notes, *self._average.warnings(self._trainer.steps)]
         if isinstance(self._worker, HookedWorker) and self._worker.optimizer_step.scaler:
             warnings += self._worker.optimizer_step.scaler.notes()
         # Many schedules begin or end with one such step. A task that knows its schedule has warned before training.
@@ -461,10 +489,11 @@ class _WorkerLoop:
         self._worker.prepare_evaluation()
         if not self._reporter.is_leader() or self._ctx.uses_meta_tensors:
             return {}
-        with uncharged(), self._worker.evaluation_model() as model:
+        with uncharged(), self._average.evaluation_model() as model:
             metrics = self._compute_metrics(model)
             if trainer.evaluate_training_set and not metrics and trainer.task.num_train_samples():
-                metrics = with_loss(trainer.task, model, metrics)
+                with suppress(Exception):  # nobody asked for this, and the loss may work in training mode only
+                    metrics = with_loss(trainer.task, model, metrics)
         if self._targets.can_stop_early and self._monitor.reached is None:
             # The last chance to meet the targets. The other workers have finished, and need not hear of it.
             self._monitor.record_evaluation(steps - 1, self._crossing(metrics), end, metrics, is_final=True)
@@ -478,7 +507,7 @@ class _WorkerLoop:
             metrics = evaluate_metrics(task, model)
         if self._targets.metric is not None and not metrics:
             raise TaskError(f"task {task.name!r} has no metric; give a loss as the target")
-        if self._targets.loss is not None:
+        if self._targets.loss is not None or self._trainer.plateau_mode == "min":
             return with_loss(task, model, metrics)
         return metrics
 
@@ -498,8 +527,9 @@ class _WorkerLoop:
             self._steps_at_zero_lr += 1
         else:
             self._steps_at_zero_lr = 0
-        with self._batch_norm_mode:
+        with self._batch_norm_mode, loss_group(self._data_group):
             result = self._guard.step(step, self._batches)
+        self._average.update()
         self._complete_before_pause(step)
 
         if result.values:
@@ -577,21 +607,25 @@ class _WorkerLoop:
         ctx = self._ctx
         has_real_clock = not ctx.control_plane.has_virtual_clock
         pause_start = ctx.control_plane.loop_time(ctx.clock.now, "pause")
-        if has_real_clock:
+        if has_real_clock or self._plateau:
             self._worker.pause()
         self._worker.apply_pending_updates()
         self._worker.prepare_evaluation()
         if has_real_clock:
             self._reporter.wait_for_evaluation(step)
 
+        metrics = None
         if self._reporter.is_leader() and self._monitor.last_evaluated_step < step:
-            with uncharged(), self._worker.evaluation_model() as model:
+            with uncharged(), self._average.evaluation_model() as model:
                 metrics = self._compute_metrics(model)
                 timestamp = self._now("step end") if self._targets.charge_evaluation else step_end
                 crossing = self._crossing(metrics)
                 if crossing is not None and self._monitor.reached is None:
                     self._save_target_weights(model)
             self._reporter.post_evaluation(step, metrics, crossing, timestamp)
+        # An extra evaluation of the last step must not count, since the run may be continued from there.
+        if self._plateau and self._targets.evaluates_after(step + 1, self._trainer.strategy.steps_per_period):
+            self._plateau.step(step + 1, metrics)
         if not self._targets.charge_evaluation:
             self._paused_seconds += ctx.control_plane.loop_time(ctx.clock.now, "resume") - pause_start
 
@@ -652,7 +686,7 @@ class _WorkerLoop:
 
     def _state(self, training_time: float) -> dict[str, Any]:
         return {
-            "worker": self._worker.state_dict(),
+            "worker": {**self._worker.state_dict(), **self._average.state_dict()},
             "batches": self._batches.state_dict(),
             "guard": self._guard.state_dict(),
             **self._reporter.state_dict(),
@@ -670,7 +704,9 @@ class _WorkerLoop:
         return checkpoint_manager.first_step
 
     def _load_state(self, checkpoint_manager: CheckpointManager, state: dict[str, Any]) -> None:
+        average = state["worker"].pop("ema", {})
         self._worker.load_state_dict(state["worker"])
+        self._average.load(average)
         self._guard.load_state_dict(state["guard"])
         if isinstance(self._batches, ShardedBatches):
             self._batches.load_state_dict(state["batches"], checkpoint_manager.read_data_positions())

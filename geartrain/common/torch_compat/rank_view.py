@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import threading
 from collections.abc import Iterator
@@ -9,7 +10,9 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
+import torch
 import torch.distributed as dist
+import torch.distributed.nn  # its functions keep the group that is the default on import, which must be None
 from torch.distributed import distributed_c10d as c10d
 
 from geartrain.common.errors import TaskError
@@ -40,6 +43,45 @@ class RankView:
         finally:
             _hooks.release()
             _thread.view = previous
+
+
+@dataclass
+class GroupView(RankView):
+    """Makes `group` the default process group.
+
+    With None, `dist.is_initialized()` is false, and code that communicates all the same gets a group of one rank.
+    """
+
+    group: dist.ProcessGroup | None = None
+    group_was_used: bool = False
+
+    def __post_init__(self) -> None:
+        self.rank = 0 if self.group is None else self.group.rank()
+        self.world_size = 1 if self.group is None else self.group.size()
+
+    def extend_to_backward(self, output: torch.Tensor) -> None:
+        """Show this view to the autograd functions behind `output` too, such as a differentiable all-gather."""
+        pending: list[Any] = [output.grad_fn]
+        visited = set()
+        while pending:
+            node = pending.pop()
+            if node is None or node in visited:
+                continue
+            visited.add(node)
+            pending.extend(child for child, _ in node.next_functions)
+            if hasattr(node, "apply"):  # it is written in Python
+                node.apply = self.applied()(node.apply)
+
+
+@functools.cache
+def _group_of_one() -> dist.ProcessGroup:
+    bindings: Any = torch._C._distributed_c10d
+    group: dist.ProcessGroup = bindings.ProcessGroup(0, 1)
+    backend = bindings.FakeProcessGroup._create_internal(0, 1)  # it copies inputs to outputs, as is right for one rank
+    group._set_default_backend(group.BackendType.CUSTOM)
+    for device in ("cpu", "cuda"):
+        group._register_backend(torch.device(device), group.BackendType.CUSTOM, backend)
+    return group
 
 
 class _ThreadState(threading.local):
@@ -85,7 +127,14 @@ class _ViewGroupTable:
 
     def __getattr__(self, name: str) -> Any:
         view = _thread.view
-        if name == "default_pg" and view is not None:
+        if isinstance(view, GroupView):
+            if name == "default_pg":
+                return view.group
+            if name == "pg_map" and view.group_was_used:
+                return {**self._wrapped.pg_map, _group_of_one(): ("fake", None)}
+            if name == "pg_group_ranks" and view.group_was_used:
+                return {**self._wrapped.pg_group_ranks, _group_of_one(): {0: 0}}
+        elif name == "default_pg" and view is not None:
             view.was_read = True
             if view.rank is not None:
                 return _ViewGroup(view)
@@ -119,6 +168,7 @@ class _Hooks:
         environ_class = type(os.environ)
         get_variable = environ_class.__getitem__
         barrier = dist.barrier
+        get_default_group = c10d._get_default_group
 
         def get_variable_in_view(environ: Any, name: Any) -> Any:
             view = _thread.view
@@ -137,6 +187,14 @@ class _Hooks:
                 return barrier(*args, **kwargs)
             return None
 
+        def get_default_group_in_view() -> dist.ProcessGroup:
+            view = _thread.view
+            if not isinstance(view, GroupView):
+                return get_default_group()
+            view.group_was_used = True
+            return view.group or _group_of_one()
+
+        self._replace(c10d, "_get_default_group", get_default_group_in_view)
         self._replace(environ_class, "__getitem__", get_variable_in_view)
         self._replace(dist, "barrier", barrier_in_view)
         self._replace(c10d, "_world", _ViewGroupTable(c10d._world))

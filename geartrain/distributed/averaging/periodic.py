@@ -14,11 +14,11 @@ from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import OnLostWorker, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count
+from geartrain.training.core.strategy_options import AccumulationOptions, Count
 
 
 @dataclass(frozen=True, kw_only=True)
-class ModelAveraging(Strategy):
+class ModelAveraging(AccumulationOptions, Strategy):
     """Base class for strategies whose workers average their models every `period` steps."""
 
     effect = "local"

@@ -17,6 +17,7 @@ from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel, Compute
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.strategy import Roles, Strategy
+from geartrain.training.core.strategy_options import AccumulationOptions
 
 if TYPE_CHECKING:
     from geartrain.distributed.gradient_exchange.compression_config import CompressionConfig
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from geartrain.training.core.hooks import StepHooks, TrainingLoop
 
 
-class CompressedStrategy(Strategy):
+class CompressedStrategy(AccumulationOptions, Strategy):
     """Base class for strategies fully defined by a `CompressionConfig`.
 
     Subclasses define their options, `compression` and `equivalences`.

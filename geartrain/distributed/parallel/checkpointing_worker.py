@@ -36,7 +36,7 @@ class CheckpointingWorker(TaskWorker):
         ctx: Context,
         task: Task,
         attach: Callable[[Context, TrainingLoop], StepHooks],
-        num_microbatches: int | None,
+        num_microbatches: int,
         mode: ActivationCheckpoint,
     ) -> None:
         super().__init__(ctx, task, attach, num_microbatches=num_microbatches)

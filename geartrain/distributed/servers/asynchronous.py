@@ -174,7 +174,9 @@ class AsyncServerWorker(Worker):
 
     parameter_access = FROZEN_ACCESS
 
-    def __init__(self, ctx: Context, task: Task, grads_per_update: int, history: ModelHistory | None = None) -> None:
+    def __init__(
+        self, ctx: Context, task: Task, grads_per_update: int, history: ModelHistory | None, num_microbatches: int
+    ) -> None:
         self._ctx = ctx
         self._history = history
         self.model, layout, self._flat = build_flat_model(ctx, task)
@@ -182,7 +184,7 @@ class AsyncServerWorker(Worker):
         gradient_group = None
         if grads_per_update == ctx.num_workers:
             gradient_group = ctx.workers
-        self._backward = TaskBackward(task, self.model, gradient_group)
+        self._backward = TaskBackward(task, self.model, gradient_group, num_microbatches=num_microbatches)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
         # Batch weights sum to 1 over all workers, but an update sums only `grads_per_update` gradients.
         self._weight_scale = ctx.num_workers / grads_per_update
@@ -196,7 +198,7 @@ class AsyncServerWorker(Worker):
         if self._history is not None:
             staleness = self._history.load_random_past_model(self._flat)
 
-        scaled = Batch(batch.data, batch.num_samples, batch.weight * self._weight_scale)
+        scaled = Batch(batch.data, batch.num_samples, batch.weight * self._weight_scale, batch.split_fn)
         loss = self._backward.backward_into_buckets(self._buckets, scaled)
         self._server.push(self._buckets.flat_buffers[0])  # The reply overwrites the model.
         if self._history is not None:

@@ -9,6 +9,7 @@ from geartrain.distributed.servers.asynchronous_config import AsyncServerConfig
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy import Roles, Strategy
+from geartrain.training.core.strategy_options import AccumulationOptions
 
 if TYPE_CHECKING:
     from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer
@@ -23,7 +24,7 @@ def single_server_roles() -> Roles:
     return Roles((ServicePlacement("server"),))
 
 
-class AsyncServerStrategy(Strategy):
+class AsyncServerStrategy(AccumulationOptions, Strategy):
     """Base class for strategies with one server that updates as gradients arrive."""
 
     effect = "asynchronous"
@@ -59,7 +60,13 @@ class AsyncServerStrategy(Strategy):
 
         config = self.server_config(ctx.num_workers)
         if ctx.role == "worker":
-            return AsyncServerWorker(ctx, task, config.grads_per_update, self.make_stale_weights_buffer(ctx))
+            return AsyncServerWorker(
+                ctx,
+                task,
+                config.grads_per_update,
+                self.make_stale_weights_buffer(ctx),
+                num_microbatches=self.num_microbatches,
+            )
         model, layout, flat = build_flat_model(ctx, task)
         gradient = torch.zeros_like(flat)
         optimizer = FlatShardOptimizer(task, model, layout, shards={0: (flat, gradient)}, scope="model")

@@ -43,14 +43,19 @@ class SyncServerWorker(Worker):
     parameter_access = FROZEN_ACCESS
 
     def __init__(
-        self, ctx: Context, task: Task, partition_fn: PartitionFn, activation_checkpoint: ActivationCheckpoint
+        self,
+        ctx: Context,
+        task: Task,
+        partition_fn: PartitionFn,
+        activation_checkpoint: ActivationCheckpoint,
+        num_microbatches: int,
     ) -> None:
         self._ctx = ctx
         self.model = task.build_model(ctx.seed).to(ctx.device)
         self._checkpointing = None
         if activation_checkpoint != "none":
             self._checkpointing = BlockCheckpointing(task, self.model, activation_checkpoint, ctx.device)
-        self._backward = TaskBackward(task, self.model, ctx.workers)
+        self._backward = TaskBackward(task, self.model, ctx.workers, num_microbatches=num_microbatches)
         partition = ServerPartition.from_model(self.model, partition_fn)
         self._partition = partition
         self._rack = partition.rack_of_worker(ctx.rank, ctx.num_workers)

@@ -13,12 +13,13 @@ from geartrain.distributed.servers.synchronous_cost import sync_server_step_cost
 from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
 from geartrain.perf.layout import ActivationCheckpoint
 from geartrain.training.core.strategy import Strategy
+from geartrain.training.core.strategy_options import AccumulationOptions
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, Service, Task, Worker
 
 
-class SyncServerStrategy(Strategy):
+class SyncServerStrategy(AccumulationOptions, Strategy):
     """Base class for synchronous parameter server strategies. Subclasses define the partition.
 
     Attributes:
@@ -58,8 +59,12 @@ class SyncServerStrategy(Strategy):
             return SyncServerService(ctx, task, self.make_partition)
         if ctx.uses_meta_tensors and self.activation_checkpoint != "none":
             timing_task = checkpointed_timing_task(task, self.activation_checkpoint)
-            return SyncServerWorker(ctx, timing_task, self.make_partition, "none")
-        return SyncServerWorker(ctx, task, self.make_partition, self.activation_checkpoint)
+            return SyncServerWorker(
+                ctx, timing_task, self.make_partition, "none", num_microbatches=self.num_microbatches
+            )
+        return SyncServerWorker(
+            ctx, task, self.make_partition, self.activation_checkpoint, num_microbatches=self.num_microbatches
+        )
 
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE

@@ -35,7 +35,7 @@ def train_in_one_process(task: Task, steps: int, batch: int, seed: int, *, pertu
             if task.max_grad_norm is not None:
                 nn.utils.clip_grad_norm_(model.parameters(), task.max_grad_norm)
             optimizer.step()
-            if scheduler:
+            if scheduler and not isinstance(scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau):
                 scheduler.step()
             if task.after_step is not None:
                 with torch.no_grad():

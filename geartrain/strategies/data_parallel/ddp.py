@@ -19,28 +19,35 @@ from geartrain.distributed.cost_terms import (
 from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
-from geartrain.strategies.options import AccumulationOptions
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
 from geartrain.training.core.strategy_options import Size
 
 if TYPE_CHECKING:
     from geartrain.training.core.buckets import BucketLayout
-    from geartrain.training.strategy_api import BucketExchange, Context, StepHooks, Task, TrainingLoop, Worker
+    from geartrain.training.strategy_api import (
+        BucketExchange,
+        Context,
+        StepHooks,
+        Task,
+        TaskWorker,
+        TrainingLoop,
+    )
 
 AllReduceAlgorithm = Literal["native", "ring", "halving_doubling", "tree", "hierarchical"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class WholeModelStrategy(AccumulationOptions, CheckpointingStrategy):
+class WholeModelStrategy(CheckpointingStrategy):
     """Base class of `DDP` and `Single`, whose workers train the task's whole model in the ordinary training step."""
+
+    cost_includes_accumulation = True
 
     @property
     def has_layout_independent_state(self) -> bool:
         return True
 
-    def bind(self, ctx: Context, task: Task) -> Worker:
-        num_microbatches = self.num_microbatches if self.num_microbatches > 1 else None
-        worker = self._build_worker(ctx, task, num_microbatches)
+    def bind(self, ctx: Context, task: Task) -> TaskWorker:
+        worker = super().bind(ctx, task)
         worker.allow_unfreezing(getattr(self, "bucket_size", None))
         return worker
 

@@ -97,7 +97,7 @@ class DiLoCo(ModelAveraging):
 
         if self.inner_optimizer == "muon":
             task = inner_muon.task_with_muon(task)
-        return TaskWorker(ctx, task, self._create_hooks)
+        return TaskWorker(ctx, task, self._create_hooks, num_microbatches=self.num_microbatches)
 
     def check_task(self, task: Task, num_workers: int) -> None:
         from geartrain.strategies.local import inner_muon

@@ -12,9 +12,9 @@ from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.model_parallel.parallel import LayoutStrategy, Parallel
-from geartrain.strategies.options import AccumulationOptions, PrefetchOptions
+from geartrain.strategies.options import PrefetchOptions
 from geartrain.training.core.strategy import Roles
-from geartrain.training.core.strategy_options import Count
+from geartrain.training.core.strategy_options import AccumulationOptions, Count
 
 if TYPE_CHECKING:
     from geartrain.training.core.context import Context
@@ -38,6 +38,8 @@ _SINGLE_WORKER_OPTIONS = (
 @dataclass(frozen=True, kw_only=True)
 class ParallelPreset(LayoutStrategy):
     """Base class for shorthands, such as FSDP, that expand to a `Parallel` strategy with the same-named options."""
+
+    cost_includes_accumulation = True
 
     @cached_property
     def _expansions(self) -> dict[int, Parallel]:

@@ -10,8 +10,8 @@ from geartrain.common.errors import StrategyError
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.strategies.options import AccumulationOptions
 from geartrain.training.core.strategy import Equivalence, Paper
+from geartrain.training.core.strategy_options import AccumulationOptions
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -51,13 +51,12 @@ from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.hyperparameters import CONFIGURATION_KEY
 
 _STATE_DICT_STRUCTURE_DIR = "structure"
+_WEIGHT_ENTRIES = ("model", "ema")  # the second is the moving average, if the task has one
 
 
 def _model_and_optimizer_entries(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the model and, if it is keyed by parameter name, the optimizer of a worker's state."""
-    entries = {}
-    if isinstance(state.get("model"), Mapping):
-        entries["model"] = state["model"]
+    entries = {key: state[key] for key in _WEIGHT_ENTRIES if isinstance(state.get(key), Mapping)}
     optimizer = state.get("optimizer")
     if isinstance(optimizer, Mapping) and _is_keyed_by_name(optimizer.get("param_groups")):
         entries["optimizer"] = {"state": optimizer["state"], "param_groups": optimizer["param_groups"]}
@@ -87,8 +86,9 @@ def _map_tensors(state: Mapping[str, Any], convert: Callable[[str, str, Any], An
 
     result = dict(state)
     entries = _model_and_optimizer_entries(state)
-    if "model" in entries:
-        result["model"] = convert_all("model", entries["model"])
+    for entry in _WEIGHT_ENTRIES:
+        if entry in entries:
+            result[entry] = convert_all(entry, entries[entry])
     if "optimizer" in entries:
         converted = {}
         for name, values in entries["optimizer"]["state"].items():
@@ -174,8 +174,8 @@ class DistributedCheckpointWriter:
         if local.numel() or not tensor.numel():  # uneven sharding leaves some ranks without elements
             self._tensors[key] = local
             (self._items[key],) = create_default_local_save_plan({key: tensor}, is_coordinator=True).items
-            if key.startswith("model."):
-                self._paths[key] = ("model", name)
+            if key.startswith(_WEIGHT_ENTRIES):
+                self._paths[key] = (key.partition(".")[0], name)
             else:
                 self._paths[key] = ("optimizer", "state", name, key.removeprefix(f"optimizer.state.{name}."))
             if _num_shards(tensor) < self._num_workers:
@@ -304,17 +304,17 @@ def _merge_metadata(parts: Sequence[Metadata]) -> Metadata:
 
 def _merge_state_dict_structures(parts: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the union of the workers' model and optimizer entries. The lowest rank's value takes precedence."""
-    model: dict[str, Any] = {}
+    merged: dict[str, Any] = {"model": {}}
     state: dict[str, Any] = {}
     groups: list[dict[str, Any]] = []
     for part in parts:
-        for name, value in part.get("model", {}).items():
-            model.setdefault(name, value)
+        for entry in _WEIGHT_ENTRIES:
+            for name, value in part.get(entry, {}).items():
+                merged.setdefault(entry, {}).setdefault(name, value)
         if "optimizer" in part:
             for name, values in part["optimizer"]["state"].items():
                 state.setdefault(name, values)
             _merge_param_groups(groups, part["optimizer"]["param_groups"])
-    merged = {"model": model}
     if groups:
         merged["optimizer"] = {"state": state, "param_groups": groups}
     return merged
@@ -361,6 +361,7 @@ def select_checkpoint_entries(folder: Path, state: Mapping[str, Any], template: 
     return {
         **state,
         "model": {name: structure["model"][name] for name in template},
+        "ema": {name: value for name, value in structure.get("ema", {}).items() if name in template},
         "optimizer": {**state["optimizer"], "state": by_name, "param_groups": groups},
     }
 
@@ -407,7 +408,9 @@ def load_placeholder_tensors(folder: Path, state: Mapping[str, Any], template: M
 
 
 def read_model_state(folder: Path) -> dict[str, Any]:
-    """Return the unsharded `state_dict` of the model in a checkpoint, on the CPU."""
+    """Return the unsharded `state_dict` of the model in a checkpoint, or of its moving average, on the CPU."""
     with report_invalid_state(folder):
-        placeholders = {"model": read_state_dict_structure(folder)["model"]}
-        return dict(load_placeholder_tensors(folder, placeholders, template={})["model"])
+        structure = read_state_dict_structure(folder)
+        placeholders = {entry: structure.get(entry, {}) for entry in _WEIGHT_ENTRIES}
+        state = load_placeholder_tensors(folder, placeholders, template={})
+        return {**state["model"], **state["ema"]}

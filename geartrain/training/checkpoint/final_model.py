@@ -57,7 +57,7 @@ def write_final_weights(
 
     with uncharged():
         barrier = CheckpointBarrier(ctx)
-        state = worker.model_state_dict()
+        state = worker.averaged_state_dict()
         for name, _ in worker.model.named_parameters():  # no loss has been computed since the last update
             if name in state and local_tensor(state[name]).isnan().any():
                 raise RunError(

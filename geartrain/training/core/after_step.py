@@ -53,13 +53,22 @@ class ShardedOperators(DispatchMode):
                     "from its shards, so the write would be lost.\n"
                     "  change the whole tensor, as with mul_() or clamp_(), or use ddp"
                 )
-        result = func(*args, **kwargs)
+        result = _call_foreach(func, args, kwargs) if func.__name__.startswith("_foreach_") else func(*args, **kwargs)
         count_foreach_write(func, args)
         if signature.is_view and is_dtensor(args[0]):
             for view in tree_leaves(result):
                 if is_dtensor(view) and _is_gathered(view, args[0]):
                     setattr(view, _GATHERED_MARK, True)
         return result
+
+
+def _call_foreach(func: Any, args: Any, kwargs: Any) -> list[Tensor] | None:
+    """Apply a `foreach` operator to one tensor at a time. DTensor rejects a list of shards and plain buffers."""
+    results: list[Tensor] = []
+    for index in range(len(args[0])):
+        single = [[value[index]] if isinstance(value, list) else value for value in args]
+        results += func(*single, **kwargs) or []
+    return results or None
 
 
 def _is_gathered(view: Tensor, base: Any) -> bool:

@@ -166,6 +166,7 @@ class GradientBuckets:
         self._on_ready = on_ready
         self._in_order = in_order
         self._next_bucket = 0
+        self.accumulates = False  # whether another backward pass follows in this step
         self._hooks: list[RemovableHandle] = []
         self.flat_buffers: list[Tensor] = []
         self.buckets: list[Bucket] = []
@@ -249,8 +250,9 @@ class GradientBuckets:
 
     @repeatable_hook
     def _grad_hook(self, parameter: Any) -> None:
-        self.move_grad_to_bucket(parameter)
-        self.mark_grad_ready(parameter)
+        if not self.accumulates:
+            self.move_grad_to_bucket(parameter)
+            self.mark_grad_ready(parameter)
 
     def mark_grad_ready(self, parameter: nn.Parameter) -> None:
         """Mark a gradient as final and dispatch the buckets that become ready. Call once per parameter and step."""

@@ -32,7 +32,7 @@ SCHEDULED_OPTIONS = ("lr", "initial_lr", "max_lr", "min_lr", "momentum", "betas"
 # Adagrad reads "initial_accumulator_value" only to create its state.
 _IGNORED_OPTIONS = ("params", "param_names", "initial_lr", "initial_accumulator_value")
 _IGNORED_SCHEDULER_KEYS = ("base_lrs", "_last_lr", "_step_count", "_is_initial", "_get_lr_called_within_step")
-_PER_GROUP_SCHEDULER_KEYS = ("lr_lambdas", "max_lrs", "base_momentums", "max_momentums")
+_PER_GROUP_SCHEDULER_KEYS = ("lr_lambdas", "min_lrs", "max_lrs", "base_momentums", "max_momentums")
 _STATE_DEFINING_OPTIONS = ("optimizer", "amsgrad", "centered", "has a momentum buffer")
 
 _applied_changes: ContextVar[list[str] | None] = ContextVar("applied_changes", default=None)

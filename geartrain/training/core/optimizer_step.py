@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.common.torch_compat import mark_optimizer_stepped, scale_tensors_in_place
@@ -28,6 +31,18 @@ from geartrain.training.core.shardability import is_optimizer_shardable, reject_
 from geartrain.training.task.definition import Task
 
 _CLIP_EPSILON = 1e-6  # as in torch.nn.utils.clip_grad_norm_
+
+_plateau_optimizers: ContextVar[list[OptimizerStep]] = ContextVar("plateau_optimizers")
+
+
+@contextmanager
+def collect_plateau_optimizers() -> Iterator[list[OptimizerStep]]:
+    """Collect the optimizers with a `ReduceLROnPlateau` that the block creates, wherever a strategy keeps them."""
+    token = _plateau_optimizers.set([])
+    try:
+        yield _plateau_optimizers.get()
+    finally:
+        _plateau_optimizers.reset(token)
 
 
 class OptimizerStep:
@@ -83,6 +98,11 @@ class OptimizerStep:
             autocast=str(task.autocast),
         )
         self._schedule_steps = 0
+        self._schedule_metrics: list[float] = []
+        if isinstance(self.scheduler, ReduceLROnPlateau):
+            _plateau_optimizers.get([]).append(self)
+            for group in self.optimizer.param_groups:
+                group.setdefault("initial_lr", group["lr"])  # as all other schedulers do
         self.last_grad_norm: Tensor | None = None
         self.measures_grad_norm = False
         # The first update may be skipped or deferred, and the scheduler would warn that it is stepped too early.
@@ -202,10 +222,19 @@ class OptimizerStep:
     def _step_schedule(self) -> None:
         # Subclasses override `advance_lr_schedule` to change when it advances, which a replay must bypass.
         self._schedule_steps += 1
+        if not isinstance(self.scheduler, ReduceLROnPlateau):
+            self._call_scheduler()
+
+    def follow_metric(self, value: float) -> None:
+        """Step a `ReduceLROnPlateau` with the result of an evaluation."""
+        self._schedule_metrics.append(value)
+        self._call_scheduler(value)
+
+    def _call_scheduler(self, *arguments: Any) -> None:
         if self.scheduler:
             # Some schedulers modify the current rate and others overwrite it, so they must see the unscaled one.
             self._multiply_learning_rates(1 / self._lr_scale)
-            self.scheduler.step()
+            self.scheduler.step(*arguments)
             self._multiply_learning_rates(self._lr_scale)
 
     def _multiply_learning_rates(self, factor: float) -> None:
@@ -245,6 +274,7 @@ class OptimizerStep:
         return {
             **state,
             "schedule_steps": self._schedule_steps,
+            "schedule_metrics": list(self._schedule_metrics),
             "lr_scheduler": self.scheduler.state_dict() if self.scheduler else None,
             "loss_scaler": self.scaler.state_dict() if self.scaler else None,
         }
@@ -258,6 +288,7 @@ class OptimizerStep:
         state = self._with_changed_hyperparameters(state, self._saved_groups(state))
         load_optimizer_state_by_name(self.optimizer, self._named_parameters, state)
         self._schedule_steps = state["schedule_steps"]
+        self._schedule_metrics = list(state.get("schedule_metrics", ()))
         if self.scheduler:
             self.scheduler.load_state_dict(dict(state["lr_scheduler"]))
         if self.scaler and state["loss_scaler"]:  # the saved run may have had another precision
@@ -283,9 +314,9 @@ class OptimizerStep:
                 changed_keys.update(options)
                 changes.extend(options.values())
         if changes:
-            self._replay_schedule(state["schedule_steps"], changes[0])
+            self._replay_schedule(state, changes[0])
         elif self.scheduler and is_defined_by_code(self.scheduler) and self._schedule_steps == 0:
-            self._replay_schedule(state["schedule_steps"], "lr_scheduler")
+            self._replay_schedule(state, "lr_scheduler")
             change = changed_rate(state["lr_scheduler"], self.scheduler.state_dict())
             if change is not None:
                 changes.append(change)
@@ -309,10 +340,13 @@ class OptimizerStep:
             report_applied_change(change)
         return {**state, "param_groups": groups, "lr_scheduler": own["lr_scheduler"]}
 
-    def _replay_schedule(self, steps: int, change: str) -> None:
+    def _replay_schedule(self, state: Mapping[str, Any], change: str) -> None:
         # Many schedulers compute a rate from the previous one, so only a replay finds the new schedule's position.
+        if isinstance(self.scheduler, ReduceLROnPlateau):
+            for value in state.get("schedule_metrics", [])[len(self._schedule_metrics) :]:
+                self.follow_metric(value)
         try:
-            while self._schedule_steps < steps:
+            while self._schedule_steps < state["schedule_steps"]:
                 self._step_schedule()
         except ValueError as error:  # `OneCycleLR` ends
             raise ConfigurationError(

@@ -75,7 +75,7 @@ class ParameterGuard:
         if task.after_step is not None and self._access.after_step == "none":
             raise StrategyError(
                 f"{strategy} cannot run Task(after_step=...), because no worker has the current value of every "
-                "parameter between steps.\n  use ddp or fsdp"
+                "parameter between steps.\n  use ddp or fsdp, or Task(ema_decay=...) for a moving average"
             )
         self.notes: list[str] = []
         self._step = 0

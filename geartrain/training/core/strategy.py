@@ -15,7 +15,7 @@ from geartrain.perf.step_cost import Cost
 from geartrain.perf.workload.spec import Workload
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy_format import format_strategy
-from geartrain.training.core.strategy_options import validate_options
+from geartrain.training.core.strategy_options import AccumulationOptions, validate_options
 from geartrain.training.task.kind import TaskKind
 
 if TYPE_CHECKING:
@@ -161,6 +161,7 @@ class Strategy(ABC):
         needs_dense_gradients: Whether models with `sparse=True` embeddings are rejected before any rank starts.
         attach_unsupported_reason: Explains why a strategy that is not attachable cannot run in a user's loop. May be
             empty if it uses servers.
+        cost_includes_accumulation: Whether `cost` accounts for `AccumulationOptions`. If not, such runs are simulated.
         search_space: The values that `plan` tries for each option, in command-line syntax.
         on_lost_worker: Behavior when a worker's process or node fails. "survives": the others continue. "restarts": all
             restart from the last checkpoint. "ends": the run ends, because its state cannot be saved.
@@ -171,6 +172,7 @@ class Strategy(ABC):
     task_kind: ClassVar[TaskKind | None] = None
     needs_dense_gradients: ClassVar[bool] = False
     attach_unsupported_reason: ClassVar[str] = ""
+    cost_includes_accumulation: ClassVar[bool] = False
     search_space: ClassVar[SearchSpace] = {}
     on_lost_worker: ClassVar[OnLostWorker] = "restarts"
 
@@ -202,7 +204,7 @@ class Strategy(ABC):
         """
         from geartrain.training.core.task_worker import TaskWorker
 
-        return TaskWorker(ctx, task, self.attach)
+        return TaskWorker(ctx, task, self.attach, num_microbatches=getattr(self, "num_microbatches", 1))
 
     # --- what the strategy declares -----------------------------------------------------------------------------------
 
@@ -303,6 +305,8 @@ class Strategy(ABC):
     @property
     def has_analytical_model(self) -> bool:
         """Whether the strategy implements `cost`. If not, `predict` simulates a few steps instead."""
+        if isinstance(self, AccumulationOptions) and self.num_microbatches > 1:
+            return self.cost_includes_accumulation
         return type(self).cost is not Strategy.cost
 
     @property

@@ -147,6 +147,17 @@ class OptionGroup:
     """Direct base class of a dataclass of options that several strategies inherit."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class AccumulationOptions(OptionGroup):
+    """Gradient accumulation.
+
+    Args:
+        num_microbatches: number of gradient accumulation steps, each on a part of the worker's batch; saves memory.
+    """
+
+    num_microbatches: Count = 1
+
+
 def option_fields(strategy_cls: type) -> Sequence[Field[Any]]:
     """Return the options of a strategy class: its own first, then those of its groups in the listed order."""
     by_name = {field.name: field for field in fields(strategy_cls)}

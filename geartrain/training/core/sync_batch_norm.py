@@ -38,28 +38,29 @@ def list_data_parallel_groups(strategy: Strategy, num_workers: int) -> list[tupl
     for rank in range(num_workers):
         replicas[strategy.data_shard(rank, num_workers)[0]].append(rank)
     # The k-th ranks of all replicas hold the same layers.
-    return list(zip(*replicas.values(), strict=True))
+    return list(zip(*replicas.values(), strict=False))
+
+
+def join_own_group(ctx: Context, rank_groups: Iterable[Sequence[int]]) -> dist.ProcessGroup | None:
+    """Create disjoint process groups, and return this rank's, or None if it is alone. Call on all workers."""
+    own_group = None
+    for peers in rank_groups:
+        if len(peers) <= 1:
+            continue
+        if len(peers) == ctx.num_workers:
+            return ctx.workers
+        group = ctx.group(sorted(peers))  # every rank takes part in creating every group
+        if ctx.rank in peers:
+            own_group = group
+    return own_group
 
 
 class SyncBatchNormMode(TorchFunctionMode):
-    """Context in which batch norm in training mode all-reduces its statistics. Create it on all workers together.
+    """Context in which batch norm in training mode all-reduces its statistics over `group`, if there is one."""
 
-    Args:
-        rank_groups: Disjoint groups of ranks, each of which shares its statistics.
-    """
-
-    def __init__(self, ctx: Context, rank_groups: Iterable[Sequence[int]]) -> None:
+    def __init__(self, group: dist.ProcessGroup | None) -> None:
         super().__init__()
-        self._group: dist.ProcessGroup | None = None
-        for peers in rank_groups:
-            if len(peers) <= 1:
-                continue
-            if len(peers) == ctx.num_workers:
-                group: dist.ProcessGroup | None = ctx.workers
-            else:
-                group = ctx.group(sorted(peers))  # every rank takes part in creating every group
-            if ctx.rank in peers:
-                self._group = group
+        self._group = group
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is F.batch_norm and kwargs["training"] and self._group is not None:

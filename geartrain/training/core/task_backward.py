@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -37,15 +38,23 @@ class TaskBackward(Stateful):
         group: The ranks whose gradients are summed, or None if this rank's gradient is applied alone. They all-reduce
             two numbers per step for a counted loss, and two for float16. Also an attribute.
         scaler: The loss scaler of this rank's `OptimizerStep`, if they share one.
+        num_microbatches: The number of parts in which `accumulate` runs a batch.
 
     Attributes:
         on_rescale: Called with the factor when the gradients of earlier micro-batches are corrected.
+        after_microbatch: Called by `accumulate` after each backward pass, with the factor that scaled its loss.
+        in_last_microbatch: False while gradients only accumulate, and so must not be sent.
     """
 
     saved = ("scaler",)
 
     def __init__(
-        self, task: Task, model: nn.Module, group: dist.ProcessGroup | None = None, scaler: LossScaler | None = None
+        self,
+        task: Task,
+        model: nn.Module,
+        group: dist.ProcessGroup | None = None,
+        scaler: LossScaler | None = None,
+        num_microbatches: int = 1,
     ) -> None:
         self._task = task
         self._model = model
@@ -54,6 +63,9 @@ class TaskBackward(Stateful):
         self._nonfinite_flag_param = find_nonfinite_flag_param(model)
         self.scaler = scaler or LossScaler.for_task(task)
         self.on_rescale: Callable[[float | Tensor], None] = lambda factor: None
+        self.after_microbatch: Callable[[float | Tensor], None] = lambda weight: None
+        self.in_last_microbatch = True
+        self._num_microbatches = num_microbatches
         self._items: float | Tensor = 0.0
         self._samples = 0
         self._items_per_sample: float | Tensor = 1.0
@@ -115,6 +127,32 @@ class TaskBackward(Stateful):
         weighted_backward(loss.mean, weight * loss_scale)
         return weight
 
+    def split(self, batch: Batch) -> list[Batch]:
+        """Return the micro-batches of `batch`."""
+        return [batch] if self._num_microbatches == 1 else batch.split(self._num_microbatches)
+
+    def accumulate(
+        self, batch: Batch, forward: Callable[[Batch], BatchLoss], signal: Callable[[Tensor], None] | None
+    ) -> BatchLoss:
+        """Add the gradient of `batch.weight` times the mean loss to `.grad`, and return the detached loss.
+
+        Args:
+            forward: Computes the loss of a micro-batch.
+            signal: Called before the last backward pass with 0, or with NaN if the loss is not finite.
+        """
+        losses = []
+        for index, microbatch in enumerate(self.split(batch)):
+            self.in_last_microbatch = index == self._num_microbatches - 1
+            loss = forward(microbatch)
+            losses.append(loss.detach())
+            if self.in_last_microbatch:
+                total = BatchLoss.combine(losses)
+                if signal is not None:
+                    signal(total.mean - total.mean)  # unlike an `if`, this does not wait for the device
+            self.count_loss_items(loss, microbatch, last=self.in_last_microbatch)
+            self.after_microbatch(self.backward(loss, microbatch, microbatch.weight))
+        return total
+
     @repeatable_hook
     def _unscale_gradient(self, gradient: Tensor) -> Tensor:
         """Divide a gradient by the float16 loss scale."""
@@ -151,19 +189,18 @@ class TaskBackward(Stateful):
         After an overflow all parameters are marked as unused, so whichever rank updates them skips the step. With
         float16, `buckets` must therefore not be dispatched during backward.
         """
+
+        def forward(microbatch: Batch) -> BatchLoss:
+            buckets.accumulates = not self.in_last_microbatch
+            return self._task.compute_loss(self._model, microbatch)
+
         buckets.begin_step()
         with trace_forward(self._model, buckets):
-            loss = self._task.compute_loss(self._model, batch)
-            mean = loss.mean.detach()
-            # mean - mean is 0, or NaN if the loss is not finite. In the element that `is_nonfinite` checks, it stops
-            # all workers in the same step without an extra message.
-            buckets.signal_nonfinite_loss(self._nonfinite_flag_param, mean - mean)
-            self.count_loss_items(loss, batch)
-            self.backward(loss, batch, batch.weight)
-        if self.check_overflow(mean):
+            loss = self.accumulate(batch, forward, partial(buckets.signal_nonfinite_loss, self._nonfinite_flag_param))
+        if self.check_overflow(loss.mean):
             buckets.begin_step()  # discards the gradients
         buckets.flush()
-        return loss.detach()
+        return loss
 
     def close(self) -> None:
         """Remove the gradient hooks."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -34,6 +35,10 @@ from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
 
 
+class _StepAbandoned(Exception):
+    """Another worker's previous loss was not finite."""
+
+
 class TaskWorker(HookedWorker):
     """Builds a task's model and optimizer and trains them with a strategy's `StepHooks`.
 
@@ -42,8 +47,7 @@ class TaskWorker(HookedWorker):
         task: The task to train.
         attach: Creates the hooks; see `Strategy.attach`.
         next_batch: Returns the samples for a step. Defaults to this worker's shard of the next global batch.
-        num_microbatches: Micro-batches per step, for strategies that sum gradients and inspect those of each
-            micro-batch. None runs the batch in one pass.
+        num_microbatches: Micro-batches per step, whose gradients are accumulated.
         model, optimizer: An existing model and its optimizer to train, instead of new ones.
     """
 
@@ -53,7 +57,7 @@ class TaskWorker(HookedWorker):
         task: Task,
         attach: Callable[[Context, TrainingLoop], StepHooks],
         next_batch: Callable[[Batches], Batch] = lambda batches: batches.take(),
-        num_microbatches: int | None = None,
+        num_microbatches: int = 1,
         *,
         model: nn.Module | None = None,
         optimizer: OptimizerStep | None = None,
@@ -61,22 +65,20 @@ class TaskWorker(HookedWorker):
         self._ctx = ctx
         self._task = task
         self._next_batch = next_batch
-        self._num_microbatches = num_microbatches
         if model is None:
             model = task.build_model(ctx.seed).to(ctx.device)
         self.model = model
         self._parameters = trainable_parameters(model)
         self._nonfinite_flag_param = find_nonfinite_flag_param(model)
         self._optimizer = optimizer or OptimizerStep(task, model)
-        self._backward = TaskBackward(task, model, scaler=self._optimizer.scaler)
+        self._backward = TaskBackward(task, model, scaler=self._optimizer.scaler, num_microbatches=num_microbatches)
         self._batch: Batch | None = None  # the current step's batch
         self._batch_weight = 1.0
-        self._in_last_microbatch = True
 
         loop = TaskLoop(
             model=model,
             optimizer=self._optimizer.optimizer,
-            num_microbatches=num_microbatches or 1,
+            num_microbatches=num_microbatches,
             batch_weight=lambda: self._batch_weight,
             recompute_gradients=self._recompute_gradients,
             clip_gradients=self._optimizer.clip,
@@ -127,12 +129,16 @@ class TaskWorker(HookedWorker):
 
     def _forward_backward(self, batch: Batch) -> BackwardResult | None:
         self._batch = batch
-        with self._trace_forward("step"):
-            if self._num_microbatches is None:
-                loss = self._run_whole_batch(batch)
-            else:
-                loss = self._run_microbatches(batch, self._num_microbatches)
-        if loss is None:
+        signal = None
+        if self.step_hooks.sums_gradients:  # the weight scales the loss, which saves a pass over the gradients
+            signal = partial(self.step_hooks.signal_nonfinite_loss, self._nonfinite_flag_param)
+        else:
+            self._batch_weight = batch.weight  # the strategy decides whether to apply it
+            batch = replace(batch, weight=1.0)
+        try:
+            with self._trace_forward("step"):
+                loss = self._backward.accumulate(batch, self._compute_loss, signal)
+        except _StepAbandoned:
             return None
         unused = [parameter for parameter in self._parameters if parameter.grad is None]
         return BackwardResult(replica_loss=loss.mean, worker_loss=loss.mean, items=loss.items, unused_parameters=unused)
@@ -146,53 +152,18 @@ class TaskWorker(HookedWorker):
         return trace_forward(self.model, purpose, len(self._parameters))
 
     def _compute_loss(self, batch: Batch) -> BatchLoss:
-        return self._task.compute_loss(self.model, batch, count_on_device=self.defers_reads)
-
-    def _run_whole_batch(self, batch: Batch) -> BatchLoss | None:
-        """Compute the gradients and return the loss, or None if another worker's last loss was non-finite."""
-        loss = self._compute_loss(batch)
+        loss = self._task.compute_loss(self.model, batch, count_on_device=self.defers_reads)
         if self._deferring_hooks is not None:
             # The previous update was deferred, so a NaN in it was not yet in the weights when the trainer looked.
             self._deferring_hooks.apply_update_to(self._nonfinite_flag_param)
             can_read = not (self._ctx.uses_meta_tensors or self.defers_reads)
             if can_read and is_nonfinite(self._nonfinite_flag_param):
-                return None
-        detached = loss.detach()
-        if self.step_hooks.sums_gradients:
-            self._signal_nonfinite_loss(detached.mean)
-            loss_weight = batch.weight  # scaling the loss saves a pass over the gradients
-        else:
-            self._batch_weight = batch.weight  # the strategy decides whether to apply it
-            loss_weight = 1.0
-        self._backward.count_loss_items(loss, batch)
-        self._backward.backward(loss, batch, loss_weight)
-        return detached
-
-    def _run_microbatches(self, batch: Batch, num_microbatches: int) -> BatchLoss:
-        """Accumulate the gradients of all micro-batches and return their combined loss."""
-        losses = []
-        for index, microbatch in enumerate(batch.split(num_microbatches)):
-            self._in_last_microbatch = index == num_microbatches - 1
-            loss = self._compute_loss(microbatch)
-            losses.append(loss.detach())
-            if self._in_last_microbatch:
-                total = BatchLoss.combine(losses)
-                self._signal_nonfinite_loss(total.mean)
-            self._backward.count_loss_items(loss, microbatch, last=self._in_last_microbatch)
-            self._backward_microbatch(loss, microbatch)
-        return total
-
-    def _backward_microbatch(self, loss: BatchLoss, microbatch: Batch) -> float | Tensor:
-        """Run the backward pass of one micro-batch, and return the factor by which its loss was scaled."""
-        return self._backward.backward(loss, microbatch, microbatch.weight)
-
-    def _signal_nonfinite_loss(self, loss: Tensor) -> None:
-        # `loss - loss` is 0, or NaN if the loss is not finite. Unlike an `if`, it does not wait for the device.
-        self.step_hooks.signal_nonfinite_loss(self._nonfinite_flag_param, loss - loss)
+                raise _StepAbandoned
+        return loss
 
     @repeatable_hook  # if the strategy's is; see `_trace_forward`
     def _on_grad_ready(self, parameter: Any) -> None:
-        if self._in_last_microbatch:  # earlier micro-batches only accumulate
+        if self._backward.in_last_microbatch:  # earlier micro-batches only accumulate
             self.step_hooks.on_grad_ready(parameter, last=True)
 
     def _check_overflow(self, loss: Tensor) -> None:
@@ -203,7 +174,8 @@ class TaskWorker(HookedWorker):
         batch = self._batch
         assert batch is not None, "a step has begun"
         with self._trace_forward("again"), torch.enable_grad():
-            self._backward.backward(self._compute_loss(batch), batch, batch.weight)
+            for microbatch in self._backward.split(batch):
+                self._backward.backward(self._compute_loss(microbatch), microbatch, microbatch.weight)
 
     def state_dict(self) -> dict[str, Any]:
         # Get the hooks' state first, because that waits for in-flight communication.

@@ -83,11 +83,15 @@ class Worker(ABC):
         model: The model being trained.
         notes: Remarks for the user on how the strategy was applied to this model, such as layers left unsplit.
         parameter_access: What the task may do to the parameters. By default, it may only read them.
+        averaged_weights: The moving averages of entries of `model_state_dict`, which the trainer maintains.
+        evaluates_averaged_weights: Whether `prepare_evaluation` and `evaluation_model` use them.
     """
 
     model: nn.Module
     notes: tuple[str, ...] = ()
     parameter_access: ParameterAccess = ParameterAccess()
+    averaged_weights: Mapping[str, Tensor] = {}
+    evaluates_averaged_weights = False
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
@@ -121,6 +125,13 @@ class Worker(ABC):
         point, to export the final model and to find the shards to load from a checkpoint.
         """
         return self.model.state_dict()
+
+    def averaged_state_dict(self) -> dict[str, Any]:
+        """Return `model_state_dict` with the `averaged_weights`, if there are any."""
+        state = self.model_state_dict()
+        for name, average in self.averaged_weights.items():
+            state[name] = average.to(state[name].dtype)
+        return state
 
     def start_training(self, parameters: Sequence[nn.Parameter]) -> None:
         """Train parameters that were built frozen, from the next backward pass on.

@@ -23,6 +23,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler, OneCycleLR,
 from geartrain.common.errors import TaskError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.common.progress import note_progress
+from geartrain.common.torch_compat.introspection import tree_leaves
+from geartrain.common.torch_compat.rank_view import GroupView
 from geartrain.perf.capture.model_blocks import find_blocks_without_tracing
 from geartrain.perf.cluster.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.perf.workload.spec import Block
@@ -30,6 +32,7 @@ from geartrain.training.task.batch import Batch, Batches, SplitFn
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.kind import TaskKind
 from geartrain.training.task.loss import BatchLoss
+from geartrain.training.task.loss_group import call_in_loss_group
 from geartrain.training.task.parameter_watch import guarded_forward
 from geartrain.training.task.pickling import CloudpickleMixin
 from geartrain.training.task.rng import fork_rng
@@ -88,9 +91,13 @@ class Task(CloudpickleMixin):
         eval_data: Finite held-out data. Evaluation reports its mean loss as "loss".
         metrics: Maps the model and a batch of `eval_data` to `{name: mean}`, the main metric first. Batches are
             weighted by their samples, or by `count` where a value is `(mean, count)`.
-        lr_scheduler: Maps the optimizer to a scheduler, which is stepped after every optimizer step.
+        lr_scheduler: Maps the optimizer to a scheduler, which is stepped after every optimizer step. A
+            `ReduceLROnPlateau` is stepped after every periodic evaluation, by default once per epoch. It follows the
+            loss, or with `mode="max"` the first metric for which higher is better.
+        ema_decay: Keep an exponential moving average of the weights with this decay per step, such as 0.999. The
+            average is the model that is evaluated and returned.
         after_step: Called with the model and the index of the step after every optimizer step, without gradients.
-            It may change parameters in place, as for a moving average or a weight constraint. Under a sharded layout
+            It may change parameters in place, as for a mean teacher or a weight constraint. Under a sharded layout
             they are DTensors.
         max_grad_norm: Clip gradients to this 2-norm, taken over the entire model.
         collate_fn: Merges a list of samples into a batch, which may be any pytree, as for `DataLoader`.
@@ -143,6 +150,7 @@ class Task(CloudpickleMixin):
         }
     )
     after_step: Callable[[Any, int], object] | None = None
+    ema_decay: float | None = None
     max_grad_norm: float | None = None
     autocast: torch.dtype | None = None
     sync_batch_norm: bool = False
@@ -159,6 +167,7 @@ class Task(CloudpickleMixin):
         eval_data: Any = None,
         metrics: Callable[[Any, Any], Mapping[str, Any]] | None = None,
         lr_scheduler: Callable[[Optimizer], LRScheduler] | None = None,
+        ema_decay: float | None = None,
         after_step: Callable[[Any, int], object] | None = None,
         max_grad_norm: float | None = None,
         collate_fn: Callable[[list[Any]], Any] | None = None,
@@ -193,6 +202,7 @@ class Task(CloudpickleMixin):
         attributes = {
             "_parts": parts,
             "name": name or self.name,
+            "ema_decay": ema_decay or self.ema_decay,
             "max_grad_norm": max_grad_norm or self.max_grad_norm,
             "autocast": autocast or self.autocast,
             "sync_batch_norm": sync_batch_norm or self.sync_batch_norm,
@@ -256,16 +266,19 @@ class Task(CloudpickleMixin):
     def build_optimizer(self, model: nn.Module) -> Optimizer:
         """Return a new optimizer for `model`."""
         make_optimizer = self._require_argument("optimizer", self._parts.optimizer)
-        return _check_return_type("optimizer", make_optimizer(model), Optimizer)
+        optimizer: Any = make_optimizer(model)
+        if sum(isinstance(leaf, Optimizer) for leaf in tree_leaves(optimizer)) > 1:
+            raise TaskError(
+                "optimizer returned several optimizers, but a task has one loss and one optimizer.\n"
+                "  use parameter groups; for a GAN, keep your loop and call geartrain.attach for each optimizer"
+            )
+        return _check_return_type("optimizer", optimizer, Optimizer)
 
     def build_scheduler(self, optimizer: Optimizer) -> LRScheduler | None:
         """Return a new learning rate scheduler for `optimizer`, or None if the task has no schedule."""
         if self._parts.lr_scheduler is None:
             return None
-        scheduler = _check_return_type("lr_scheduler", self._parts.lr_scheduler(optimizer), LRScheduler)
-        if isinstance(scheduler, ReduceLROnPlateau):
-            raise TaskError("lr_scheduler returned ReduceLROnPlateau, which needs a metric; use a step-based schedule")
-        return scheduler
+        return _check_return_type("lr_scheduler", self._parts.lr_scheduler(optimizer), LRScheduler)
 
     def batch_loss(self, model: nn.Module, batch: Batch) -> LossOutput:
         """Return the raw result of the user's loss function. `compute_loss` adds autocast and the batch's weight."""
@@ -277,16 +290,13 @@ class Task(CloudpickleMixin):
 
         With `count_on_device`, the item count and the weight of a counted loss are tensors, which the host never reads.
         """
-        if self.autocast is None:
-            with guarded_forward(model):
-                return BatchLoss.from_output(self.batch_loss(model, batch), batch, count_on_device=count_on_device)
-        tensors = batch.tensors()
-        if tensors:
-            device = tensors[0].device
-        else:
-            device = next(model.parameters()).device
-        with guarded_forward(model), self.autocast_context(device):
-            return BatchLoss.from_output(self.batch_loss(model, batch), batch, count_on_device=count_on_device)
+        autocast: AbstractContextManager[Any] = nullcontext()
+        if self.autocast is not None:
+            tensors = batch.tensors() or [next(model.parameters())]
+            autocast = self.autocast_context(tensors[0].device)
+        with guarded_forward(model), autocast:
+            output = call_in_loss_group(self.batch_loss, model, batch)
+            return BatchLoss.from_output(output, batch, count_on_device=count_on_device)
 
     def autocast_context(self, device: torch.device) -> AbstractContextManager[Any]:
         """Return the task's `torch.autocast` context for `device`, or a no-op context without mixed precision."""
@@ -313,7 +323,7 @@ class Task(CloudpickleMixin):
         """Return each metric's mean over `batch` and the number of items that it averages."""
         metrics: Mapping[str, Any] = {}
         if self._parts.metrics:
-            with self.autocast_context(next(model.parameters()).device):
+            with self.autocast_context(next(model.parameters()).device), GroupView().applied():
                 metrics = self._parts.metrics(model, _copy_batch_containers(batch))
         means = {}
         try:
@@ -406,6 +416,17 @@ BatchMetrics = Mapping[str, Sequence[float]]
 def evaluates_by_batches(task: Task) -> bool:
     """Return whether `task.evaluate` is the average over batches of `eval_data`, which ranks can divide among them."""
     return type(task).evaluate is Task.evaluate and task._parts.eval_data is not None
+
+
+def plateau_mode(task: Task) -> str | None:
+    """Return the `mode` of the task's `ReduceLROnPlateau`, or None if it has another schedule or none."""
+    if task._parts.lr_scheduler is None and type(task).build_scheduler is Task.build_scheduler:
+        return None
+    try:
+        scheduler = task.build_scheduler(torch.optim.SGD([torch.zeros(1)]))  # the model may be slow to build
+    except Exception:  # the schedule needs the task's parameter groups
+        scheduler = task.build_scheduler(task.build_optimizer(task.build_model(0)))
+    return scheduler.mode if isinstance(scheduler, ReduceLROnPlateau) else None
 
 
 def num_eval_samples(task: Task) -> int | None:
@@ -561,6 +582,7 @@ _OPTIONAL_ARGUMENT_RULES: dict[str, _ValidationRule] = {
     "metrics": (lambda v: _is_function_with_arity(v, 2), "a function (model, batch) -> {name: value}"),
     "lr_scheduler": (lambda v: _is_function_with_arity(v, 1), "a function (optimizer) -> LRScheduler"),
     "after_step": (lambda v: _is_function_with_arity(v, 2), "a function (model, step) that updates the model in place"),
+    "ema_decay": (lambda v: isinstance(v, float) and 0 < v < 1, "a number between 0 and 1, such as 0.999"),
     "collate_fn": (callable, "a function (list of samples) -> batch"),
     "split_batch": (lambda v: _is_function_with_arity(v, 3), "a function (batch, start, stop) -> batch"),
     "max_grad_norm": (lambda v: isinstance(v, int | float) and v is not True and v > 0, "a positive number, or None"),

@@ -11,6 +11,7 @@ from torch import nn
 
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.options import Option
+from geartrain.common.torch_compat.rank_view import GroupView
 from geartrain.common.usercode.stack_frames import as_user_error
 from geartrain.training.task.batch import Batch, check_can_slice, shared_list_lengths
 from geartrain.training.task.definition import Task
@@ -222,7 +223,7 @@ def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch, is_spl
     if loss.items != 0 and all(parameter.grad is None for parameter in model.parameters()):
         raise TaskError("loss does not depend on the model it was given; use its argument, and do not detach the loss")
     if task.after_step is not None:
-        with _wrap_task_argument_errors("after_step"), torch.no_grad():
+        with _wrap_task_argument_errors("after_step"), torch.no_grad(), GroupView().applied():
             task.after_step(model, 0)
     with _wrap_task_argument_errors("eval_data or metrics"), torch.no_grad():
         for batch in itertools.islice(task.eval_batches(), 1):

@@ -14,6 +14,7 @@ from torch import nn
 
 from geartrain.common.errors import RunError
 from geartrain.common.metric_names import TRAINING_SET_LOSS
+from geartrain.common.torch_compat.rank_view import GroupView
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.task.definition import (
     BatchMetrics,
@@ -43,7 +44,7 @@ def evaluate_metrics(task: Task, model: nn.Module) -> dict[str, float]:
     Raises:
         RunError: If the result is not a dict of numbers.
     """
-    with isolated_evaluation(model):
+    with isolated_evaluation(model), GroupView().applied():  # no other rank would join a collective
         metrics: Any = task.evaluate(model)
     try:
         return {str(name): float(value) for name, value in metrics.items()}

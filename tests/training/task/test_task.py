@@ -212,7 +212,6 @@ OTHER_MODEL = network()
         ({"loss": lambda model, batch: cross_entropy(OTHER_MODEL, batch)}, "loss does not depend"),
         ({"optimizer": torch.optim.Adam}, "optimizer is the class Adam"),
         ({"optimizer": lambda model: sgd(OTHER_MODEL)}, "not parameters of the model"),
-        ({"lr_scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau}, "needs a metric"),
         ({"metrics": cross_entropy}, "without eval_data"),
         ({"metrics": cross_entropy, "eval_data": DATA}, "metrics returned"),
         ({"max_grad_norm": float("nan")}, "max_grad_norm is nan"),

@@ -13,7 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from geartrain.common.errors import StrategyError
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup, TensorMap
+from geartrain.distributed.parallel.side_effects import override_attributes
 from geartrain.perf.layout import MeshAxes
 
 Forward = Callable[..., Any]
@@ -61,6 +63,33 @@ def apply_splits(
 def wrap_forward(module: nn.Module, wrapper: Forward) -> None:
     """Make `module` call `wrapper(forward, *args, **kwargs)`. Hooks, including FSDP's, run outside the wrapper."""
     module.forward = functools.update_wrapper(functools.partial(wrapper, module.forward), module.forward)
+
+
+def replace_linear_forward(layer: nn.Module, forward: Forward) -> None:
+    """Make a linear layer call `forward`. Raises `StrategyError` if that would drop the code of a subclass.
+
+    Verification cannot vouch for such code, which may act only later in the run, as the clipping of weights does.
+    It suffices for the layers of PyTorch and Transformers, which do the same in every step.
+    """
+    if not type(layer).forward.__module__.startswith(("torch.", "transformers.")):
+        raise StrategyError(f"{type(layer).__name__} has its own forward, which a split would not run")
+    layer.forward = forward
+
+
+@contextmanager
+def substituted_parameters(module: nn.Module, values: dict[str, Any]) -> Iterator[None]:
+    """Show `module` local tensors as its parameters. Raises `StrategyError` if it assigns to their `.data`."""
+    aliases = {}
+    if not torch.compiler.is_compiling():
+        aliases = {name: value.detach() for name, value in values.items() if isinstance(value, Tensor)}
+    with override_attributes(module, values):
+        yield
+    for name, alias in aliases.items():
+        if values[name].untyped_storage() is not alias.untyped_storage():
+            raise StrategyError(
+                f"{type(module).__name__} modifies its {name} in the forward pass, which a split would lose; "
+                "move the update to Task(after_step=...)"
+            )
 
 
 def local_parameter(module: nn.Module, name: str) -> Any:

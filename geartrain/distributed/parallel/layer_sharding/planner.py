@@ -52,6 +52,7 @@ from geartrain.perf.layout import BlockPlan, MeshAxes, ParallelLayout, exclude_a
 from geartrain.perf.workload.spec import TensorParallelLinearPair
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
+from geartrain.training.task.loss_group import call_in_loss_group
 
 VERIFICATION_BATCH_SIZE = 2
 """Number of samples in the batch on which sharded modules are compared with their unsharded originals."""
@@ -104,7 +105,7 @@ def plan_splits(task: Task, model: nn.Module, layout: ParallelLayout, device: to
     batch = task.example_batch(VERIFICATION_BATCH_SIZE).to(device).map(upcast_to_fp32)
 
     def loss(model: nn.Module) -> Tensor:
-        return BatchLoss.from_output(task.batch_loss(model, batch), batch).mean  # without autocast
+        return BatchLoss.from_output(call_in_loss_group(task.batch_loss, model, batch), batch).mean  # without autocast
 
     def plan() -> SplitPlan:
         probe = VerificationModel(model, loss, device)

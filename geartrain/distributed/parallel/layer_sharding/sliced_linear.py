@@ -14,7 +14,11 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.distributed.parallel.layer_sharding.autograd_collectives import ModelParallelGroup
-from geartrain.distributed.parallel.layer_sharding.base import ModuleSplit, local_parameter
+from geartrain.distributed.parallel.layer_sharding.base import (
+    ModuleSplit,
+    local_parameter,
+    replace_linear_forward,
+)
 from geartrain.perf.capture.tp_analysis import output_dim
 
 
@@ -27,7 +31,7 @@ class SlicedLinearSplit(ModuleSplit):
 
     def apply(self, module: nn.Module, group: ModelParallelGroup) -> None:
         group.shard_parameter(module, "weight", 0)
-        module.forward = partial(self._forward, module, group)
+        replace_linear_forward(module, partial(self._forward, module, group))
 
     def _forward(self, module: nn.Module, group: ModelParallelGroup, input: Tensor) -> Tensor:
         shard = local_parameter(module, "weight")

@@ -21,7 +21,9 @@ from geartrain.distributed.parallel.layer_sharding.base import (
     first_tensor_argument,
     local_parameter,
     map_arguments,
+    replace_linear_forward,
     seeded_rng,
+    substituted_parameters,
     wrap_forward,
 )
 from geartrain.distributed.parallel.side_effects import override_attributes
@@ -74,7 +76,7 @@ class TensorParallelSplit(ModuleSplit):
 
 def _all_reduce_grad_in_backward(module: nn.Module, name: str, group: ModelParallelGroup) -> None:
     def run(forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        with override_attributes(module, {name: group.all_reduce_in_backward(local_parameter(module, name))}):
+        with substituted_parameters(module, {name: group.all_reduce_in_backward(local_parameter(module, name))}):
             return forward(*args, **kwargs)
 
     wrap_forward(module, run)
@@ -111,13 +113,13 @@ class _ShardedLinearPair:
         for name in self._pair.columns:
             layer = block.get_submodule(name)
             shard_output_features(layer, self._group)
-            layer.forward = partial(self._colwise_forward, layer)
+            replace_linear_forward(layer, partial(self._colwise_forward, layer))
             # Without a hook, nn.TransformerEncoderLayer bypasses its linear layers during evaluation.
             layer.register_forward_pre_hook(lambda module, args: None)
         for name in self._pair.rows:
             layer = block.get_submodule(name)
             self._group.shard_parameter(layer, "weight", 1 - output_dim(layer))
-            layer.forward = partial(self._rowwise_forward, layer)
+            replace_linear_forward(layer, partial(self._rowwise_forward, layer))
         column_owner = block.get_submodule(self._pair.colwise_parent_module)
         wrap_forward(column_owner, partial(self._colwise_parent_forward, column_owner))
         wrap_forward(block.get_submodule(self._pair.parent_module), self._forward_then_exit_tp_region)

@@ -19,10 +19,11 @@ from geartrain.distributed.parallel.layer_sharding.base import (
     ModuleSplit,
     local_parameter,
     map_arguments,
+    replace_linear_forward,
+    substituted_parameters,
     wrap_forward,
 )
 from geartrain.distributed.parallel.layer_sharding.tensor_parallel import local_linear, shard_output_features
-from geartrain.distributed.parallel.side_effects import override_attributes
 
 
 class VocabEmbeddingSplit(ModuleSplit):
@@ -34,7 +35,7 @@ class VocabEmbeddingSplit(ModuleSplit):
             rows = len(table["weight"])
             # Clamping assigns invalid tokens to a rank, whose lookup then raises the usual error.
             elsewhere = (input // rows).clamp(0, group.size - 1) != group.rank
-            with override_attributes(module, table):
+            with substituted_parameters(module, table):
                 vectors = forward((input - group.rank * rows).masked_fill(elsewhere, 0))
             return group.all_reduce_in_forward(vectors.masked_fill(elsewhere.unsqueeze(-1), 0))
 
@@ -63,7 +64,7 @@ class VocabHeadSplit(ModuleSplit):
             return _sharded_logits(shard, group)
 
         shard_output_features(module, group)
-        module.forward = forward
+        replace_linear_forward(module, forward)
 
 
 _TENSOR_ATTRS_NEEDING_NO_GATHER = frozenset(

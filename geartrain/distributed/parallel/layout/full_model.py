@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -97,7 +97,7 @@ class FullModelGatherer:
         self._gather_tensor = gather_tensor
         self._group = group
         self._meta_model: nn.Module | None = None
-        self._tensors: Sequence[tuple[str, Tensor]] = ()
+        self._tensors: list[tuple[str, Tensor]] = []
         self._resident: dict[str, Tensor] = {}  # buffers and small parameters, during an evaluation
 
     @uncharged()
@@ -110,16 +110,22 @@ class FullModelGatherer:
         return model
 
     @uncharged()
-    def evaluate(self, *, serves_rank_zero: bool) -> dict[str, float] | None:
+    def evaluate(self, averages: Mapping[str, Tensor], *, serves_rank_zero: bool) -> dict[str, float] | None:
         """Return the task's metrics, or None if the task has its own `evaluate`. All ranks must call this.
 
         Args:
+            averages: Shards to use in place of the model's own, by name.
             serves_rank_zero: Whether rank 0 is in the group. It must enter `model_on_rank_zero` next, and the other
                 ranks return only once it has left.
         """
         if self._ctx.uses_meta_tensors:
             return None
-        self._tensors = self._list_tensors()
+        self._tensors = []
+        for name, tensor in self._list_tensors():
+            if name in averages:
+                average = averages[name].to(tensor.dtype)
+                tensor = nn.Parameter(average) if isinstance(tensor, nn.Parameter) else average
+            self._tensors.append((name, tensor))
         self._gather_resident_tensors()
         metrics = None
         if evaluates_by_batches(self._task):

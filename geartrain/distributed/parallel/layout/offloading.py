@@ -156,6 +156,10 @@ class DelayedOptimizerStep(HostOptimizerStep):
     def advance_lr_schedule(self) -> None:
         self._wait_for_update = self._stream.start_job(super().advance_lr_schedule)  # after the running update
 
+    def follow_metric(self, value: float) -> None:
+        self._wait_for_update()
+        super().follow_metric(value)
+
     def finish(self) -> None:
         self._wait_for_update()
         self.shards.refresh_views()

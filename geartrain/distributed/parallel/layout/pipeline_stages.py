@@ -35,6 +35,7 @@ from geartrain.perf.capture.block_tracer import (
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.capture.memory_tracker import map_tensors, tensors_in
 from geartrain.training.task.batch import Batch
+from geartrain.training.task.loss_group import loss_group
 from geartrain.training.task.rng import fork_rng, seed_rng
 
 _TOLERANCE = {torch.float64: 1e-6, torch.float32: 1e-3}
@@ -309,7 +310,7 @@ class BlockShapeInference:
     def _infer_block_outputs(self, batch: Batch) -> list[Any]:
         templates = list[Any]()
         blocks = intercept_blocks(self._model, self._partition.blocks, partial(self._call_block, templates))
-        with uncharged(), fork_rng(0), torch.no_grad(), blocks, suppress(_StopChunkForward):
+        with uncharged(), fork_rng(0), torch.no_grad(), loss_group(None), blocks, suppress(_StopChunkForward):
             self._loss(self._model, batch.map(torch.clone))
         return templates
 

@@ -118,6 +118,7 @@ class ParallelWorker(HookedWorker):
         StrategyError: If the layout does not fit the model, or a split would change the result.
     """
 
+    evaluates_averaged_weights = True
     _optimizer: ShardOptimizerStep
 
     @uncharged()
@@ -554,7 +555,9 @@ class ParallelWorker(HookedWorker):
         self.model = self._full_model.gather()
 
     def prepare_evaluation(self) -> None:
-        self.distributed_metrics = self._full_model.evaluate(serves_rank_zero=self._evaluates_with_rank_zero)
+        self.distributed_metrics = self._full_model.evaluate(
+            self.averaged_weights, serves_rank_zero=self._evaluates_with_rank_zero
+        )
 
     def evaluation_model(self) -> AbstractContextManager[nn.Module]:
         return self._full_model.model_on_rank_zero()

@@ -28,7 +28,7 @@ from geartrain.perf.capture.memory_tracker import tensors_in
 from geartrain.perf.layout import BlockPlan, ParallelLayout
 from geartrain.training.core.context import Context
 from geartrain.training.core.initial_sync import check_same_digest
-from geartrain.training.core.sync_batch_norm import SyncBatchNormMode
+from geartrain.training.core.sync_batch_norm import SyncBatchNormMode, join_own_group
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
 from geartrain.training.task.loss import BatchLoss
@@ -72,7 +72,7 @@ class TaskStageModel(StageModel):
         self._runner = PipelineChunkRunner(partition, ctx.device)
         self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
         if task.sync_batch_norm:
-            self._batch_norm_mode = SyncBatchNormMode(ctx, sorted(set(layout.ranks)))
+            self._batch_norm_mode = SyncBatchNormMode(join_own_group(ctx, sorted(set(layout.ranks))))
         self._exit_stack = ExitStack()
         self._exit_stack.enter_context(self._runner.intercepting_blocks(model))
 

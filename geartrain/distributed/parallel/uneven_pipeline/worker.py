@@ -46,6 +46,8 @@ _NO_REBATCH_NOTE = (
 class StageWorker(Worker):
     """Base class of workers that hold one pipeline stage. Subclasses order the passes and update the weights."""
 
+    evaluates_averaged_weights = True
+
     @uncharged()
     def __init__(self, ctx: Context, task: Task, layout: PipelineChunkPlacement) -> None:
         self._ctx = ctx
@@ -110,7 +112,7 @@ class StageWorker(Worker):
 
     def prepare_evaluation(self) -> None:
         if self._full_model:
-            self.distributed_metrics = self._full_model.evaluate(serves_rank_zero=True)
+            self.distributed_metrics = self._full_model.evaluate(self.averaged_weights, serves_rank_zero=True)
 
     def evaluation_model(self) -> AbstractContextManager[nn.Module]:
         if self._full_model:

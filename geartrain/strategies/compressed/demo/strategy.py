@@ -13,7 +13,7 @@ from geartrain.distributed.gradient_exchange.cost import BucketCost, Shapes, ste
 from geartrain.perf.comm.transfer_times import native_collective_cost
 from geartrain.perf.compute.models import ComputeTimeFn
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count, Momentum, Positive
+from geartrain.training.core.strategy_options import AccumulationOptions, Count, Momentum, Positive
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -25,7 +25,7 @@ _ADAM_LR = 0.001  # PyTorch's default
 
 
 @dataclass(frozen=True, kw_only=True)
-class DeMo(Strategy):
+class DeMo(AccumulationOptions, Strategy):
     """Sends the largest frequency components of each worker's momentum, and steps by the sign of their mean.
 
         m_i <- decay * m_i + lr * p_i * g_i

@@ -13,7 +13,7 @@ from geartrain.distributed.gradient_exchange.cost import BucketCost, Shapes, buc
 from geartrain.perf.compute.models import ComputeTimeFn
 from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count, Size
+from geartrain.training.core.strategy_options import AccumulationOptions, Count, Size
 
 if TYPE_CHECKING:
     from geartrain.strategies.compressed.powersgd.low_rank import LowRankBucket
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PowerSGD(Strategy):
+class PowerSGD(AccumulationOptions, Strategy):
     """Compresses gradients into low-rank factors that can be summed by all-reduce.
 
         M_i = weight_i * g_i + e_i                 flattened to n x m from dim 1; vectors are not compressed

@@ -10,7 +10,7 @@ from geartrain.distributed.servers.asynchronous_strategy import single_server_ro
 from geartrain.strategies.compressed import top_k
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
-from geartrain.training.core.strategy_options import Count, Proportion
+from geartrain.training.core.strategy_options import AccumulationOptions, Count, Proportion
 
 if TYPE_CHECKING:
     from geartrain.distributed.compression.base import Codec
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SASG(Strategy):
+class SASG(AccumulationOptions, Strategy):
     """Workers send top-k gradients to a server, and skip the upload if their gradient has barely changed.
 
         g_i  = gradient of worker i's samples at w

@@ -27,8 +27,6 @@ from geartrain.training.strategy_api import (
     TaskWorker,
     TrainingLoop,
 )
-from geartrain.training.task.batch import Batch
-from geartrain.training.task.loss import BatchLoss
 
 if TYPE_CHECKING:
     from geartrain.strategies.data_parallel.adascale.strategy import AdaScale
@@ -278,6 +276,7 @@ class AdaScaleWorker(TaskWorker):
             ctx, task, strategy.attach, num_microbatches=strategy.num_microbatches, model=model, optimizer=optimizer
         )
         self._backward.on_rescale = lambda factor: self.step_hooks.on_gradients_rescaled(float(factor))
+        self._backward.after_microbatch = lambda weight: self.step_hooks.after_microbatch(float(weight))
         self._scheduler_steps = 0
 
     def step(self, batches: Batches) -> StepResult:
@@ -286,11 +285,6 @@ class AdaScaleWorker(TaskWorker):
             self._optimizer.step_scheduler()
             self._scheduler_steps += 1
         return super().step(batches)
-
-    def _backward_microbatch(self, loss: BatchLoss, microbatch: Batch) -> float:
-        weight = float(super()._backward_microbatch(loss, microbatch))
-        self.step_hooks.after_microbatch(weight)
-        return weight
 
     def has_completed_schedule(self, total_steps: int) -> bool:
         return self._optimizer.scheduler is not None and self.step_hooks.progress >= total_steps

@@ -14,9 +14,10 @@ from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy import Equivalence, Strategy
+from geartrain.training.core.strategy_options import AccumulationOptions
 
 if TYPE_CHECKING:
-    from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop, Worker
+    from geartrain.training.strategy_api import Context, Service, StepHooks, Task, TrainingLoop, Worker
 
 MAX_PAIRWISE_WORKERS = 1000
 """Largest worker count for which the cost model times the message of each worker pair separately.
@@ -26,7 +27,7 @@ The limit keeps predictions fast: estimating a million messages takes seconds.
 
 
 @dataclass(frozen=True, kw_only=True)
-class PeerToPeer(Strategy):
+class PeerToPeer(AccumulationOptions, Strategy):
     """Workers exchange gradients (and parameters) pairwise.
 
         sharded:    w_j <- w_j - lr * sum_i weight_i * g_i,j  on worker j, which owns 1/W of the parameters and sends
@@ -79,13 +80,12 @@ class PeerToPeer(Strategy):
     def optimizer_split_granularity(self) -> OptimizerScope | None:
         return "element" if self.kind == "sharded" else None
 
-    def bind(self, ctx: Context, task: Task) -> Worker:
+    def bind(self, ctx: Context, task: Task) -> Worker | Service:
         from geartrain.strategies.data_parallel.peer_to_peer.worker import ShardedWorker
-        from geartrain.training.strategy_api import TaskWorker
 
         if self.kind == "sharded":
-            return ShardedWorker(self.sends == "one_at_a_time", ctx, task)
-        return TaskWorker(ctx, task, self.attach)
+            return ShardedWorker(self.sends == "one_at_a_time", ctx, task, num_microbatches=self.num_microbatches)
+        return super().bind(ctx, task)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         """Return step hooks that send the full gradient to every other worker (`kind="broadcast"`).

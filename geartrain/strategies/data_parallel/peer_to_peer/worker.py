@@ -47,11 +47,11 @@ class ShardedWorker(Stateful, Worker):
     saved = ("model", "_optimizer", "_backward")
     parameter_access = FULL_ACCESS
 
-    def __init__(self, one_at_a_time: bool, ctx: Context, task: Task) -> None:
+    def __init__(self, one_at_a_time: bool, ctx: Context, task: Task, num_microbatches: int) -> None:
         self._one_at_a_time = one_at_a_time
         self._ctx = ctx
         self.model = task.build_model(ctx.seed).to(ctx.device)
-        self._backward = TaskBackward(task, self.model, ctx.workers)
+        self._backward = TaskBackward(task, self.model, ctx.workers, num_microbatches=num_microbatches)
         layout = shard_layout(self.model, ctx.num_workers, "even")
         flat = flatten_parameters(layout)
         self._shards = [flat[part] for part in layout.slices()]

@@ -9,13 +9,14 @@ from geartrain.common.errors import StrategyError
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.training.core.strategy import Paper, Requirements, Strategy
+from geartrain.training.core.strategy_options import AccumulationOptions
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, StepHooks, Task, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
-class PipeSGD(Strategy):
+class PipeSGD(AccumulationOptions, Strategy):
     """Delays gradients by one step, so that their all-reduce overlaps with an entire step.
 
         step t, on worker i, weights x_t, the same everywhere:

@@ -42,14 +42,14 @@ from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.optimizer_scope import OptimizerScope
 from geartrain.training.core.strategy import Requirements, Strategy
-from geartrain.training.core.strategy_options import Count
+from geartrain.training.core.strategy_options import AccumulationOptions, Count
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, Task, Worker
 
 
 @dataclass(frozen=True, kw_only=True)
-class ADPSGD(Strategy):
+class ADPSGD(AccumulationOptions, Strategy):
     """Asynchronous decentralized parallel SGD: pairs of models are averaged in the background.
 
         x_i <- x_i - lr * g(x_stale_i)          in the gradient loop

@@ -44,7 +44,9 @@ class ADPSGDWorker(Worker):
         self._replica_group = ReplicaGroup(ctx, hierarchical=strategy.hierarchical)
         self.model = task.build_model(ctx.seed).to(ctx.device)
         check_same_weights(self.model, ctx)
-        self._backward = TaskBackward(task, self.model, self._replica_group.members)
+        self._backward = TaskBackward(
+            task, self.model, self._replica_group.members, num_microbatches=strategy.num_microbatches
+        )
         layout = shard_layout(self.model, 1, "even")
         self._snapshot = flatten_parameters(layout)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)  # `step` does the all-reduce

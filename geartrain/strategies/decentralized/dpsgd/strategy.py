@@ -33,6 +33,7 @@ from geartrain.distributed.averaging.node_groups import assign_replica_groups, g
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
+from geartrain.training.core.strategy_options import AccumulationOptions
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Batch, Batches, Context, StepHooks, Task, TrainingLoop, Worker
@@ -55,7 +56,7 @@ class _MixingCost:
 
 
 @dataclass(frozen=True, kw_only=True)
-class DPSGD(Strategy):
+class DPSGD(AccumulationOptions, Strategy):
     """Decentralized parallel SGD: models are averaged synchronously over a graph.
 
         x_i <- sum_j W_ji x_j - lr * g_i(x_i)        combine then adapt
@@ -127,7 +128,9 @@ class DPSGD(Strategy):
         def take_batch(batches: Batches) -> Batch:
             return replica_group.reweight_batch(batches.take())
 
-        return TaskWorker(ctx, task, partial(DPSGDHooks, self, replica_group), take_batch)
+        return TaskWorker(
+            ctx, task, partial(DPSGDHooks, self, replica_group), take_batch, num_microbatches=self.num_microbatches
+        )
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.distributed.averaging.replica_groups import ReplicaGroup

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Literal
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count, Proportion
+from geartrain.training.core.strategy_options import AccumulationOptions, Count, Proportion
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, StepHooks, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
-class GossipFL(Strategy):
+class GossipFL(AccumulationOptions, Strategy):
     """Sparse gossip: in each step, pairs of workers with a fast link average a part of their models (SAPS-PSGD).
 
         m       <- max(1, floor(density * n)) random indices, the same on all workers

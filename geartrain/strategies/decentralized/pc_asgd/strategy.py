@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from geartrain.strategies.decentralized.dpsgd import DPSGD
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Range
+from geartrain.training.core.strategy_options import AccumulationOptions, Range
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, StepHooks, TrainingLoop
@@ -17,7 +17,7 @@ _STEPS_TO_ADAPT_DELAY = 20
 
 
 @dataclass(frozen=True, kw_only=True)
-class PCASGD(Strategy):
+class PCASGD(AccumulationOptions, Strategy):
     """Workers average models with neighbors; stale ones are predicted (P), left out (C), or both.
 
         x_k'  = x_k + age * u_k - compensation / lr * u_k^2 * (drift of x_i since then)       predicted model of k

@@ -12,7 +12,7 @@ from geartrain.distributed.averaging import gossip_graphs
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Traffic, Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.training.core.strategy import Equivalence, Paper, Strategy
-from geartrain.training.core.strategy_options import Positive
+from geartrain.training.core.strategy_options import AccumulationOptions, Positive
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, Task, Worker
@@ -21,7 +21,7 @@ _ALL_REDUCE_STRATEGY = DDP(overlap=False, bucket_size=None)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Streams(Strategy):
+class Streams(AccumulationOptions, Strategy):
     """Workers learn from a data stream and drop the samples that they cannot keep up with.
 
         h_i <- g_i(w_i);   `rounds` times   h_i <- sum_j A_ij h_j        with neighbors: D-SGD
@@ -98,7 +98,9 @@ class Streams(Strategy):
         from geartrain.training.strategy_api import TaskWorker
 
         stream = FixedRateDataStream(ctx, self.arrival_rate)
-        return TaskWorker(ctx, task, partial(StreamsHooks, self, stream), stream.take)
+        return TaskWorker(
+            ctx, task, partial(StreamsHooks, self, stream), stream.take, num_microbatches=self.num_microbatches
+        )
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         return (

@@ -80,7 +80,7 @@ class CoCoDSGD(ModelAveraging):
         from geartrain.training.strategy_api import TaskWorker
 
         if self.sampling == "equal" or ctx.num_workers == 1:
-            return TaskWorker(ctx, task, replace(self, sampling="equal").attach)
+            return TaskWorker(ctx, task, replace(self, sampling="equal").attach, num_microbatches=self.num_microbatches)
         if ctx.uses_meta_tensors:
             raise StrategyError(
                 "{} measures the speed of the workers, which needs real training.\n"
@@ -89,7 +89,9 @@ class CoCoDSGD(ModelAveraging):
                 Option("task"),
             )
         balancer = LocalBatchSizeBalancer(ctx)
-        return TaskWorker(ctx, task, partial(CoCoDHooks, self.period, balancer), balancer.take)
+        return TaskWorker(
+            ctx, task, partial(CoCoDHooks, self.period, balancer), balancer.take, num_microbatches=self.num_microbatches
+        )
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.strategies.local.cocod_sgd.hooks import CoCoDHooks

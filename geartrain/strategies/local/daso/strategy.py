@@ -15,14 +15,14 @@ from geartrain.strategies.local.dasgd import DaSGD
 from geartrain.strategies.local.daso.schedule import LossAdaptiveSyncSchedule
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count, Size
+from geartrain.training.core.strategy_options import AccumulationOptions, Count, Size
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, StepHooks, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
-class DASO(Strategy):
+class DASO(AccumulationOptions, Strategy):
     """Averages within each machine in every step, and between machines periodically in the background.
 
         every step, in each of the P machines:

@@ -24,14 +24,14 @@ from geartrain.strategies.local.dreamddp.layer_schedule import (
 )
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Count
+from geartrain.training.core.strategy_options import AccumulationOptions, Count
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, StepHooks, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
-class DreamDDP(Strategy):
+class DreamDDP(AccumulationOptions, Strategy):
     """Local SGD that averages some layers in each step, so that every layer is averaged once in `period` steps.
 
         backward of step t, for each layer l scheduled for this step:

@@ -9,14 +9,14 @@ from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.strategies.local.local_sgd import LocalSGD
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Strategy
-from geartrain.training.core.strategy_options import Proportion
+from geartrain.training.core.strategy_options import AccumulationOptions, Proportion
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, StepHooks, TrainingLoop
 
 
 @dataclass(frozen=True, kw_only=True)
-class SPARTA(Strategy):
+class SPARTA(AccumulationOptions, Strategy):
     """Workers train independently, and average a few random weights after every step.
 
         w_i    <- step with g_i                  every step, with the task's optimizer

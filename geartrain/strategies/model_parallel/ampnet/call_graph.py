@@ -19,6 +19,7 @@ from geartrain.distributed.parallel.side_effects import preserve_numeric_attribu
 from geartrain.perf.capture.block_tracer import intercept_blocks
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.strategy_api import Batch, StrategyError, Task
+from geartrain.training.task.loss_group import call_in_loss_group
 from geartrain.training.task.rng import fork_rng
 
 
@@ -147,7 +148,7 @@ def trace_submodule_calls(
     tracer = _SubmoduleCallTracer(graph, model)
     try:
         with intercept_blocks(model, module_names, tracer.record_module_call):
-            output: Any = task.batch_loss(model, batch)
+            output: Any = call_in_loss_group(task.batch_loss, model, batch)
     except StrategyError:
         raise
     except (TraceError, TypeError, RuntimeError, ValueError, AttributeError, AssertionError) as error:

@@ -10,14 +10,14 @@ from geartrain.common.errors import StrategyError
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Paper, Requirements, Strategy, check_supports_meta
-from geartrain.training.core.strategy_options import Range
+from geartrain.training.core.strategy_options import AccumulationOptions, Range
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, Task, Worker
 
 
 @dataclass(frozen=True, kw_only=True)
-class InterOp(Strategy):
+class InterOp(AccumulationOptions, Strategy):
     """Runs the independent operators of forward and backward concurrently, on CUDA streams or CPU threads.
 
         once per batch shape   record the operators; give them streams, longest remaining path first
@@ -78,5 +78,5 @@ class InterOp(Strategy):
         # The recorded operators already include the casts of autocast.
         vars(scheduled).update(batch_loss=MultiStreamLoss(ctx, task, self.streams), autocast=None)
         if ctx.num_workers == 1:
-            return Single().bind(ctx, scheduled)
-        return DDP().bind(ctx, scheduled)
+            return Single(num_microbatches=self.num_microbatches).bind(ctx, scheduled)
+        return DDP(num_microbatches=self.num_microbatches).bind(ctx, scheduled)

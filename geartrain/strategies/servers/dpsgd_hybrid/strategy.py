@@ -13,7 +13,7 @@ from geartrain.distributed.servers.asynchronous_cost import GradientPushInterval
 from geartrain.distributed.servers.asynchronous_strategy import single_server_roles
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Paper, Roles, Strategy
-from geartrain.training.core.strategy_options import Count
+from geartrain.training.core.strategy_options import AccumulationOptions, Count
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, Service, StepHooks, Task, TrainingLoop, Worker
@@ -22,7 +22,7 @@ _SERVER_CONFIG = AsyncServerConfig(grads_per_update=1)
 
 
 @dataclass(frozen=True, kw_only=True)
-class DPSGDHybrid(Strategy):
+class DPSGDHybrid(AccumulationOptions, Strategy):
     """Workers of a machine train one model in shared memory; machines sync with a server asynchronously.
 
         machine m:    u <- v;  u0 <- u
@@ -97,7 +97,7 @@ class DPSGDHybrid(Strategy):
             return super().bind(ctx, task)
         node_group = create_node_groups(ctx)  # The server calls this too, and gets None.
         if node_group is not None:
-            return HogwildWorker(self.period, ctx, task, node_group)
+            return HogwildWorker(self.period, ctx, task, node_group, num_microbatches=self.num_microbatches)
         _, _, flat = build_flat_model(ctx, task)
         return AsyncServerService(_SERVER_CONFIG, ctx, flat, DeltaSumServerOptimizer(flat))
 

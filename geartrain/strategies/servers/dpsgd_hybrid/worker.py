@@ -48,7 +48,9 @@ class HogwildWorker(Stateful, Worker):
     saved = ("model", "_optimizer", "_backward", "_pulled", "_steps")
     parameter_access = FROZEN_ACCESS
 
-    def __init__(self, period: int, ctx: Context, task: Task, node_group: dist.ProcessGroup) -> None:
+    def __init__(
+        self, period: int, ctx: Context, task: Task, node_group: dist.ProcessGroup, num_microbatches: int
+    ) -> None:
         self._ctx = ctx
         self._node_group = node_group
         self._period = period
@@ -63,7 +65,7 @@ class HogwildWorker(Stateful, Worker):
             self._shared = flatten_parameters(layout, out=ctx.tensor_shared_within_node(flat))
         self._is_leader = node_group.rank() == 0
         self._pulled = flat  # The weights that the server last sent.
-        self._backward = TaskBackward(task, self.model)
+        self._backward = TaskBackward(task, self.model, num_microbatches=num_microbatches)
         self._buckets = GradientBuckets([layout], lambda bucket: None, overlap=False)
         self._optimizer = OptimizerStep(task, self.model)
         self._server = AsyncServerClient(ctx, self._shared)

@@ -41,7 +41,7 @@ from geartrain.strategies.servers.switchml.protocol.packets import HEADER_BYTES
 from geartrain.strategies.servers.switchml.protocol.quantization import dequantize_cost, quantize_cost
 from geartrain.strategies.servers.switchml.protocol.sliding_window import num_header_only_packets
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements, Roles, Strategy
-from geartrain.training.core.strategy_options import Count, Positive, Range, Size
+from geartrain.training.core.strategy_options import AccumulationOptions, Count, Positive, Range, Size
 
 if TYPE_CHECKING:
     from geartrain.training.strategy_api import Context, Service, StepHooks, Task, TrainingLoop, Worker
@@ -54,7 +54,7 @@ _MAX_PAYLOAD_BYTES = 65_488  # The most bytes of integers that fit in one UDP pa
 
 
 @dataclass(frozen=True, kw_only=True)
-class SwitchML(Strategy):
+class SwitchML(AccumulationOptions, Strategy):
     """Gradients are summed in the switch.
 
         g <- (sum_i round(f weight_i g_i)) / f,   |error| <= n / (2 f),   w <- w - lr * g
@@ -149,10 +149,9 @@ class SwitchML(Strategy):
 
     def bind(self, ctx: Context, task: Task) -> Worker | Service:
         from geartrain.strategies.servers.switchml.hooks import SwitchService
-        from geartrain.training.strategy_api import TaskWorker
 
         if ctx.role == "worker":
-            return TaskWorker(ctx, task, self.attach)
+            return super().bind(ctx, task)
         return SwitchService(self.protocol_config, ctx)
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
