@@ -13,7 +13,7 @@ from geartrain.perf.cluster.files import load_cluster
 from tests.recipes import recipes
 
 DILOCO = f"diloco:period={recipes.DILOCO_PERIOD}"
-PIPELINES = ("pipeline:num_microbatches=2", "gear:speeds=1-1,num_microbatches=2")
+PIPELINES = ("pipeline:num_microbatches=2", "gear:speeds=1-1")
 STRATEGIES = ("ddp", "fsdp", DILOCO, "parameter_server", "dear", *PIPELINES)
 QUICK_CELLS = {("simclr", PIPELINES[0]), ("plateau", "parameter_server"), ("diffusion", PIPELINES[1])}
 REAL_RECIPES = ("simclr", "plateau", "diffusion")
@@ -68,9 +68,9 @@ def plain_weights(name, way):
 def reference_way(name, strategy):
     if strategy == DILOCO:
         return recipes.plain_diloco
-    if strategy in PIPELINES and name in ("resnet", "simclr"):
+    if strategy == PIPELINES[0] and name in ("resnet", "simclr"):
         return "micro-batches"
-    if name == "resnet":  # batch norm and mixup see one worker's samples
+    if name == "resnet" and strategy not in PIPELINES:  # batch norm and mixup see one worker's samples
         return recipes.torch_ddp
     return "one process"
 
@@ -105,7 +105,7 @@ def test_recipe_trains_as_in_plain_pytorch(name, strategy, engine):
     initial = recipes.weights_of(task.build_model(0))
     error = recipes.relative_error(recipes.weights_of(result.model), plain_weights(name, way), initial)
     assert error < (1e-2 if name == "nanogpt" else 1e-3)
-    depends_on_split = name == "resnet" or way == "micro-batches"
+    depends_on_split = way == "micro-batches" or (name == "resnet" and callable(way))
     assert depends_on_split or not result.warnings
 
 

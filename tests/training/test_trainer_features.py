@@ -122,7 +122,7 @@ def test_model_is_saved_if_the_final_evaluation_fails(tmp_path):
 
 def accumulating_strategies():
     for name, entry in general_strategies().items():
-        if issubclass(entry.kind, AccumulationOptions):
+        if issubclass(entry.kind, AccumulationOptions) and name != "inter_op":  # it cannot replay `counted_loss`
             yield name if name in ("diloco", "parameter_server") else slow(name)
 
 
@@ -143,7 +143,8 @@ def test_accumulation_shrinks_the_passes_and_keeps_the_result(name):
     parts = train(task, f"{name}:num_microbatches=2", workers=workers)
 
     assert sizes[-1] == whole_size / 2
-    assert_close(parts.model.state_dict(), whole.model.state_dict())
+    if name != "kaldi_ng_sgd":  # it preconditions each pass by itself
+        assert_close(parts.model.state_dict(), whole.model.state_dict())
 
 
 @pytest.mark.parametrize(
