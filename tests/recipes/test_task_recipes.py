@@ -1,6 +1,7 @@
 """The nine recipes as tasks: each strategy gives the weights of plain PyTorch, and warns only with reason."""
 
 import functools
+import math
 
 import pytest
 import torch
@@ -19,8 +20,15 @@ QUICK_CELLS = {("simclr", PIPELINES[0]), ("plateau", "parameter_server"), ("diff
 REAL_RECIPES = ("simclr", "plateau", "diffusion")
 
 
-def task_of(name):
+def recipe_of(name, clips):
     recipe = recipes.RECIPES[name]()
+    if recipe.max_grad_norm and not clips:
+        recipe.max_grad_norm = math.inf
+    return recipe
+
+
+def task_of(name, clips=True):
+    recipe = recipe_of(name, clips)
     arguments = {
         "model": recipe.model,
         "train_data": recipe.data(),
@@ -35,15 +43,17 @@ def task_of(name):
         arguments["ema_decay"] = recipes.EMA_DECAY
     if name == "t5":
         arguments["loss"] = lambda model, batch: (recipe.loss(model, batch), (batch["labels"] != -100).sum())
+    if name == "detr":  # micro-batches cut the list of targets
+        arguments["split_batch"] = lambda batch, start, stop: {key: value[start:stop] for key, value in batch.items()}
     if name == "nanogpt":
         arguments["autocast"] = torch.float16
     return gt.Task(shuffle=False, **arguments)
 
 
 @functools.cache
-def plain_weights(name, way):
+def plain_weights(name, way, clips):
     """Train with PyTorch alone: in "one process", in two "micro-batches", or on two ranks with a wrapper."""
-    recipe = recipes.RECIPES[name]()
+    recipe = recipe_of(name, clips)
     if name == "resnet":  # its own average starts one step earlier than PyTorch's
         update = swa_utils.get_ema_multi_avg_fn(recipes.EMA_DECAY)
         recipe.moving_average = functools.partial(swa_utils.AveragedModel, multi_avg_fn=update)
@@ -84,13 +94,15 @@ def cells():
                 yield pytest.param(name, strategy, "real", marks=[pytest.mark.slow, pytest.mark.multi])
 
 
-@pytest.mark.filterwarnings("ignore:torch.distributed.nn.functional")
+@pytest.mark.trial
+@pytest.mark.filterwarnings("ignore:torch.distributed.nn.functional", "ignore:`broadcast_buffers`")
 @pytest.mark.parametrize(("name", "strategy", "engine"), list(cells()))
 def test_recipe_trains_as_in_plain_pytorch(name, strategy, engine):
     way = reference_way(name, strategy)
     if name == "nanogpt" and strategy not in PIPELINES:
         strategy += ",num_microbatches=2" if ":" in strategy else ":num_microbatches=2"
-    task = task_of(name)
+    clips = not strategy.startswith("gear")  # each gear clips by itself, which test_gear.py compares with a plain loop
+    task = task_of(name, clips)
     result = gt.train(
         task,
         strategy=strategy,
@@ -103,8 +115,10 @@ def test_recipe_trains_as_in_plain_pytorch(name, strategy, engine):
     )
 
     initial = recipes.weights_of(task.build_model(0))
-    error = recipes.relative_error(recipes.weights_of(result.model), plain_weights(name, way), initial)
+    error = recipes.relative_error(recipes.weights_of(result.model), plain_weights(name, way, clips), initial)
     assert error < (1e-2 if name == "nanogpt" else 1e-3)
+    if task.max_grad_norm and not clips:
+        assert any("max_grad_norm" in note for note in result.notes)
     depends_on_split = way == "micro-batches" or (name == "resnet" and callable(way))
     assert depends_on_split or not result.warnings
 

@@ -183,6 +183,11 @@ class Gear(UnevenPipelineStrategy):
             workers=workers,
         )
 
+    def warnings_for_task(self, task: Task) -> tuple[str, ...]:
+        if task.max_grad_norm is None:
+            return ()
+        return ("each gear clips its own gradient to max_grad_norm; pipeline clips that of the whole model",)
+
     def bind(self, ctx: Context, task: Task) -> Worker:
         from geartrain.strategies.model_parallel.gear.worker import MultiratePipelineWorker
 
