@@ -71,8 +71,8 @@ def replace_linear_forward(layer: nn.Module, forward: Forward) -> None:
     Verification cannot vouch for such code, which may act only later in the run, as the clipping of weights does.
     It suffices for the layers of PyTorch and Transformers, which do the same in every step.
     """
-    if not type(layer).forward.__module__.startswith(("torch.", "transformers.")):
-        raise StrategyError(f"{type(layer).__name__} has its own forward, which a split would not run")
+    if not layer.forward.__module__.startswith(("torch.", "transformers.")):
+        raise StrategyError(f"{type(layer).__name__} has its own forward, which would not run")
     layer.forward = forward
 
 

@@ -1,5 +1,7 @@
 """Tests of split planning and verification, against unsplit models in one process."""
 
+from functools import wraps
+
 import pytest
 import torch
 from torch import nn
@@ -57,6 +59,7 @@ class Residual(nn.Module):
 
 
 class DoubledGradient(nn.Linear):
+    @wraps(nn.Linear.forward)  # passes for PyTorch's own, so that only the verification can tell
     def forward(self, input):
         output = super().forward(input)
         return 2 * output - output.detach()
