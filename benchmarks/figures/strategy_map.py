@@ -47,10 +47,10 @@ def picture(quick: bool) -> Outputs:
             cells.append({"model": row, "bandwidth": bandwidth, **find_winner(job)})
     base = alt.Chart({"values": cells}).encode(
         x=alt.X("bandwidth:N", sort=None, title="link bandwidth", axis=alt.Axis(labelAngle=0)),
-        y=alt.Y("model:N", sort=None, title="model, parameters"),
+        y=alt.Y("model:N", sort=None, title="model, parameters", axis=alt.Axis(titlePadding=25)),
     )
     scale = alt.Scale(domain=list(COLORS), range=list(COLORS.values()))
-    colors = alt.Color("kind:N", scale=scale, legend=alt.Legend(orient="bottom", title=None, labelFontSize=12))
+    colors = alt.Color("kind:N", scale=scale, legend=alt.Legend(orient="bottom", title=None, columnPadding=25))
     chart = alt.layer(
         base.mark_rect(stroke="white", strokeWidth=2).encode(colors),
         base.mark_text(dy=-8, fontSize=12, fontWeight="bold").encode(text="winner:N"),
