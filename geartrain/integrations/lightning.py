@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 from lightning.fabric.strategies import DDPStrategy as FabricDDPStrategy
-from lightning.pytorch import callbacks
 from lightning.pytorch.strategies import DDPStrategy
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -20,11 +19,6 @@ from geartrain.integrations.loop_adapter import STATE_FOLDER_SUFFIX, TrainingLoo
 from geartrain.training.core.strategy import Strategy
 
 StartMethod = Literal["popen", "spawn", "fork", "forkserver"]
-
-_AVERAGING_CALLBACKS = (
-    callbacks.StochasticWeightAveraging,
-    getattr(callbacks, "WeightAveraging", callbacks.StochasticWeightAveraging),  # older versions lack it
-)
 
 
 class GeartrainStrategy(DDPStrategy):
@@ -40,8 +34,7 @@ class GeartrainStrategy(DDPStrategy):
         process_group_backend, timeout, start_method: See Lightning's `DDPStrategy`.
 
     Raises:
-        StrategyError: For a non-attachable strategy, multiple optimizers, or float16 mixed precision with a strategy
-            whose replicas diverge.
+        StrategyError: For a non-attachable strategy or multiple optimizers.
 
     Example:
         trainer = Trainer(accelerator="gpu", devices=8, strategy=GeartrainStrategy("diloco:period=50"))
@@ -60,7 +53,6 @@ class GeartrainStrategy(DDPStrategy):
         self._loop = TrainingLoopAdapter(strategy, skip_unused=skip_unused)
         self._sync_control = _BackwardSyncControl()
         self._validation = ExitStack()
-        self._averages_weights = False
 
     def configure_ddp(self) -> None:
         """Skip wrapping the model in DDP, because the geartrain strategy does all communication."""
@@ -69,14 +61,11 @@ class GeartrainStrategy(DDPStrategy):
         """Attach the strategy, now that the weights and optimizer are initialized or restored."""
         super().on_train_start()
         trainer = self.lightning_module.trainer
-        self._averages_weights = any(isinstance(callback, _AVERAGING_CALLBACKS) for callback in trainer.callbacks)
         self._loop.attach_strategy(
             self.lightning_module,
             self.optimizers,
             num_microbatches=trainer.accumulate_grad_batches,
             last_backward=lambda: not self._sync_control.accumulating,
-            uses_grad_scaler=getattr(self.precision_plugin, "scaler", None) is not None,
-            clips_gradients=bool(trainer.gradient_clip_val),
         )
         if trainer.ckpt_path is not None:
             self._loop.load_strategy_state(_strategy_state_folder(trainer.ckpt_path))
@@ -97,10 +86,7 @@ class GeartrainStrategy(DDPStrategy):
                 return unread_losses.pop()
             return closure()
 
-        output = super().optimizer_step(self._loop.optimizer or optimizer, get_loss, model, **options)
-        if self._averages_weights:  # the callback reads and replaces the weights between steps
-            self._loop.apply_pending_updates()
-        return output
+        return super().optimizer_step(self._loop.optimizer or optimizer, get_loss, model, **options)
 
     def on_validation_start(self) -> None:
         super().on_validation_start()
@@ -112,10 +98,7 @@ class GeartrainStrategy(DDPStrategy):
 
     def on_train_end(self) -> None:
         super().on_train_end()
-        if self._averages_weights:  # the callback has already put its average into the model
-            self._loop.detach_and_keep_weights()
-        else:
-            self._loop.detach_strategy()
+        self._loop.detach_strategy()
 
     def teardown(self) -> None:
         """Detach the strategy. Lightning also calls this after errors."""
@@ -197,7 +180,6 @@ class GeartrainFabricStrategy(FabricDDPStrategy):
             self._optimizers,
             num_microbatches=1,
             last_backward=lambda: not self._backward_sync_control.accumulating,
-            uses_grad_scaler=getattr(self.precision, "scaler", None) is not None,
         )
 
     def optimizer_step(self, optimizer: Optimizer, **options: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +18,6 @@ from geartrain.integrations.strategy_state import StrategyStateStore
 from geartrain.run import arguments
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.protocols import DefersUpdates
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.user_loop.attach import attach, attached
 from geartrain.user_scripts.init import init
@@ -43,7 +42,7 @@ class TrainingLoopAdapter:
         self.strategy = arguments.resolve_strategy(strategy)
         self.optimizer: Optimizer | None = None
         self._skip_unused = skip_unused
-        self._attach_context: AbstractContextManager[Optimizer] | None = None
+        self._attach_block = ExitStack()
         self._swapped: list[tuple[Tensor, Tensor]] | None = None  # model tensors, each with its other value
 
     def attach_strategy(
@@ -53,16 +52,12 @@ class TrainingLoopAdapter:
         *,
         num_microbatches: int,
         last_backward: Callable[[], bool],
-        uses_grad_scaler: bool,
-        clips_gradients: bool = False,
     ) -> None:
         """Attach the strategy. Call on all workers once the initial weights and optimizer state are loaded.
 
         Args:
             model, num_microbatches, last_backward: See `geartrain.attach`.
             optimizers: The library's optimizers. There must be exactly one.
-            uses_grad_scaler: Whether a gradient scaler may skip steps (float16 mixed precision).
-            clips_gradients: Whether the library clips gradients before each step.
         """
         if len(optimizers) != 1:
             raise StrategyError(
@@ -79,48 +74,11 @@ class TrainingLoopAdapter:
             skip_unused=self._skip_unused,
             last_backward=last_backward,
         )
-        self.optimizer = attach_context.__enter__()
-        self._attach_context = attach_context
+        self.optimizer = self._attach_block.enter_context(attach_context)
         self._ctx = ctx
         self._model = model
-        if ctx.num_workers == 1:
-            return
-        reason = self._incompatibility_reason(uses_grad_scaler=uses_grad_scaler, clips_gradients=clips_gradients)
-        if reason:
-            self.abort()
-            raise StrategyError(reason)
-
-    def _incompatibility_reason(self, *, uses_grad_scaler: bool, clips_gradients: bool) -> str | None:
-        """Return why the strategy conflicts with gradient scaling or clipping, or None if it does not."""
-        step_hooks = attached(self._attached_optimizer).step_hooks
-        name = self.strategy.name
-        if uses_grad_scaler and (step_hooks.owns_step or not step_hooks.sums_gradients):
-            return (
-                f"{name} does not work with float16 mixed precision: a gradient scaler skips steps by the gradients "
-                "that it sees, and here those are not the same on all workers.\n"
-                "  use bfloat16 mixed precision, or a strategy that averages gradients, like ddp"
-            )
-        if clips_gradients and isinstance(step_hooks, DefersUpdates):
-            return (
-                f"{name} has no gradients of all workers before the step, so clipping them would have no effect.\n"
-                "  turn off gradient clipping (Lightning: gradient_clip_val=None; Trainer: max_grad_norm=0), or use a "
-                "strategy like ddp"
-            )
-        return None
-
-    @property
-    def _attached_optimizer(self) -> Optimizer:
-        assert self.optimizer is not None, "a strategy is attached"
-        return self.optimizer
-
-    def apply_pending_updates(self) -> None:
-        """Apply deferred updates before evaluation or checkpointing. Call on all workers at the same point."""
-        if self.optimizer is not None:
-            attached(self.optimizer).apply_pending_updates()
-
-    @property
-    def _replicas_can_differ(self) -> bool:
-        return self.strategy.effect in ("local", "gossip") or not attached(self._attached_optimizer).sums_gradients
+        sums_gradients = attached(self.optimizer).sums_gradients
+        self._replicas_can_differ = self.strategy.effect in ("local", "gossip") or not sums_gradients
 
     @contextmanager
     def use_synchronized_model(self) -> Iterator[None]:
@@ -130,10 +88,10 @@ class TrainingLoopAdapter:
         Parameters are averaged if they may have diverged, and buffers are worker 0's, as with DDP. Afterwards each
         worker has its own replica again, so training is not affected.
         """
-        self.apply_pending_updates()
         if self.optimizer is None or self._swapped is not None:  # not attached, or nested in another such block
             yield
             return
+        attached(self.optimizer).wait_for_transfers()
         self._swapped = self._synchronized_model_tensors()
         self._swap_local_and_synchronized_weights()
         try:
@@ -148,7 +106,6 @@ class TrainingLoopAdapter:
             return []
         pairs = []
         if self._replicas_can_differ:
-            attached(self._attached_optimizer).state_dict()  # waits for in-flight communication
             for parameter in trainable_parameters(self._model):
                 total = parameter.detach().to(torch.promote_types(parameter.dtype, torch.float32), copy=True)
                 dist.all_reduce(total, group=ctx.workers)
@@ -171,33 +128,18 @@ class TrainingLoopAdapter:
 
     def detach_strategy(self) -> None:
         """Complete in-flight communication and detach the strategy. All workers then have the same model."""
-        attach_context = self._attach_context
-        self._attach_context = None
-        if attach_context is not None:
-            attach_context.__exit__(None, None, None)
+        if self.optimizer is not None:
+            self._attach_block.close()
+            # A callback may have loaded each worker's own moving average after the last synchronization.
+            for tensor, value in self._synchronized_model_tensors():
+                tensor.copy_(value)
         self.optimizer = None
-
-    def detach_and_keep_weights(self) -> None:
-        """Detach the strategy, and end with the model of `use_synchronized_model` instead of a last update."""
-        if self.optimizer is None:
-            return
-        self.apply_pending_updates()
-        synchronized = self._synchronized_model_tensors()
-        if self._ctx.num_workers == 1:
-            synchronized = [(p.data, p.data.to("cpu", copy=True)) for p in trainable_parameters(self._model)]
-        self.detach_strategy()
-        for tensor, value in synchronized:
-            tensor.copy_(value)
 
     def abort(self) -> None:
         """Detach the strategy after a failure, without communicating. Does nothing after `detach_strategy`."""
-        attach_context = self._attach_context
-        self._attach_context = None
         self.optimizer = None
-        if attach_context is not None:
-            # Leaving the block with an error skips `StepHooks.finish`, which would communicate.
-            error = RuntimeError("training was aborted")
-            attach_context.__exit__(RuntimeError, error, None)
+        # Leaving the block with an error skips `StepHooks.finish`, which would communicate.
+        self._attach_block.__exit__(RuntimeError, RuntimeError("training was aborted"), None)
 
     # --- checkpoints ------------------------------------------------------------------------------------------------
 

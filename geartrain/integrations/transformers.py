@@ -25,8 +25,7 @@ class GeartrainTrainer(Trainer):
         skip_unused: Like `ddp_find_unused_parameters`; see `geartrain.attach`.
 
     Raises:
-        StrategyError: For a non-attachable strategy, FSDP, DeepSpeed, `auto_find_batch_size`, or `fp16` with a strategy
-            whose replicas diverge.
+        StrategyError: For a non-attachable strategy, FSDP, DeepSpeed or `auto_find_batch_size`.
 
     Example:
         trainer = GeartrainTrainer(strategy="diloco:period=50", model=model, args=args, train_dataset=rows)
@@ -73,19 +72,18 @@ class GeartrainTrainer(Trainer):
             [self.optimizer.optimizer],
             num_microbatches=self.args.gradient_accumulation_steps,
             last_backward=lambda: self.accelerator.sync_gradients,
-            uses_grad_scaler=self.accelerator.scaler is not None,
-            clips_gradients=bool(self.args.max_grad_norm),
         )
         if self._checkpoint is not None:
             self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
-        # The Trainer steps Accelerate's wrapper, so replace the optimizer inside it.
+        # The Trainer steps Accelerate's wrapper, so replace the optimizer inside it. Unlike an assignment,
+        # `__setstate__` also renews the `step` methods that it keeps for a gradient scaler.
         self._original_optimizer = self.optimizer.optimizer
-        self.optimizer.optimizer = self._loop.optimizer
+        self.optimizer.__setstate__({"optimizer": self._loop.optimizer})
 
     def _detach_strategy(self) -> None:
         if self._loop.optimizer is not None:
             self._loop.detach_strategy()
-            self.optimizer.optimizer = self._original_optimizer
+            self.optimizer.__setstate__({"optimizer": self._original_optimizer})
 
     def evaluation_loop(self, *args: Any, **options: Any) -> Any:
         """Evaluate or predict with the same weights on all workers, temporarily averaging replicas that differ."""

@@ -29,13 +29,9 @@ def run_steps(model, optimizer, ctx, numbers):
         optimizer.step()
 
 
-def begin_loop(strategy, model, optimizer, **options):
+def begin_loop(strategy, model, optimizer):
     loop = TrainingLoopAdapter(strategy)
-    loop.attach_strategy(
-        model,
-        [optimizer],
-        **{"num_microbatches": 1, "last_backward": lambda: True, "uses_grad_scaler": False, **options},
-    )
+    loop.attach_strategy(model, [optimizer], num_microbatches=1, last_backward=lambda: True)
     return loop
 
 
@@ -121,23 +117,15 @@ def test_resume_with_different_worker_count(tmp_path):
         train_and_save(tmp_path, saved=saved, workers=3)
 
 
-@pytest.mark.parametrize(
-    ("strategy", "options", "match"),
-    [
-        ("parameter_server", {}, "cannot be attached to a loop"),
-        ("diloco", {"uses_grad_scaler": True}, "does not work with float16"),
-        ("dear", {"clips_gradients": True}, "clipping them would have no effect"),
-    ],
-)
-def test_unsupported_configuration_raises(strategy, options, match):
-    with pytest.raises(StrategyError, match=match):
-        run(lambda ctx: begin_loop(strategy, *make_model_and_optimizer(ctx), **options))
+def test_a_strategy_that_cannot_be_attached_raises():
+    with pytest.raises(StrategyError, match="cannot be attached to a loop"):
+        run(lambda ctx: begin_loop("parameter_server", *make_model_and_optimizer(ctx)))
 
 
 def test_multiple_optimizers_raise():
     with pytest.raises(StrategyError, match="the model has 2"):
         TrainingLoopAdapter("ddp").attach_strategy(
-            nn.Linear(1, 1), [None, None], num_microbatches=1, last_backward=lambda: True, uses_grad_scaler=False
+            nn.Linear(1, 1), [None, None], num_microbatches=1, last_backward=lambda: True
         )
 
 
@@ -153,14 +141,14 @@ def test_missing_strategy_state_warns(tmp_path):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.parametrize("strategy", ["diloco:period=2", "diloco:period=3", "pipe_sgd"])
+@pytest.mark.parametrize("strategy", ["diloco:period=2", "diloco:period=3", "local_sgd:period=3", "pipe_sgd"])
 def test_kept_weights_get_no_last_update(strategy, workers):
     def main(ctx):
         model, optimizer = make_model_and_optimizer(ctx)
         loop = begin_loop(strategy, model, optimizer)
         run_steps(model, loop.optimizer, ctx, range(3))
         model.bias.data.fill_(2 * ctx.rank + 1)
-        loop.detach_and_keep_weights()
+        loop.detach_strategy()
         return model.bias.tolist()
 
     assert run(main, workers) == [[workers, workers]] * workers

@@ -15,11 +15,25 @@ from torch.nn.utils import clip_grad_norm_
 import geartrain
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.files import load_cluster
-from geartrain.strategies import parse
+from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.training.core.context import Context
 
 CLUSTER = load_cluster("ethernet-10g")
 BUCKETS = "ddp:bucket_size=64B"
+
+# Options with which a few steps include several exchanges. With a longer delay, `sasg` needs a closure.
+_SHORT_RUNS = {
+    "diloco": "diloco:period=4",
+    "streaming_diloco": "streaming_diloco:period=4,fragments=2",
+    "kaldi_ng_sgd": "kaldi_ng_sgd:period=4",
+    "pc_asgd": "pc_asgd:delay=2",
+    "sasg": "sasg:delay=1",
+}
+ATTACHABLE = [
+    _SHORT_RUNS.get(name, name)
+    for name, entry in STRATEGY_REGISTRY.builtin.items()
+    if entry.kind().requirements.attachable and name != "single"
+]
 
 
 class Net(nn.Module):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from geartrain.distributed.averaging.elastic_group import ElasticGroup
 from geartrain.distributed.averaging.model_average import ModelAverage
@@ -12,7 +13,7 @@ from geartrain.distributed.averaging.periodic import assign_fragments
 from geartrain.distributed.averaging.synchronous_start import SynchronousStart
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import StepHooks, TrainingLoop
+from geartrain.training.core.hooks import StepHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.stateful import Stateful
 
 
@@ -66,6 +67,7 @@ class OuterStepHooks(StepHooks):
         delay: int = 0,
         local_weight: float = 0.0,
     ) -> None:
+        self._ctx = ctx
         self._loop = loop
         self._period = period
         self._lr = lr
@@ -111,6 +113,9 @@ class OuterStepHooks(StepHooks):
     def _outer_step(self, fragment: _Fragment, local_weight: float) -> None:
         average = fragment.average
         average.wait(confirm=True)  # otherwise a lost worker could leave the others with different `theta`
+        self._agree_on_staleness(fragment)
+        if fragment.is_stale and self._delay:  # the average may be that of the earlier weights
+            average.average_now()
         # The all-reduce buffer holds each intermediate result in turn, which saves further copies of the model.
         for theta, velocity, buffer in zip(fragment.theta, fragment.velocity, average.flats, strict=True):
             if fragment.is_stale:
@@ -128,11 +133,19 @@ class OuterStepHooks(StepHooks):
         fragment.has_inner_steps = False
         fragment.is_stale = False
 
+    def _agree_on_staleness(self, fragment: _Fragment) -> None:
+        """Mark `fragment` as stale if any worker has loaded weights, so that all keep the same `theta`."""
+        ctx = self._ctx
+        if isinstance(self._loop, TaskLoop) or ctx.uses_meta_tensors or ctx.num_workers == 1:
+            return
+        is_stale = torch.tensor([fragment.is_stale], dtype=torch.uint8, device=ctx.device)
+        dist.all_reduce(is_stale, dist.ReduceOp.MAX, group=ctx.workers)
+        fragment.is_stale = bool(is_stale)
+
     def on_weights_loaded(self) -> None:
         if self._start.is_active:
             return
         for fragment in self._fragments:
-            fragment.average.discard_in_flight()
             if self._step == 0:
                 fragment.theta = fragment.average.clone_parameters()
             else:  # each worker may have loaded its own replica, and `theta` must be the same on all
@@ -149,10 +162,11 @@ class OuterStepHooks(StepHooks):
             return
         self.wait_for_transfers()
         for fragment in self._fragments:
-            if fragment.has_inner_steps:
+            self._agree_on_staleness(fragment)
+            if fragment.has_inner_steps or fragment.is_stale:
                 fragment.average.start()
                 self._outer_step(fragment, local_weight=0.0)
-            elif self._local_weight and not fragment.is_stale:
+            elif self._local_weight:
                 for buffer, theta in zip(fragment.average.flats, fragment.theta, strict=True):
                     buffer.copy_(theta)
                 fragment.average.copy_to_model()

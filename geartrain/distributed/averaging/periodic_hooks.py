@@ -41,6 +41,10 @@ class AveragingHooks(StepHooks):
         self._step += 1
         self._models_differ = True
 
+    @property
+    def needs_load_hook(self) -> bool:
+        return self._schedule.delay > 0
+
     def on_weights_loaded(self) -> None:
         self._average.discard_in_flight()
 

@@ -47,6 +47,7 @@ class TrainingLoop:
         skip_unused: Whether the strategy must leave `grad=None` on parameters that no worker used.
         recompute_gradients: Recomputes the gradients of this step's batch at the current weights and accumulates them
             into `.grad`. Call it after backward.
+        loss_scale: Returns the scale of a user's `GradScaler`, or 1. Workers with their own gradients have their own.
     """
 
     model: nn.Module
@@ -55,6 +56,7 @@ class TrainingLoop:
     batch_weight: Callable[[], float]
     skip_unused: bool = False
     recompute_gradients: Callable[[], None] = lambda: None
+    loss_scale: Callable[[], float] = lambda: 1.0
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -94,6 +96,11 @@ class StepHooks(Stateful):
     def needs_grad_hooks(self) -> bool:
         """Whether `on_grad_ready` must be called. `TaskWorker` registers autograd hooks only if so."""
         return type(self).on_grad_ready is not StepHooks.on_grad_ready
+
+    @property
+    def needs_load_hook(self) -> bool:
+        """Whether `on_weights_loaded` must be called. The weights of a user's loop are watched only if so."""
+        return type(self).on_weights_loaded is not StepHooks.on_weights_loaded
 
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
         """Return the ranks whose gradients make up one update, or None if each worker applies its own.
@@ -161,14 +168,14 @@ class StepHooks(Stateful):
         return {}
 
     def apply_pending_updates(self) -> None:
-        """Apply deferred updates so that the model can be read between steps. Call on all workers."""
+        """Apply deferred updates so that the model can be read. Only a task may defer. Call on all workers."""
         return
 
     def on_weights_loaded(self) -> None:
         """Drop copies of the earlier weights and updates that were meant for them. Must not start a collective.
 
-        Called before `after_backward` or `finish` if a user's loop has loaded other weights, and in its first step,
-        unless it has loaded the strategy's state too.
+        Called before `before_step` or `finish` if a user's loop has loaded other weights, and in its first step,
+        unless it has loaded the strategy's state too. Each worker decides that by itself.
         """
         return
 

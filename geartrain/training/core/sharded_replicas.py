@@ -79,6 +79,10 @@ class LocalShardStepHooks(StepHooks):
         self.sums_gradients = inner.sums_gradients
         self.consumes_gradients = inner.consumes_gradients
 
+    @property
+    def needs_load_hook(self) -> bool:
+        return self._inner.needs_load_hook
+
     def before_forward(self) -> None:
         self._inner.before_forward()
 

@@ -43,6 +43,8 @@ def attach(
 
         g <- sum_i weight_i * g_i      at the end of backward, before clipping and the step; weight_i = 1 / W
 
+    With every strategy, gradients are final after `backward()`, and weights after `step()`.
+
     On entry, worker 0 broadcasts its parameters, buffers and optimizer state. As with DistributedDataParallel, each
     worker loads its own batches and computes the mean loss over them. With gradient accumulation, the loop divides the
     loss by the number of accumulation steps, as it would in a single process.
@@ -128,13 +130,13 @@ def attach(
         else:
             step_hooks = attach_to_shards(strategy, ctx, dispatcher.strategy_loop)
         try:
-            optimizer_wrapper = dispatcher.register_hooks(step_hooks)
-            if optimizer_wrapper is not None and user_optimizer is not loop.optimizer:
+            dispatcher.register_hooks(step_hooks, user_optimizer)
+            if step_hooks.owns_step and user_optimizer is not loop.optimizer:
                 raise StrategyError(
                     f"{strategy.name} and {type(user_optimizer).__name__} both control when the optimizer steps.\n"
                     "  pass the unwrapped optimizer to attach, or use a strategy like ddp"
                 )
-            yield optimizer_wrapper or user_optimizer
+            yield dispatcher.optimizer_wrapper or user_optimizer
             dispatcher.loaded_weights.notify_strategy()
             step_hooks.finish()  # not after an error: it may wait for workers that have failed
         finally:

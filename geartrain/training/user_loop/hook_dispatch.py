@@ -8,6 +8,7 @@ accumulation is configured by the user, never inferred.
 from __future__ import annotations
 
 import inspect
+import threading
 import warnings
 from collections.abc import Callable
 from dataclasses import replace
@@ -30,10 +31,8 @@ from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import StepHooks, TrainingLoop
-from geartrain.training.core.protocols import DefersUpdates
 from geartrain.training.core.strategy_metrics import checked_metrics
 from geartrain.training.user_loop.attached_strategy import AttachedStrategy
-from geartrain.training.user_loop.gradient_probe import GradientProbe
 from geartrain.training.user_loop.loaded_weights import LoadedWeights
 from geartrain.training.user_loop.manual_sync import ManualGradSyncDetector
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
@@ -53,6 +52,7 @@ class HookDispatcher:
         strategy_loop: The loop to pass to the strategy, with an optimizer that it may step at any time.
         step_hooks: The hooks to call. Set by `register_hooks`.
         loaded_weights: Tells them if the loop loads weights. Set by `register_hooks`.
+        optimizer_wrapper: What the loop must step, if the strategy controls the step. Set by `register_hooks`.
         attached_strategy: What `attached` returns. Set by `register_hooks`.
     """
 
@@ -65,7 +65,11 @@ class HookDispatcher:
         self._loop = loop
         self._ctx = ctx
         optimizer = OptimizerWrapper(loop.optimizer, self._step_underlying_optimizer)
-        self.strategy_loop = replace(loop, optimizer=optimizer, recompute_gradients=self._recompute_gradients)
+        self.strategy_loop = replace(
+            loop, optimizer=optimizer, recompute_gradients=self._recompute_gradients, loss_scale=self._get_loss_scale
+        )
+        self.optimizer_wrapper: Optimizer | None = None
+        self.thread = threading.current_thread()
         self._parameters = trainable_parameters(loop.model)
         self._names = {id(p): name for name, p in loop.model.named_parameters() if p.requires_grad}
         # With several attached loops on one rank the first marks the steps.
@@ -90,38 +94,29 @@ class HookDispatcher:
         self._num_collectives = 0  # before that step
         self._dtypes = {id(parameter): parameter.dtype for parameter in self._parameters}
         self._num_syncs = 0
-        self._has_stepped = False  # with gradients
-        self._probe: GradientProbe | None = None
-        self._scaler: GradScaler | None = None  # set only if the strategy's state depends on its scale
-        self._loss_scale = 1.0
+        self._scaler: GradScaler | None = None
+        self._loss_scale: float | None = None  # of the strategy's state; known once a scaler has stepped
 
-    def register_hooks(self, step_hooks: StepHooks) -> Optimizer | None:
-        """Register all hooks. Return an optimizer wrapper if the strategy controls the step, else None."""
+    def register_hooks(self, step_hooks: StepHooks, user_optimizer: Optimizer) -> None:
+        """Register all hooks. `user_optimizer` is the loop's optimizer, or a library's wrapper around it."""
         self.step_hooks = step_hooks
-        self.loaded_weights = LoadedWeights(step_hooks)
+        self.loaded_weights = LoadedWeights(step_hooks, self._parameters)
         self.attached_strategy = AttachedStrategy(step_hooks, self.loaded_weights)
         optimizer = self._loop.optimizer
-        owned_objects: list[object] = [optimizer, *self._parameters]
+        owned_objects: list[object] = [optimizer, user_optimizer, *self._parameters]
         if self._marks_steps:
             owned_objects.append(self._ctx)
-        ATTACHED_LOOPS.register(self, owned_objects)
         self._handles = [p.register_post_accumulate_grad_hook(self._on_grad_ready) for p in self._parameters]
-        if type(step_hooks).on_weights_loaded is not StepHooks.on_weights_loaded:
-            optimized = set(optimizer_parameters(optimizer))
-            for module in self._loop.model.modules():
-                if not optimized.isdisjoint(module.parameters(recurse=False)):
-                    register: Callable[..., Any] = module.register_load_state_dict_pre_hook
-                    self._handles.append(register(_before_load))
-        wrapper = None
         if step_hooks.owns_step:
             # An optimizer hook cannot cancel or delay a step, so the loop must call a wrapper instead.
-            wrapper = OptimizerWrapper(optimizer, self._handle_user_optimizer_step)
+            self.optimizer_wrapper = OptimizerWrapper(optimizer, self._handle_user_optimizer_step)
+            owned_objects.append(self.optimizer_wrapper)
             self._handles.append(optimizer.register_step_pre_hook(self._reject_direct_optimizer_step))
         else:
             self._handles.append(optimizer.register_step_pre_hook(self._before_step))
             self._handles.append(optimizer.register_step_post_hook(self._after_step))
+        ATTACHED_LOOPS.register(self, owned_objects)
         self._mark_step("begin")
-        return wrapper
 
     def _mark_step(self, phase: Literal["begin", "end"], **values: float) -> None:
         if self._marks_steps:
@@ -132,7 +127,6 @@ class HookDispatcher:
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
-        self._remove_probe()
         self.attached_strategy.is_attached = False
         ATTACHED_LOOPS.unregister(self)
 
@@ -171,14 +165,6 @@ class HookDispatcher:
         self._params_without_grad.discard(id(parameter))
         self.step_hooks.on_grad_ready(parameter, last=last)
 
-    def _follow_loss_scale(self) -> None:
-        if self._scaler is None:
-            return
-        scale = self._scaler.get_scale()
-        if scale != self._loss_scale and scale > 0:
-            self.step_hooks.on_loss_scale_changed(scale / self._loss_scale)
-            self._loss_scale = scale
-
     def _is_last_backward(self) -> bool:
         if self._last_backward is not None:
             return self._last_backward()
@@ -206,12 +192,10 @@ class HookDispatcher:
 
     def _sync_gradients(self) -> None:
         self._in_backward = False
-        self._remove_probe()
         if self._grads_synced and self.step_hooks.consumes_gradients:
             self._warn_of_extra_syncs()
         self._backward_count = 0
         self._grads_synced = True
-        self.loaded_weights.notify_strategy()
         self._follow_loss_scale()  # backward may have reached no parameter
         self.step_hooks.after_backward()
         self._num_syncs += 1
@@ -221,23 +205,7 @@ class HookDispatcher:
             match_parameter_strides(self._loop.optimizer)
         if isinstance(self._loop.batch_weight, ValidatedBatchWeight):
             self._loop.batch_weight.check_sums_to_one(self._step)
-        if not (self.step_hooks.owns_step and self.step_hooks.sums_gradients):
-            self._manual_sync_detector.on_backward_end()
-        if not self._has_stepped and self.step_hooks.owns_step and self.step_hooks.consumes_gradients:
-            self._place_probe()
-
-    def _place_probe(self) -> None:
-        parameters = [parameter for parameter in optimizer_parameters(self._loop.optimizer) if parameter.requires_grad]
-        if not parameters or any(parameter.grad is not None for parameter in parameters):
-            return
-        if not isinstance(self.step_hooks, DefersUpdates):  # only a gradient scaler has to be detected
-            parameters = [min(parameters, key=torch.numel)]
-        self._probe = GradientProbe(parameters)
-
-    def _remove_probe(self) -> None:
-        if self._probe is not None:
-            self._probe.remove()
-            self._probe = None
+        self._manual_sync_detector.on_backward_end()
 
     def _warn_of_extra_syncs(self) -> None:
         # A single extra sync is just a skipped batch, unless it came in the middle of a step's micro-batches.
@@ -256,7 +224,8 @@ class HookDispatcher:
         if _is_on_stack(self._step_frame):
             return  # a subclass called super().step(), which fires the hooks again
         # With a closure, backward runs inside step().
-        has_closure = len(args) > 1 or kwargs.get("closure") is not None
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        has_closure = closure is not None
         self._begin_optimizer_step(has_closure=has_closure)
         self._step_frame = _caller_frame()
         if has_closure:  # its backward communicates inside step(), which would look like the optimizer's doing
@@ -264,16 +233,21 @@ class HookDispatcher:
         if not self._optimizer_checked:
             self._num_collectives = num_collectives_started()
 
-    def _begin_optimizer_step(self, *, has_closure: bool) -> None:
-        self._check_trainable_parameters_unchanged()
+    def sync_pending_gradients(self) -> None:
+        """Synchronize the gradients of this step, unless the end of backward has done so."""
         # Some loops step once before the first backward for the sake of an LR scheduler. That is not a training step
         # unless gradients exist: `torch.autograd.grad` produces them without firing a hook.
         if not self._has_run_backward:
             self._has_run_backward = any(parameter.grad is not None for parameter in self._parameters)
         # The loop may step after fewer backward passes than announced, or after one that reached no parameter.
         needs_sync = self._backward_count > 0 or not self._grads_synced
-        if self._has_run_backward and not has_closure and needs_sync:
+        if self._has_run_backward and needs_sync:
             self._sync_gradients()
+
+    def _begin_optimizer_step(self, *, has_closure: bool) -> None:
+        self._check_trainable_parameters_unchanged()
+        if not has_closure:
+            self.sync_pending_gradients()
         if self._manual_sync_detector.detect_manual_sync():
             raise self._make_run_error(
                 "the loop already all-reduces the gradients between backward and step, "
@@ -281,41 +255,8 @@ class HookDispatcher:
                 "  remove the loop's all-reduce"
             )
         if self._has_run_backward or has_closure:
-            if not self._has_stepped:
-                self._has_stepped = True
-                self._detect_grad_scaler()
-                self._detect_gradient_use()
+            self.loaded_weights.notify_strategy()
             self.step_hooks.before_step()
-
-    def _detect_grad_scaler(self) -> None:
-        scaler = _calling_grad_scaler()
-        if scaler is None:
-            return
-        if self.step_hooks.owns_step and self.step_hooks.consumes_gradients:
-            raise self._make_run_error(
-                "a gradient scaler cannot unscale the gradients, because this strategy applies them later.\n"
-                "  use bfloat16 without a scaler, or a strategy like ddp"
-            )
-        # The scaler leaves unscaling to a fused optimizer, but hands the scale to our wrapper.
-        if self.step_hooks.owns_step and self._loop.optimizer.defaults.get("fused"):
-            raise self._make_run_error(
-                "with this strategy, a gradient scaler cannot pass its scale to a fused optimizer.\n"
-                "  create the optimizer with fused=False"
-            )
-        if self.step_hooks.consumes_gradients:
-            self._scaler = scaler
-            self._loss_scale = scaler.get_scale()
-
-    def _detect_gradient_use(self) -> None:
-        was_used = self._probe is not None and self._probe.was_used()
-        self._remove_probe()
-        if was_used and isinstance(self.step_hooks, DefersUpdates):
-            warnings.warn(
-                "the loop reads, clips or drops gradients, but this strategy has their sum only after the step, "
-                "so norms are zero and changes have no effect; use a strategy like ddp",
-                RuntimeWarning,
-                stacklevel=1,
-            )
 
     def _check_trainable_parameters_unchanged(self) -> None:
         parameters = {id(p): p for p in self._loop.model.parameters()}
@@ -352,9 +293,48 @@ class HookDispatcher:
         self._grads_synced = False
         if self._has_run_backward:
             self.step_hooks.after_step()
+            self.loaded_weights.after_step()
+        if self._loss_scale is None:  # any scaler so far was that of another model
+            self._scaler = None
         self._mark_step("end", **checked_metrics(self.step_hooks.step_metrics()))
         self._step += 1
         self._mark_step("begin")
+
+    # --- gradient scalers ---------------------------------------------------------------------------------------------
+
+    def on_loss_scaled(self, scaler: GradScaler) -> None:
+        """Assume that `scaler` is this loop's, until the first step shows which one is."""
+        if not self._has_run_backward:
+            self._scaler = scaler
+
+    def step_with_scaler(self, scaler: GradScaler, scaler_step: Callable[[], Any]) -> Any:
+        """Run `scaler_step`. If it skips the update, the strategy still takes its step, as it does in a task."""
+        self._scaler = scaler
+        if self._loss_scale is None:
+            self._loss_scale = scaler.get_scale()
+        self.sync_pending_gradients()
+        step = self._step
+        result = scaler_step()
+        if self._step == step:
+            self._loop.optimizer.zero_grad(set_to_none=False)  # keeps the overflow out of the strategy's state
+            self._begin_optimizer_step(has_closure=False)
+            if self.step_hooks.owns_step and self.step_hooks.sums_gradients:  # all must apply the sum of the others
+                self.step_hooks.step(self._step_underlying_optimizer)
+            elif self.step_hooks.owns_step:
+                self.step_hooks.step(lambda: None)
+            self._end_optimizer_step()
+        return result
+
+    def _get_loss_scale(self) -> float:
+        return 1.0 if self._scaler is None else self._scaler.get_scale()
+
+    def _follow_loss_scale(self) -> None:
+        if self._loss_scale is None or not self.step_hooks.consumes_gradients:
+            return
+        scale = self._get_loss_scale()
+        if scale != self._loss_scale and scale > 0:
+            self.step_hooks.on_loss_scale_changed(scale / self._loss_scale)
+            self._loss_scale = scale
 
     # --- strategy-controlled steps ------------------------------------------------------------------------------------
 
@@ -420,26 +400,6 @@ class HookDispatcher:
                 "which bypasses the strategy.\n"
                 "  use the optimizer that attach returns, or attach the other one"
             )
-
-
-def _before_load(module: torch.nn.Module, *args: object) -> None:
-    # Not a method, because `deepcopy` and `torch.save` of the model include its hooks.
-    for parameter in module.parameters(recurse=False):
-        loop = ATTACHED_LOOPS.find_loop(parameter)
-        if isinstance(loop, HookDispatcher):
-            loop.loaded_weights.before_load(parameter)
-
-
-def _calling_grad_scaler() -> GradScaler | None:
-    """Return the enabled gradient scaler whose `step()` is running. It leaves no trace on the optimizer."""
-    frame = _caller_frame()
-    while frame is not None:
-        if frame.f_code.co_name == "step":
-            caller = frame.f_locals.get("self")
-            if isinstance(caller, GradScaler) and caller.is_enabled():
-                return caller
-        frame = frame.f_back
-    return None
 
 
 def _caller_frame() -> FrameType | None:

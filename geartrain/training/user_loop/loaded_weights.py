@@ -1,44 +1,92 @@
-"""Tells a strategy when a user's loop has loaded other weights."""
+"""Tells a strategy when a user's loop has loaded other weights.
+
+A loop can write weights in ways that fire no hook and change no version counter, so we compare a sample of their values
+after one step and before the next. Weights that were put back meanwhile, as after evaluating a moving average, are
+unchanged.
+
+Clamping, masking or decaying the weights is part of training, and must not reset the strategy. Such an edit is small or
+recurs: projecting onto a set that held the weights before a step moves them no further than that step did. So a change
+is a load if it is larger than the last step, or rewrites most values, beyond what the previous change did.
+"""
 
 from __future__ import annotations
 
+import warnings
+from collections.abc import Sequence
+
+import torch
 from torch import Tensor
 
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.hooks import StepHooks
 from geartrain.training.core.local_shards import local_tensor
 
+_VALUES_PER_PARAMETER = 1024  # at most
+_LOADS_BEFORE_WARNING = 5
+
 
 class LoadedWeights:
-    """Decides when to call `StepHooks.on_weights_loaded`.
-
-    The decision waits for the next step, because the loop may still restore the strategy's state, or put the weights
-    back, as it does after evaluating a moving average.
+    """Decides when to call `StepHooks.on_weights_loaded`. That waits for the device once per step.
 
     Attributes:
         has_loaded_state: Whether the loop has restored the strategy's state since the last step.
     """
 
-    def __init__(self, step_hooks: StepHooks) -> None:
+    def __init__(self, step_hooks: StepHooks, parameters: Sequence[Tensor]) -> None:
         self._step_hooks = step_hooks
-        self._checksums: dict[Tensor, str] = {}  # from before the first load since the last step
-        self._is_first_step = True  # any write may have initialized the weights before it
+        self._parameters = parameters
+        self._is_enabled = step_hooks.needs_load_hook and not parameters[0].is_meta
+        self._before_step = torch.empty(0)
+        self._after_step: Tensor | None = None
+        self._num_loads = 0
+        self._last_distance = 0.0
+        self._last_share = 1.0  # so that the first of recurring edits is not a load
         self.has_loaded_state = False
-
-    def before_load(self, parameter: Tensor) -> None:
-        """Record the value that `parameter` is about to lose."""
-        if parameter not in self._checksums and not (self._is_first_step or parameter.is_meta):
-            with uncharged():
-                self._checksums[parameter] = tensor_checksum(local_tensor(parameter))
 
     def notify_strategy(self) -> None:
-        """Call the hook if the weights were replaced since the last call."""
-        if (self._is_first_step or self._checksums) and not self.has_loaded_state:
-            with uncharged():
-                checksums = {parameter: tensor_checksum(local_tensor(parameter)) for parameter in self._checksums}
-                if self._is_first_step or checksums != self._checksums:
-                    self._step_hooks.on_weights_loaded()
-        self._checksums.clear()
-        self._is_first_step = False
+        """Call the hook if the weights were replaced since the last step. Call before each step, and at the end."""
+        if not self._is_enabled:
+            return
+        with uncharged():
+            current = self._sample()
+            if not self.has_loaded_state and self._is_load(current):
+                self._step_hooks.on_weights_loaded()
+        self._before_step = current
         self.has_loaded_state = False
+
+    def after_step(self) -> None:
+        """Remember the weights as the step has left them."""
+        if self._is_enabled:
+            with uncharged():
+                self._after_step = self._sample()
+
+    def _is_load(self, current: Tensor) -> bool:
+        if self._after_step is None:  # any write may have initialized the weights before the first step
+            return True
+        update = (self._after_step - self._before_step).nan_to_num(0, 0, 0)
+        change = (current - self._after_step).nan_to_num(torch.inf)  # a loop may roll back weights that are NaN
+        change = change.masked_fill(current == self._after_step, 0)  # a weight may be infinite on purpose
+        rewritten = change.logical_and(update).sum() / update.count_nonzero().clamp(min=1)
+        step_size, distance, share = torch.stack([update.norm(), change.norm(), rewritten]).tolist()
+        is_load: bool = distance > step_size + 2 * self._last_distance or share > 0.5 + self._last_share
+        self._last_distance = distance
+        self._last_share = share
+        self._num_loads += is_load
+        if is_load and self._num_loads == _LOADS_BEFORE_WARNING:
+            warnings.warn(
+                "the loop keeps replacing its weights between steps, and each time the strategy drops its outer "
+                "momentum or delayed update; if that is part of your method, use ddp or local_sgd",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        return is_load
+
+    @torch.no_grad()
+    def _sample(self) -> Tensor:
+        """Return evenly spaced values of each parameter, as one flat tensor."""
+        device = self._parameters[0].device
+        parts = []
+        for parameter in self._parameters:
+            values = local_tensor(parameter).reshape(-1)
+            parts.append(values[:: 1 + len(values) // _VALUES_PER_PARAMETER].to(device))
+        return torch.cat(parts).real.float()

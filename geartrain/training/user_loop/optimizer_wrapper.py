@@ -21,6 +21,8 @@ class OptimizerWrapper(Optimizer):
         step: Implementation of `step(closure)`.
     """
 
+    _step_supports_amp_scaling = False  # or a `GradScaler` would give us the scale that a fused optimizer needs
+
     def __init__(self, wrapped: Optimizer, step: Callable[[Callable[[], Any] | None], Any]) -> None:
         # Skip Optimizer.__init__, which would create separate parameter groups.
         self.wrapped = wrapped

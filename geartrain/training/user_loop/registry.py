@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook
@@ -12,18 +12,11 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from geartrain.training.core.backward import optimizer_parameters
-from geartrain.training.user_loop.attached_strategy import AttachedStrategy
+from geartrain.training.user_loop.grad_scaler import GradScalerHooks
 from geartrain.training.user_loop.wrappers import is_parallel_wrapper, wrapped_after_attach_error
 
-
-class AttachedLoop(Protocol):
-    """A training loop with a strategy attached."""
-
-    attached_strategy: AttachedStrategy
-
-    def on_other_optimizer_step(self, optimizer: Optimizer) -> None:
-        """Called before an optimizer other than the attached one updates this loop's parameters."""
-        ...
+if TYPE_CHECKING:
+    from geartrain.training.user_loop.hook_dispatch import HookDispatcher
 
 
 class AttachedLoopRegistry:
@@ -36,26 +29,32 @@ class AttachedLoopRegistry:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._loops: dict[int, AttachedLoop] = {}
+        self._loops: dict[int, HookDispatcher] = {}
         self._hooks: list[Any] = []
 
     def __contains__(self, obj: object) -> bool:
         return id(obj) in self._loops
 
-    def find_loop(self, obj: object) -> AttachedLoop | None:
+    def find_loop(self, obj: object) -> HookDispatcher | None:
         """Return the loop that an optimizer, parameter or context belongs to, or None."""
         return self._loops.get(id(obj))
 
-    def register(self, loop: AttachedLoop, objects: Iterable[object]) -> None:
+    def loops_of_this_thread(self) -> set[HookDispatcher]:
+        """Return the loops that the calling thread has attached."""
+        with self._lock:
+            return {loop for loop in self._loops.values() if loop.thread is threading.current_thread()}
+
+    def register(self, loop: HookDispatcher, objects: Iterable[object]) -> None:
         """Register `loop` as the owner of `objects` when its `attach` block is entered."""
         with self._lock:
             if not self._hooks:
                 self._hooks.append(register_optimizer_step_pre_hook(self._on_optimizer_step))
                 self._hooks.append(register_module_module_registration_hook(self._on_submodule_registered))
+                self._hooks.append(GradScalerHooks(self))
             for obj in objects:
                 self._loops[id(obj)] = loop
 
-    def unregister(self, loop: AttachedLoop) -> None:
+    def unregister(self, loop: HookDispatcher) -> None:
         """Remove `loop` when its `attach` block exits."""
         with self._lock:
             self._loops = {key: other for key, other in self._loops.items() if other is not loop}

@@ -158,22 +158,20 @@ def clone(state):
 
 
 def reference_loop(steps):
-    """Train in one process, applying each clipped gradient a step later and the last one unclipped."""
+    """Train in one process, applying each clipped gradient a step later."""
     model = CurveFitTask().build_model(0)
     batches = [CurveFitTask().batches(rank, 2, 8, seed=3) for rank in (0, 1)]
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
     parameters = list(model.parameters())
     last = [None] * 4
-    for t in range(steps + 1):
-        now = [None] * 4
-        if t < steps:
-            for part in (*batches, *batches):
-                (CurveFitTask().batch_loss(model, part.take()) / 4).backward()
-            now = [p.grad for p in parameters]
+    for t in range(steps):
+        for part in (*batches, *batches):
+            (CurveFitTask().batch_loss(model, part.take()) / 4).backward()
+        now = [p.grad for p in parameters]
         for parameter, gradient in zip(parameters, last, strict=True):
             parameter.grad = gradient
-        if 0 < t < steps:
+        if t > 0:
             nn.utils.clip_grad_norm_(parameters, 0.05)
         optimizer.step()
         schedule.step()

@@ -169,7 +169,7 @@ def test_attached_loop_matches_task_worker(name, messages):
         optimizer = task.build_optimizer(model)
         batches = task.batches(ctx.rank, workers, 8, seed=3)
         with geartrain.attach(strategy, model, optimizer, ctx) as optimizer:
-            for _ in range(4):
+            for _ in range(5 if name == "pipe_sgd" else 4):  # a task applies its late gradient without a fifth step
                 step(model, optimizer, batches.take())
         return list(model.parameters())
 

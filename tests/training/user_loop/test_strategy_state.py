@@ -107,34 +107,6 @@ def test_unannounced_accumulation_warns_if_it_changes_the_result(text, announced
     assert any(warning.category is RuntimeWarning for warning in recwarn) == warns
 
 
-def train_with_scaler(ctx, text, enabled=True, fused=False):
-    generator = torch.Generator().manual_seed(ctx.rank)
-    model = nn.Linear(16, 16, bias=False)
-    nn.init.normal_(model.weight, generator=generator)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, fused=fused)
-    scaler = torch.amp.GradScaler("cpu", init_scale=8.0, growth_interval=1, enabled=enabled)
-    with gt.attach(parse(text), model, optimizer, ctx) as optimizer:
-        for inputs in torch.randn(4, 8, 16, generator=generator):
-            optimizer.zero_grad()
-            scaler.scale(model(inputs).square().mean()).backward()
-            scaler.step(optimizer)
-            scaler.update()
-    return model.weight.detach()
-
-
-@pytest.mark.parametrize("text", ["top_k", "powersgd:rank=1", "sign_sgd", "adascale"])
-def test_growing_loss_scale_changes_nothing(text):
-    expected = run(lambda ctx: train_with_scaler(ctx, text, enabled=False))
-    torch.testing.assert_close(run(lambda ctx: train_with_scaler(ctx, text)), expected)
-
-
-@pytest.mark.parametrize(("text", "fused"), [("pipe_sgd", False), ("dpsgd", True)])
-def test_scaler_that_cannot_unscale_is_refused(text, fused):
-    run(lambda ctx: train_with_scaler(ctx, text, enabled=False, fused=fused))
-    with pytest.raises(RunError, match="gradient scaler"):
-        run(lambda ctx: train_with_scaler(ctx, text, fused=fused))
-
-
 @pytest.mark.parametrize("set_to_none", [False, True])
 def test_a_first_batch_that_is_skipped_leaves_no_trace(set_to_none):
     def main(ctx, text):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from geartrain.distributed.compression.base import CodecRandomGenerators, Payloa
 from geartrain.distributed.gradient_exchange.compressed_reduce import bucket_specs, load_codec_state
 from geartrain.perf.capture.compute_accounting import cache_op_costs
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, trainable_parameters
+from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.strategy_api import (
     BucketExchange,
     Context,
@@ -119,7 +121,13 @@ class SASGHooks(GradientSyncHooks):
 
     def __init__(self, strategy: SASG, ctx: Context, loop: TrainingLoop) -> None:
         self._layouts = bucket_layouts(trainable_parameters(loop.model), None)
-        super().__init__(loop, self._layouts, BucketExchange(), ctx.workers, overlap=False)
+        super().__init__(
+            replace(loop, batch_weight=lambda: self._weight),
+            self._layouts,
+            BucketExchange(),
+            ctx.workers,
+            overlap=False,
+        )
         self._strategy = strategy
         self._ctx = ctx
         self._loop = loop
@@ -138,7 +146,14 @@ class SASGHooks(GradientSyncHooks):
         self._age = 0  # Steps since the last upload.
         self._squared_norms: deque[float] = deque(maxlen=strategy.delay)  # |g|^2 of the most recent steps.
 
+    def after_backward(self) -> None:
+        self._weight = self._loop.batch_weight()
+        if isinstance(self._loop, TaskLoop):
+            super().after_backward()
+
     def step(self, optimizer_step: Callable[[], Any]) -> None:
+        if not isinstance(self._loop, TaskLoop):  # only now, so that a user's loop clips unweighted gradients
+            super().after_backward()
         delay = self._strategy.delay
         has_history = len(self._squared_norms) == delay
         must_upload = not has_history or self._age >= delay or self._gradient_changed_enough_to_send()

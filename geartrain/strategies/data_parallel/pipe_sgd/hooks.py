@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch.distributed as dist
@@ -19,10 +20,7 @@ from geartrain.training.strategy_api import (
 
 
 class PipeSGDHooks(StepHooks):
-    """Training-step hooks that all-reduce gradients in the background and apply them one step late.
-
-    They call the optimizer themselves, because the extra update at the end of training must bypass optimizer hooks.
-    """
+    """Training-step hooks that all-reduce gradients in the background and apply them one step late."""
 
     owns_step = True
     consumes_gradients = True
@@ -36,6 +34,7 @@ class PipeSGDHooks(StepHooks):
         self._previous = FlatAllReduce(ctx, self._parameters)
         self._current = FlatAllReduce(ctx, self._parameters)
         self._in_flight = False
+        self._has_update = False  # whether `.grad` holds a sum that this step applies
 
     def gradient_group(self, ctx: Context) -> dist.ProcessGroup | None:
         # A new group, so that the all-reduce of token counts does not queue behind the gradients in flight.
@@ -46,30 +45,34 @@ class PipeSGDHooks(StepHooks):
         self._previous.wait()
         # Start before unpacking, so that the link is idle for as short a time as possible.
         self._current.start(self._loop.batch_weight(), self._current.pack_gradients)
-        self._set_grads_from_previous_step()
+        # The first step gets zeros, because a user's loop may read or unscale its gradients.
+        if self._in_flight or not isinstance(self._loop, TaskLoop):
+            self._previous.unpack_gradients()
+        self._has_update = self._in_flight
         self._previous, self._current = self._current, self._previous
         self._in_flight = True
 
-    def _set_grads_from_previous_step(self) -> None:
-        """Set `.grad` to the previous step's all-reduced gradients, or to None in the first step."""
-        if self._in_flight:
-            self._previous.unpack_gradients()
-        else:
+    def step(self, optimizer_step: Callable[[], Any]) -> None:
+        if not self._has_update:
             for parameter in self._parameters:
                 parameter.grad = None
+        optimizer_step()
 
     def on_weights_loaded(self) -> None:
+        self._has_update = False
+
+    def on_loss_scale_changed(self, factor: float) -> None:
         self._previous.wait()
-        self._in_flight = False
+        for flat in self._previous.flats:
+            flat.mul_(factor)
 
     def finish(self) -> None:
-        """Wait for the last all-reduce and apply its gradients."""
-        if self._in_flight:
-            self._previous.wait()
-            self._set_grads_from_previous_step()
+        """Apply the last gradients of a task. A user's loop drops them, since it can no longer clip or unscale them."""
+        self._previous.wait()
+        if self._in_flight and isinstance(self._loop, TaskLoop):
+            self._previous.unpack_gradients()
             self._in_flight = False
-            if isinstance(self._loop, TaskLoop):
-                self._loop.clip_gradients()
+            self._loop.clip_gradients()
             match_parameter_strides(self._loop.optimizer)
             self._loop.optimizer.step()
 

@@ -26,7 +26,7 @@ class PipeSGD(AccumulationOptions, Strategy):
 
     Here g_i is the gradient of worker i, and p_j worker j's fraction of the samples.
 
-    Every gradient is applied exactly one step later. None is lost: the last one is applied at the end of training.
+    Every gradient is applied exactly one step later. A task applies the last one at the end of training.
 
     Differs from the paper: workers are weighted by their sample counts, which is equivalent for equal batches; the
     paper's compression is not implemented; the delay also applies with a single worker.
@@ -39,10 +39,9 @@ class PipeSGD(AccumulationOptions, Strategy):
     Use it if an all-reduce takes about as long as a whole step, so that `ddp` can hide only a part of it. Do
     not use it with more than half the highest stable learning rate of SGD, or with high momentum: with gradients one
     step late, lr * curvature must stay below 1. All workers have the same weights after every step. In your own loop,
-    the gradients after backward, which you may clip, are the previous step's sum; in the first step there are none, and
-    the last update, at the end of the `attach` block, is not clipped. A gradient scaler does not work, because its
-    scale belongs to another step. Batch-norm statistics stay local to each worker, and parameters without a gradient
-    are updated with zero.
+    the gradients after backward, which you may clip, are the previous step's sum; the first step updates nothing, and
+    the last step's gradients are dropped. Batch-norm statistics stay local to each worker, and parameters without a
+    gradient are updated with zero.
 
     Example:
         >>> str(PipeSGD())

@@ -7,14 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 
 from geartrain.distributed.averaging import gossip_graphs
 from geartrain.distributed.averaging.model_average import FlatTensors
 from geartrain.distributed.averaging.replica_groups import ReplicaGroup, float_buffers, l2_distance
 from geartrain.distributed.collectives.p2p import post_batched_send_recv, wait_all
 from geartrain.distributed.collectives.surviving_ranks import average_over_survivors
-from geartrain.perf.capture.forward_trace import repeatable_hook
 from geartrain.training.core.buckets import BucketLayout, bucket_layouts, flatten_parameters, trainable_parameters
 from geartrain.training.strategy_api import (
     BucketExchange,
@@ -180,8 +179,8 @@ class DPSGDHooks(GradientSyncHooks):
 class AttachedDPSGDHooks(DPSGDHooks):
     """Decentralized SGD hooks for a user-written training loop.
 
-    They send copies of the parameters, so the model's storage stays as the user allocated it. Such a loop does not
-    signal the start of a step, so the model exchange starts with the first gradient.
+    They send copies of the parameters, so the model's storage stays as the user allocated it. Such a loop may change
+    its weights until it steps, so the model exchange starts only then.
     """
 
     sums_gradients = False  # outside `TaskWorker`, True would promise that all replicas stay equal
@@ -191,16 +190,8 @@ class AttachedDPSGDHooks(DPSGDHooks):
         self._has_begun_step = False
         return self._copy.flats
 
-    @repeatable_hook  # when training a task, the step has already begun
-    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
-        self.before_forward()
-
-    def after_backward(self) -> None:
-        self.before_forward()
-        super().after_backward()
-
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        self.before_forward()  # a loop may step before its first backward
+        self.before_forward()
         super().step(optimizer_step)
         self._has_begun_step = False
 

@@ -6,12 +6,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from geartrain.distributed.averaging import gossip_graphs
 from geartrain.distributed.averaging.model_average import FlatModel
 from geartrain.distributed.averaging.replica_groups import average_with_buffers
-from geartrain.perf.capture.forward_trace import repeatable_hook
 from geartrain.strategies.decentralized.pc_asgd.stale_models import NeighborModel, StaleModelExchange
 from geartrain.training.strategy_api import (
     Context,
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 class PCASGDHooks(StepHooks):
     """Sends the model when a step begins, mixes in the neighbors' before the update, and then sends the update.
 
-    A user's loop does not call `before_forward`, so each later hook calls it, and only the first call has an effect.
+    A user's loop may change its weights until it steps, so there the model is sent only then.
     """
 
     saved = ("_exchange",)
@@ -49,21 +48,12 @@ class PCASGDHooks(StepHooks):
         self._start_model: list[Tensor] = []
         self._mixed: list[Tensor] = []
 
-    @property
-    def needs_grad_hooks(self) -> bool:
-        return False  # a task calls `before_forward` itself
-
     def before_forward(self) -> None:
         if not self._start_model:
             self._start_model = self._flat.values()
             self._exchange.start_model_exchange(self._start_model)
 
-    @repeatable_hook  # when training a task, the step has already begun
-    def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
-        self.before_forward()
-
     def after_backward(self) -> None:
-        self.before_forward()
         # Models are averaged with equal weights, so a worker with more samples scales up its gradient instead.
         weight = self._loop.batch_weight() * self._ctx.num_workers
         if weight != 1:
@@ -74,7 +64,7 @@ class PCASGDHooks(StepHooks):
     @torch.no_grad()
     def before_step(self) -> None:
         """Average the model with the neighboring workers' models, before the optimizer applies the local gradient."""
-        self.before_forward()  # with a closure the backward comes later
+        self.before_forward()  # a user's loop has not called it
         neighbors = self._exchange.receive_neighbor_models()
         fresh_models = [neighbor.model for neighbor in neighbors if neighbor.age == 0]
         mixed = _average_models(self._start_model, fresh_models)  # C
@@ -115,6 +105,9 @@ class PCASGDHooks(StepHooks):
         dot = torch.zeros((), device=self._ctx.device)
         squared_norm = torch.zeros((), device=self._ctx.device)
         gradients = self._flat.gradients()
+        loss_scale = getattr(self._loop.optimizer, "grad_scale", None)  # a fused optimizer has yet to unscale them
+        if loss_scale is not None:
+            gradients = [gradient / loss_scale for gradient in gradients]
         learning_rates = self._flat.learning_rates()
         for target, current, gradient, lr in zip(candidate, self._start_model, gradients, learning_rates, strict=True):
             direction = target - current - lr * gradient
@@ -131,7 +124,7 @@ class PCASGDHooks(StepHooks):
         self._mixed = []
 
     def on_weights_loaded(self) -> None:
-        self._exchange.drop_earlier_models(keep=1 if self._start_model else 0)
+        self._exchange.drop_earlier_models()
 
     def wait_for_transfers(self) -> None:
         self._exchange.wait_for_transfers()

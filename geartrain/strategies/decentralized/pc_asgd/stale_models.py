@@ -224,10 +224,10 @@ class StaleModelExchange:
         for channel in self._channels:
             channel.start_update_exchange(update)
 
-    def drop_earlier_models(self, keep: int) -> None:
-        """Forget all but the last `keep` models of each neighbor."""
+    def drop_earlier_models(self) -> None:
+        """Forget the models of each neighbor."""
         for channel in self._channels:
-            while len(channel.steps) > keep:
+            while channel.steps:
                 channel.steps.popleft().wait()
 
     def wait_for_transfers(self) -> None:

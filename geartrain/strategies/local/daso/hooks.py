@@ -63,7 +63,16 @@ class DASOHooks(GradientSyncHooks):
         earlier_losses = 0.0 if self._loss is None else self._loss
         self._loss = loss.detach() + earlier_losses
 
+    def after_backward(self) -> None:
+        super().after_backward()
+        if self._loop.loss_scale() != 1:
+            for flat in self._buckets.flat_buffers:
+                flat.mul_(self._loop.loss_scale())
+
     def _start_bucket(self, bucket: Bucket) -> None:
+        # After an overflow in a step without an all-reduce, the workers of a node have different loss scales.
+        if self._loop.loss_scale() != 1:
+            bucket.flat.div_(self._loop.loss_scale())
         step = self._step + 1
         # A single node never broadcasts, so its workers would not agree again after a skipped all-reduce.
         must_reduce = self._average.num_nodes == 1 or self._is_blocking_model_average_step(step)

@@ -72,7 +72,7 @@ class DreamDDPHooks(StepHooks):
         self._schedule: list[Buckets] | None = None  # None until the times have been measured
         if not strategy.schedules_layers_by_profiling:
             self._schedule = even_schedule(len(self._layers), strategy.period)
-        self._num_steps = 0  # steps started so far
+        self._num_steps = 0  # completed steps; a user's loop may run several backward passes in each
         self._models_differ = False
         self._batch_weight = 1 / ctx.num_workers
         self._ready_times: dict[int, float] = {}  # when each layer had all its gradients in the profiling step
@@ -91,12 +91,11 @@ class DreamDDPHooks(StepHooks):
         self._unsent = []
         if self._schedule is not None:
             self._unsent.extend(self._schedule[self._num_steps % self._period])
-        self._num_steps += 1
 
     @property
     def _is_profiling_step(self) -> bool:
         """Whether this step is timed to decide which layers are averaged in which step."""
-        return self._schedule is None and self._num_steps == self._period
+        return self._schedule is None and self._num_steps == self._period - 1
 
     def on_grad_ready(self, parameter: nn.Parameter, *, last: bool) -> None:
         if not last:
@@ -134,6 +133,7 @@ class DreamDDPHooks(StepHooks):
             self._average_layers()
 
     def after_step(self) -> None:
+        self._num_steps += 1
         if self._blocking:
             # Averaging after the update leaves the models equal if it covers all layers.
             self._models_differ = sum(len(bucket) for bucket in self._unsent) < len(self._layers)

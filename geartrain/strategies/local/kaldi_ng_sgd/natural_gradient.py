@@ -173,6 +173,7 @@ class NaturalGradientOptions:
     rank_out: int
     alpha: float
     max_change: float | None
+    loss_scale: Callable[[], float] = lambda: 1.0
 
 
 @dataclass(frozen=True)
@@ -252,7 +253,8 @@ class _LinearPreconditioner:
         num_rows = len(x)
         # The loss is a mean over the rows, so a per-sample gradient is num_rows times larger.
         natural_x, inverse_in = self.inputs.precondition(x)
-        natural_v, inverse_out = self.outputs.precondition(num_rows * v)
+        loss_scale = self._options.loss_scale()
+        natural_v, inverse_out = self.outputs.precondition(num_rows / loss_scale * v)
         natural_v /= num_rows
         factor = torch.ones_like(inverse_in.scale)
         if self._options.max_change is not None:
@@ -262,6 +264,8 @@ class _LinearPreconditioner:
         inverse_out = replace(inverse_out, scale=factor * inverse_out.scale)
         self._weight_preconditioner = _WeightPreconditioner(inverse_in, inverse_out, v.sum(0))
         self._natural_bias_grad = factor * (natural_x[:, -1] @ natural_v)
+        if loss_scale != 1:
+            self._natural_bias_grad *= loss_scale
 
     @torch.no_grad()
     def _precondition_weight_gradient(self, gradient: Tensor) -> Tensor:

@@ -42,8 +42,7 @@ class KaldiNGSGD(ModelAveraging):
         rank_in, rank_out: rank of G for the inputs and for the output gradients, 1 or more; the latter is capped at
             half the outputs.
         alpha: smoothing of G, 0 or more; a very large value gives plain gradients.
-        max_change: bound on a layer's change per step and per row of the worker's batch, above 0; none: no bound. Use
-            none with a gradient scaler, which scales the bounded quantity.
+        max_change: bound on a layer's change per step and per row of the worker's batch, above 0; none: no bound.
 
     Costs, per worker and step, for M bytes of parameters: 1/period of an all-reduce, which on a ring of W workers is
     2 M (W - 1)/W bytes in 2 (W - 1) messages; `period_seconds` adds an 8-byte all-reduce per average. Memory: one extra
@@ -94,7 +93,11 @@ class KaldiNGSGD(ModelAveraging):
         options = None
         if self.natural_gradient:
             options = NaturalGradientOptions(
-                rank_in=self.rank_in, rank_out=self.rank_out, alpha=self.alpha, max_change=self.max_change
+                rank_in=self.rank_in,
+                rank_out=self.rank_out,
+                alpha=self.alpha,
+                max_change=self.max_change,
+                loss_scale=loop.loss_scale,
             )
         return KaldiNGSGDHooks(ctx, loop, period=self.period, period_seconds=self.period_seconds, options=options)
 

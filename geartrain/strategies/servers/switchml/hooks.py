@@ -35,7 +35,7 @@ class SwitchHooks(GradientSyncHooks):
             # All workers hold the same sums, so they agree on whether the extra all-reduce is needed.
             may_be_unused = bool(nonzero) and not torch.stack(nonzero).all()
         if may_be_unused:
-            self._clear_unused_grads()
+            self._buckets.clear_globally_unused(self._workers)
 
 
 class SwitchExchange(BlockingCollectiveGradReducer):
