@@ -141,6 +141,12 @@ def test_dropout_hides_nothing_that_other_modules_do_in_training(layer, num_warn
     assert len(result.notes) == len(result.warnings) == num_warnings
 
 
+@pytest.mark.parametrize("is_synced", [False, True])
+def test_batch_norm_is_suspected_only_if_it_sees_a_part_of_the_batch(is_synced):
+    (warning,) = train(make_task(contrastive, with_batch_norm, sync_batch_norm=is_synced)).warnings
+    assert ("sync_batch_norm" in warning) != is_synced
+
+
 def test_a_long_warm_up_hides_nothing():
     schedule = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=lambda step: 1.0 if step >= 3 else 1e-9)
     assert len(train(make_task(padded, lr_scheduler=schedule)).warnings) == 1

@@ -143,12 +143,16 @@ class ConformanceSuite:
         second = train_in_one_process(self._deterministic_task, self.steps, self.batch, self.seed)
         return _first_differing_parameter(first, second, {}) is None
 
-    @property
-    def split_advice(self) -> str:
-        """What to look for in a task whose result depends on how a batch is split."""
-        if self._has_batch_norm:
-            return "Batch norm uses the statistics of each micro-batch and, without sync_batch_norm, of each worker."
-        return "Samples must not affect each other, and a mean over tokens must be returned as (loss, item count)."
+    def split_advice(self, strategy: Strategy) -> str:
+        """Return what to look for in a task whose result depends on how `strategy` splits a batch."""
+        advice = "The loss must not mix samples, and a mean over tokens must be returned as (loss, item count)."
+        if not self._has_batch_norm:
+            return advice
+        if strategy.may_use_microbatches(self.workers):
+            return f"Batch norm uses the statistics of each micro-batch. {advice}"
+        if not self.task.sync_batch_norm:
+            return f"Batch norm uses the statistics of each worker, unless sync_batch_norm=True. {advice}"
+        return advice
 
     def check_workers_share_updates(self, strategy: Strategy) -> CheckOutcome:
         """Check that workers exchange updates: changing the other workers' data must change the trained weights."""
@@ -343,9 +347,9 @@ class ConformanceSuite:
         if strategy.effect != "exact":
             return "If one worker is not meant to equal a plain loop, set `matches_single_process = False`."
         if self._has_batch_norm and workers > 1:
-            return self.split_advice
+            return self.split_advice(strategy)
         if strategy == parse("ddp") or self._ddp_baseline_outcome.status == "differs":
-            return f"The cause is in the task. {self.split_advice}"
+            return f"The cause is in the task. {self.split_advice(strategy)}"
         if self._ddp_baseline_outcome.status != "passed":
             return "The cause may be in the task or in the strategy."
         return 'The task passes with ddp. A strategy that changes learning must say so, like `effect = "local"`.'

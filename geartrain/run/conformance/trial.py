@@ -184,7 +184,7 @@ class TaskTrial:
             return TrialFinding(NOT_CHECKED_NOTE.format(check, outcome.message.rpartition(": ")[2]))
         if check == "resume":
             return TrialFinding(RESUME_WARNING.format(outcome.parameter), is_warning=self.is_resumed)
-        return TrialFinding(SPLIT_WARNING.format(outcome.parameter, suite.split_advice), is_warning=True)
+        return TrialFinding(SPLIT_WARNING.format(outcome.parameter, suite.split_advice(strategy)), is_warning=True)
 
 
 def _usage(process: psutil.Process) -> tuple[float, int]:
