@@ -73,7 +73,8 @@ def _simulate(
     mean = mean_step_statistics(compute_run_time_breakdown(record), warmup, strategy.steps_per_wait)
     assert mean is not None, "a finished run has steps"
     allocated: _StrategyMemory = record.results[0]
-    samples = max(local_batch_sizes(placement, batch))
+    num_microbatches = getattr(strategy, "num_microbatches", None) or 1
+    samples = math.ceil(max(local_batch_sizes(placement, batch)) / num_microbatches)
     sent = traffic_per_step(record, warmup, steps - warmup)
     last_cycle = traffic_per_step(record, steps - strategy.steps_per_wait, strategy.steps_per_wait)
     is_steady = math.isclose(sum(rank.nbytes for rank in sent), sum(rank.nbytes for rank in last_cycle), rel_tol=0.01)
@@ -83,6 +84,8 @@ def _simulate(
     # `worker_memory` counts the gradients, so those that the strategy allocates must not be counted again.
     gradients: Literal["kept", "fresh"] = "kept" if allocated.gradient_bytes else "fresh"
     strategy_bytes = allocated.peak_bytes - allocated.gradient_bytes
+    if num_microbatches > 1:  # the sum of the earlier micro-batches lives through the next forward pass
+        gradients = "kept"
     return Cost(
         compute=mean.compute - mean.codec,
         codec=mean.codec,

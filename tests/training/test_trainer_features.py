@@ -183,6 +183,23 @@ def test_plateau_schedule_maximizes_the_first_metric_that_should_rise():
     assert_close(result.model.state_dict(), plain_loop()[0].state_dict())  # the score rises, so the rate stays
 
 
+@pytest.mark.slow
+def test_average_resumes_exactly_while_replicas_differ(tmp_path):
+    task = make_task(ema_decay=0.7, lr_scheduler=PLATEAU)
+    train(task, "diloco:period=3", steps=4, out=tmp_path, checkpoint_every=4)
+    resumed = train(task, "diloco:period=3", out=tmp_path, checkpoint_every=4, resume=True)
+    assert_close(resumed.model.state_dict(), train(task, "diloco:period=3").model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("strategy", [pytest.param("pipeline", marks=pytest.mark.extended), slow("gear:speeds=1-1")])
+def test_after_step_anneals_the_loss_of_a_pipeline(strategy):
+    task = make_task(
+        loss=lambda model, batch: squared_error(model, batch) * getattr(model, "scale", 1.0),
+        after_step=lambda model, step: setattr(model, "scale", 0.5**step),
+    )
+    assert_close(train(task, strategy).model.state_dict(), train(task, "ddp").model.state_dict())
+
+
 class ModelWithAverage(nn.Module):
     def __init__(self):
         super().__init__()

@@ -119,10 +119,10 @@ class ConformanceSuite:
     def check_matches_single_process(self, strategy: Strategy) -> CheckOutcome:
         """Compare a strategy's trained weights with those of single-process training on the global batch.
 
-        Strategies that do not claim to match single-process training run on one worker.
+        Strategies that do not claim to match single-process training run on one worker, except in a trial.
         """
         check_task_kind(strategy, self.task)
-        if strategy.effect == "exact":
+        if strategy.effect == "exact" or self.is_trial:
             workers = self.workers
         elif strategy.matches_single_process and _supports_one_worker(strategy):
             workers = 1

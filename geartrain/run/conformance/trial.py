@@ -174,6 +174,12 @@ class TaskTrial:
                     batch = min(batch, run.workers * BATCH_PER_WORKER)
                 suite = replace(suite, cluster=run.cluster.without_faults(), workers=run.workers, batch=batch)
             outcome = suite.check_matches_single_process(strategy)
+            # If every worker gets the whole batch, the strategy may not split it at all, as with gears of speed 1.
+            has_one_shard = run.workers <= _MAX_WORKERS and run.strategy.data_shard(0, run.workers)[1] == 1
+            if outcome.status == "failed" and strategy is not run.strategy and has_one_shard:
+                own_outcome = replace(suite, workers=run.workers).check_matches_single_process(run.strategy)
+                if own_outcome.status == "passed":
+                    return None
 
         if not suite.is_repeatable():  # the measured tolerance then hides differences
             shares_state = run.engine == "simulated" and run.workers > 1

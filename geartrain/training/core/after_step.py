@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode
@@ -24,6 +25,27 @@ from geartrain.training.core.local_shards import is_dtensor
 
 _SCALAR_TYPES = (bool, int, float, str, type(None))
 _GATHERED_MARK = "_geartrain_is_gathered_view"
+
+
+def missing_parameters_error(strategy: str) -> StrategyError:
+    """Return the error for an `after_step` that needs parameters which a worker of `strategy` lacks."""
+    return StrategyError(
+        f"{strategy} cannot run Task(after_step=...) on the parameters, because no worker has the current value of "
+        "every parameter between steps.\n  use ddp or fsdp, or Task(ema_decay=...) for a moving average"
+    )
+
+
+class NoParameterUse(TorchFunctionMode):
+    """Raises that error when a parameter is read or written. A pipeline stage has placeholders for most of them."""
+
+    def __init__(self, strategy: str) -> None:
+        super().__init__()
+        self._strategy = strategy
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(isinstance(leaf, nn.Parameter) for leaf in tree_leaves((args, kwargs))):
+            raise missing_parameters_error(self._strategy)
+        return func(*args, **(kwargs or {}))
 
 
 class ShardedOperators(DispatchMode):

@@ -23,7 +23,12 @@ from geartrain.common.errors import StrategyError
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat.data_attribute import set_data
 from geartrain.perf.capture.compute_accounting import uncharged
-from geartrain.training.core.after_step import ChangedAttributes, ShardedOperators
+from geartrain.training.core.after_step import (
+    ChangedAttributes,
+    NoParameterUse,
+    ShardedOperators,
+    missing_parameters_error,
+)
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CoordinationMessage
 from geartrain.training.core.local_shards import is_dtensor
@@ -72,11 +77,8 @@ class ParameterGuard:
         self._worker = worker
         self._model = worker.model
         self._access = worker.parameter_access
-        if task.after_step is not None and self._access.after_step == "none":
-            raise StrategyError(
-                f"{strategy} cannot run Task(after_step=...), because no worker has the current value of every "
-                "parameter between steps.\n  use ddp or fsdp, or Task(ema_decay=...) for a moving average"
-            )
+        if task.after_step is not None and self._access.after_step == "none" and not self._access.attributes:
+            raise missing_parameters_error(str(strategy))
         self.notes: list[str] = []
         self._step = 0
         self._slots = {self._model: list_parameter_slots(self._model)}
@@ -221,7 +223,9 @@ class ParameterGuard:
         # Replicas must draw the same random numbers here, unlike in the forward pass.
         seed = derive_seed(self._ctx.seed, 0, f"after step {self._step}")
         operators: AbstractContextManager[Any] = nullcontext()
-        if any(is_dtensor(parameter) for parameter in before.values()):
+        if self._access.after_step == "none":
+            operators = NoParameterUse(str(self._strategy))
+        elif any(is_dtensor(parameter) for parameter in before.values()):
             operators = ShardedOperators(str(self._strategy))
         try:
             with self._attributes.recording(), watch.active(), torch.no_grad(), fork_rng(seed), operators:

@@ -56,12 +56,14 @@ class ParameterAccess:
     Attributes:
         forward: The parameters that the forward pass and the loss may write to.
         after_step: Those that `Task.after_step` may write to.
+        attributes: Whether `after_step` may run even with "none", to set attributes and buffers.
         freeze: Whether a trained parameter may be frozen during the run, and unfrozen again.
         unfreeze: Whether a parameter that was built frozen may be unfrozen; see `Worker.start_training`.
     """
 
     forward: WritableParameters = "none"
     after_step: WritableParameters = "none"
+    attributes: bool = False
     freeze: bool = False
     unfreeze: bool = False
 

@@ -261,7 +261,7 @@ class ParallelWorker(HookedWorker):
         layout = self._layout
         # A stage lacks the other stages' parameters, and a delayed update overwrites the weights with its own copy.
         if layout.pp > 1 or layout.delayed_update:
-            return ParameterAccess()
+            return ParameterAccess(attributes=True)
         writable: WritableParameters = "frozen" if self.step_hooks.owns_step else "all"
         if layout.is_unsharded and TORCH_DTYPES[layout.precision.param_dtype] is None:
             return ParameterAccess(forward=writable, after_step=writable, freeze=True)

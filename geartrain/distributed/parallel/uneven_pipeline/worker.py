@@ -29,7 +29,7 @@ from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable
 from geartrain.training.core.context import Context
 from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.worker import StepResult, Worker
+from geartrain.training.core.worker import ParameterAccess, StepResult, Worker
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.definition import Task
 
@@ -46,6 +46,7 @@ _NO_REBATCH_NOTE = (
 class StageWorker(Worker):
     """Base class of workers that hold one pipeline stage. Subclasses order the passes and update the weights."""
 
+    parameter_access = ParameterAccess(attributes=True)
     evaluates_averaged_weights = True
 
     @uncharged()

@@ -18,6 +18,7 @@ from geartrain.strategies.model_parallel.inter_op.operator_graph import (
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.strategy_api import Batch, Task
 from geartrain.training.task.definition import loss_closure_and_globals
+from geartrain.training.task.loss_group import call_in_loss_group
 from geartrain.training.task.rng import fork_rng, peek_random_numbers
 
 _NUM_TRIAL_SAMPLES = 4
@@ -27,7 +28,7 @@ def _compute_loss_and_gradients(task: Task, model: nn.Module, batch: Batch) -> t
     """Return the loss, its item count or None, and the gradients. A tuple, since `torch.fx` maps over it."""
     parameters = trainable_parameters(model)
     with task.autocast_context(parameters[0].device):
-        output = task.batch_loss(model, batch)
+        output = call_in_loss_group(task.batch_loss, model, batch)
     loss = output
     num_items = None
     if isinstance(output, tuple):
