@@ -35,6 +35,7 @@ from geartrain.run.preflight import Preflight
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.run.run import Run
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
+from geartrain.strategies.model_parallel.pipeline import Pipeline
 from geartrain.training.checkpoint.frozen import check_same_base, find_rebuilt_parameters, omitted_checksums
 from geartrain.training.checkpoint.manager import CheckpointConfig
 from geartrain.training.checkpoint.retention import Retention
@@ -140,6 +141,8 @@ def prepare(run: Run, options: RunOptions, preflight: Preflight, engines: Engine
         if target == LOCAL_CLUSTER_NAME:
             target = f"this machine's CPU cores; describe GPUs with {Option('cluster')}"
         notes.append(f"{run.strategy.name} chose {strategy} for {target}")
+    if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
+        notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
     return PreparedRun(trainer, placement, cost, tuple(notes))
 
 

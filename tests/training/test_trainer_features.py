@@ -216,6 +216,18 @@ def test_after_step_may_mix_shards_and_buffers_in_a_foreach_operator():
     assert_close(train(task, "fsdp").model.state_dict(), train(task, "ddp").model.state_dict())
 
 
+@pytest.mark.extended
+def test_pipeline_leaves_two_samples_for_batch_norm():
+    task = make_task(model=lambda: build().append(nn.BatchNorm1d(8)))
+    expected = train(task, "single:num_microbatches=4", workers=1, steps=1)
+    assert_close(train(task, "pipeline", steps=1).model.state_dict(), expected.model.state_dict())
+
+
+def test_recorded_step_refuses_collectives():
+    with pytest.raises(GeartrainError, match="communicates"):
+        train(make_task(loss=partial(contrastive, Gather.apply)), "inter_op")
+
+
 class ClippedLinear(nn.Linear):
     def forward(self, inputs):
         self.weight.data = self.weight.data.clamp(-0.36, 0.36)  # no weight is outside at the start

@@ -176,7 +176,7 @@ class TaskTrial:
             outcome = suite.check_matches_single_process(strategy)
             # If every worker gets the whole batch, the strategy may not split it at all, as with gears of speed 1.
             has_one_shard = run.workers <= _MAX_WORKERS and run.strategy.data_shard(0, run.workers)[1] == 1
-            if outcome.status == "failed" and strategy is not run.strategy and has_one_shard:
+            if outcome.status != "passed" and strategy is not run.strategy and has_one_shard:
                 own_outcome = replace(suite, workers=run.workers).check_matches_single_process(run.strategy)
                 if own_outcome.status == "passed":
                     return None

@@ -73,6 +73,19 @@ _MICROBATCHES_PER_STAGE = 4
 _SEQUENCE_OPTIONS = ("param_shard", "grad_shard", "optim_shard", "split_points", "rank_order")
 
 
+def limit_microbatches(count: int, samples: Sequence[int], task: Task | None) -> int:
+    """Return `count`, or fewer if the task's batch norm would get a single one of a rank's `samples`."""
+    pairs = max(1, min(samples) // 2)
+    if task is None or count <= pairs:
+        return count
+    from torch import nn
+
+    from geartrain.models.tracing.meta_device import build_meta_model
+
+    needs_pairs = any(isinstance(module, nn.BatchNorm1d) for module in build_meta_model(task).modules())
+    return pairs if needs_pairs else count
+
+
 @dataclass(frozen=True, kw_only=True)
 class LayoutStrategy(TensorParallelOptions, CheckpointOptions, OffloadOptions, PrecisionOptions, Strategy):
     """Base class of `Parallel` and its presets, with the options that all of them accept."""
@@ -273,7 +286,8 @@ class Parallel(PipelineOptions, ReshardOptions, PrefetchOptions, LayoutStrategy)
             self._check_tensor_parallel_degree(workload, placement.num_workers)
         samples = cost_terms.local_batch_sizes(placement, batch, self.data_shard)
         if self.pp > 1 and self.num_microbatches is None:
-            count = choose_num_microbatches(self.schedule, self.pp, samples, _MICROBATCHES_PER_STAGE * self.pp)
+            limit = limit_microbatches(_MICROBATCHES_PER_STAGE * self.pp, samples, task)
+            count = choose_num_microbatches(self.schedule, self.pp, samples, limit)
             resolved = replace(resolved, num_microbatches=count)
         if resolved.num_microbatches is not None and min(samples) < resolved.num_microbatches:
             raise StrategyError(

@@ -14,7 +14,7 @@ from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
-from geartrain.strategies.model_parallel.parallel import check_virtual_stages
+from geartrain.strategies.model_parallel.parallel import check_virtual_stages, limit_microbatches
 from geartrain.strategies.model_parallel.preset import ParallelPreset
 from geartrain.strategies.options import PipelineOptions
 from geartrain.training.core.strategy import Equivalence, Paper, Requirements
@@ -121,7 +121,8 @@ class Pipeline(PipelineOptions, ParallelPreset):
             max_stages = len(with_sequential_blocks(workload).blocks) // self.virtual_stages
         resolved = replace(self, pp=self._num_stages(workers, max_stages))
         samples = cost_terms.local_batch_sizes(placement, batch, resolved.data_shard)
-        count = choose_num_microbatches(self.schedule, resolved.pp, samples, self.num_microbatches)
+        limit = limit_microbatches(self.num_microbatches, samples, task)
+        count = choose_num_microbatches(self.schedule, resolved.pp, samples, limit)
         resolved = replace(resolved, num_microbatches=count)
         parallel = resolved.parallel(workers).resolve_options(workload, placement, batch, compute_model)
         return replace(resolved, split_points=parallel.split_points or None)

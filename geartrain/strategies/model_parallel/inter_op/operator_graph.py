@@ -108,6 +108,8 @@ class _OperatorGraphRecorder(DispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if _is_data_dependent_op(func, args):
             raise dynamic_graph_error(f"a branch, number or shape depends on a tensor's values ({func})")
+        if "c10d" in func.namespace:
+            raise dynamic_graph_error(f"its loss communicates with other ranks ({func})")
         if func is aten.lift_fresh.default:  # each replay needs its own copy of a `torch.tensor(...)`
             func = aten.lift_fresh_copy.default
         if func is aten.convolution_backward.default:
