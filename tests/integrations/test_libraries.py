@@ -61,3 +61,11 @@ def test_a_library_trains_with_strategies(script, tmp_path):
         losses = found[method, 0]["losses"]
         assert losses[-1] < 0.9 * losses[0] and not same(method, own[0])
         assert found[method, 0]["weights"] == found[method, 1]["weights"]
+
+
+@pytest.mark.slow
+def test_each_library_can_scale_and_clip_gradients(tmp_path):
+    for library in ("lightning", "transformers"):
+        pytest.importorskip(library)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    subprocess.run([*torchrun, HERE / "scaled_loops.py", tmp_path], check=True, timeout=600)
