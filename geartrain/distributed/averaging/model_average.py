@@ -403,6 +403,7 @@ class ModelAverage:
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._all_reduce.wait()  # A user's loop may return to a checkpoint while an average is in flight.
         if state["num_workers"] == self._num_workers:
             self._weight_sum = state["weight_sum"]
             self._num_steps = state["num_steps"]

@@ -215,12 +215,6 @@ class DeferredUpdateReducer(ABC):
         """Apply now the optimizer updates that were deferred to the next forward pass. Call between steps."""
         self.update_unused_buckets()
 
-    def discard_pending_updates(self) -> None:
-        """Drop the optimizer updates deferred from the last step, because a checkpoint is being loaded."""
-        while self._next_bucket_to_update < len(self._gradients):
-            self._wait_for_reduction(self._next_bucket_to_update)
-            self._next_bucket_to_update += 1
-
     def close(self) -> None:
         """Remove all hooks and release the gradients."""
         if self._first_use is not None:
@@ -286,9 +280,6 @@ class DeferredUpdateHooks(StepHooks):
     def state_dict(self) -> dict[str, Any]:
         self._reducer.apply_pending_updates()
         return {}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._reducer.discard_pending_updates()
 
     def finish(self) -> None:
         self._reducer.apply_pending_updates()

@@ -333,7 +333,8 @@ class HookDispatcher:
             return
         scale = self._get_loss_scale()
         if scale != self._loss_scale and scale > 0:
-            self.step_hooks.on_loss_scale_changed(scale / self._loss_scale)
+            if not self.loaded_weights.has_loaded_state:  # restored state comes with its own scale
+                self.step_hooks.on_loss_scale_changed(scale / self._loss_scale)
             self._loss_scale = scale
 
     # --- strategy-controlled steps ------------------------------------------------------------------------------------

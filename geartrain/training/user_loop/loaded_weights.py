@@ -45,13 +45,12 @@ class LoadedWeights:
 
     def notify_strategy(self) -> None:
         """Call the hook if the weights were replaced since the last step. Call before each step, and at the end."""
-        if not self._is_enabled:
-            return
-        with uncharged():
-            current = self._sample()
-            if not self.has_loaded_state and self._is_load(current):
-                self._step_hooks.on_weights_loaded()
-        self._before_step = current
+        if self._is_enabled:
+            with uncharged():
+                current = self._sample()
+                if not self.has_loaded_state and self._is_load(current):
+                    self._step_hooks.on_weights_loaded()
+            self._before_step = current
         self.has_loaded_state = False
 
     def after_step(self) -> None:

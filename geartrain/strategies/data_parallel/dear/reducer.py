@@ -158,10 +158,6 @@ class DeARReducer(DeferredUpdateReducer):
         self._last_step_time = None  # Do not time the next step, since it has no all-gather to wait for.
         super().apply_pending_updates()
 
-    def discard_pending_updates(self) -> None:
-        self._last_step_time = None
-        super().discard_pending_updates()
-
     def _tune_bucket_size(self, tuner: BayesianTuner) -> None:
         ctx = self._ctx
         step_start = self._last_step_time
@@ -206,7 +202,6 @@ class DeARHooks(DeferredUpdateHooks):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         reducer = self._reducer
-        reducer.discard_pending_updates()
         tuner_state = state.get("tuner")  # A run with a single worker saves none.
         if reducer.tuner is not None and tuner_state is not None:
             reducer.tuner.load_state_dict(tuner_state)

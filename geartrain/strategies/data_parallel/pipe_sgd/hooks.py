@@ -85,6 +85,7 @@ class PipeSGDHooks(StepHooks):
         return {"sum": gradients}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._previous.wait()
         self._in_flight = state["sum"] is not None
         if self._in_flight:
             self._previous.copy_from(state["sum"])

@@ -187,18 +187,12 @@ class AttachedDPSGDHooks(DPSGDHooks):
 
     def _flat_model(self, loop: TrainingLoop, layouts: Sequence[BucketLayout]) -> list[Tensor]:
         self._copy = FlatTensors(trainable_parameters(loop.model))
-        self._has_begun_step = False
         return self._copy.flats
 
     def step(self, optimizer_step: Callable[[], Any]) -> None:
-        self.before_forward()
+        if self._is_user_loop:
+            self.before_forward()
         super().step(optimizer_step)
-        self._has_begun_step = False
-
-    def before_forward(self) -> None:
-        if not self._has_begun_step:
-            self._has_begun_step = True
-            super().before_forward()
 
     def _start_model_exchange(self) -> None:
         self._copy.pack_parameters()

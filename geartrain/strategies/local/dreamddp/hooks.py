@@ -25,28 +25,10 @@ from geartrain.training.strategy_api import (
     StepHooks,
     TrainingLoop,
 )
+from geartrain.training.user_loop.parameter_order import parameters_per_module
 
 if TYPE_CHECKING:
     from geartrain.strategies.local.dreamddp.strategy import DreamDDP
-
-
-def parameters_by_layer(model: nn.Module) -> list[list[nn.Parameter]]:
-    """Return the trainable parameters grouped by module, last module first.
-
-    A tied parameter belongs to the first module that has it.
-
-    Example:
-        >>> model = nn.Sequential(nn.Linear(2, 2), nn.ReLU(), nn.Linear(2, 2, bias=False))
-        >>> [len(layer) for layer in parameters_by_layer(model)]
-        [1, 2]
-    """
-    seen: set[nn.Parameter] = set()
-    layers = []
-    for module in model.modules():
-        own = [p for p in module.parameters(recurse=False) if p.requires_grad and p not in seen]
-        seen.update(own)
-        layers.append(own)
-    return [layer for layer in reversed(layers) if layer]
 
 
 class DreamDDPHooks(StepHooks):
@@ -63,7 +45,7 @@ class DreamDDPHooks(StepHooks):
         self._period = strategy.period
         self._blocking = strategy.schedule == "waited"
         self._fills = strategy.schedule == "filled"
-        self._layers = parameters_by_layer(loop.model)
+        self._layers = parameters_per_module(loop.model)[::-1]  # in the order of backward
         self._layer_of: dict[nn.Parameter, int] = {}
         for index, layer in enumerate(self._layers):
             for parameter in layer:
@@ -141,7 +123,7 @@ class DreamDDPHooks(StepHooks):
 
     def _start_layer_all_reduce(self, bucket: Sequence[int]) -> None:
         """Start all-reducing a copy of the parameters of the layers in `bucket`."""
-        parameters = []
+        parameters: list[nn.Parameter] = []
         for layer in bucket:
             parameters.extend(self._layers[layer])
         flat = FlatTensors(parameters)
