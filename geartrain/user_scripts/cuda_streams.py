@@ -13,6 +13,7 @@ high-priority stream starts immediately, and the time it preempts is added to th
 from __future__ import annotations
 
 import bisect
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -20,6 +21,8 @@ from typing import Any, Protocol
 GPU_COMPUTE_ENGINE = "compute"
 """Name of the GPU engine that all compute kernels share."""
 
+_POLL_SECONDS = 2e-6
+"""Host time of a query that finds the GPU busy. Without it, a polling loop would never end."""
 
 _MAX_BUSY_INTERVALS = 64  # above this count, past intervals are dropped
 
@@ -106,7 +109,6 @@ class GpuTimeline:
             host.
 
     Attributes:
-        current: The stream that receives new work.
         wait_causes: The cause of each stream's last wait, as passed to `wait`.
         high_priority: The high-priority streams.
     """
@@ -115,11 +117,29 @@ class GpuTimeline:
         self.host = host
         self._on_idle = on_idle
         self._busy_until = 0.0
-        self.current: StreamKey = (0, 0)
+        self.thread_state = threading.local()
+        self._default_stream = (0, 0)
         self.wait_causes: dict[StreamKey, Any] = {}
         self.high_priority: set[StreamKey] = set()
         self._end_times: dict[StreamKey, float] = {}
         self._engines: dict[tuple[int, str], _GpuExecutionUnit] = {}
+
+    @property
+    def current(self) -> StreamKey:
+        """The stream that receives the calling thread's work. A new thread starts on the default stream."""
+        return getattr(self.thread_state, "stream", self._default_stream)
+
+    @current.setter
+    def current(self, stream: StreamKey) -> None:
+        self.thread_state.stream = stream
+        self._default_stream = (stream[0], 0)
+
+    def has_passed(self, time: float) -> bool:
+        """Return whether the host has reached virtual `time`. If not, charge it for asking."""
+        if time <= self.host.now:
+            return True
+        self.host.now += _POLL_SECONDS
+        return False
 
     def launch(self, host_seconds: float, device_seconds: float, *, engine: str = GPU_COMPUTE_ENGINE) -> float:
         """Launch work on the current stream and return its completion time.
@@ -164,7 +184,7 @@ class GpuTimeline:
     def synchronize(self, device: int | None = None) -> float:
         """Block the host until all streams of `device` (default: all) finish. Return the seconds blocked."""
         ends = [(end, key) for key, end in self._end_times.items() if device in (None, key[0])]
-        return self.block_until(*max(ends)) if ends else 0.0
+        return self.block_until(*max(ends, default=(0.0, self.current)))
 
     def block_until(self, until: float, stream: StreamKey | None = None) -> float:
         """Block the host until virtual time `until`. Return the time blocked, in seconds."""

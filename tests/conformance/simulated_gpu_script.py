@@ -22,7 +22,7 @@ from geartrain.engines.real.logging_process_group import RecordingGroup
 from geartrain.perf.capture import compute_accounting
 from geartrain.strategies import parse
 from geartrain.training.task.rng import fork_rng
-from geartrain.user_scripts.fake_cuda import events, rng
+from geartrain.user_scripts.fake_cuda import events, rng, sanitizer
 from geartrain.user_scripts.ranks.gpu_timing import SimulatedGpu
 from geartrain.user_scripts.ranks.launch import _JobContext
 from geartrain.user_scripts.ranks.process_group import SchedulerBackedProcessGroup
@@ -44,12 +44,14 @@ class Observations:
         host_copies: Bytes of the largest copy from the GPU to the host.
         synchronizations: Where the main thread waited for all the work that it had launched.
         nccl_calls: Each thread's NCCL sends and receives, as batches of (group, batched, source, target, bytes).
+        races: What the stream sanitizer found.
     """
 
     host_messages: int = 0
     host_copies: int = 0
     synchronizations: list = field(default_factory=list)
     nccl_calls: dict = field(default_factory=dict)
+    races: list = field(default_factory=list)
     in_steps: bool = False
 
 
@@ -116,7 +118,7 @@ def observe():
         on_message([tensor for item in call.items for tensor in item.inputs])
 
     @before(SchedulerBackedProcessGroup, "_post_p2p")
-    def _(group, tensor, is_send, peer, tag):
+    def _(group, tensor, is_send, peer, tag, position):
         on_message([tensor])
         if tensor.is_cuda:
             calls = seen.nccl_calls.setdefault(threading.current_thread().name, [])
@@ -129,6 +131,23 @@ def observe():
     @before(SchedulerBackedProcessGroup, "set_requested_backend")
     def _(group, *args, **kwargs):
         group.test_name = sys._getframe(2).f_locals.get("name", "")
+
+
+def sanitize():
+    def locate():
+        for frame, line in traceback.walk_stack(sys._getframe(1)):
+            name = frame.f_globals["__name__"]
+            if name.startswith("geartrain") and not any(part in name for part in ("scripts", "engines", "common")):
+                return name, line
+        return None
+
+    def report(tensor, earlier, later, access):
+        seen.races.append(f"{access} at {later.location} during {earlier.name} at {earlier.location}")
+
+    checker = sanitizer.StreamSanitizer(locate, report)
+    shared = get_client().shared
+    shared.gpu.attach_sanitizer(checker)
+    shared.on_comm_launch = lambda work, kind, _, *buffers: checker.on_communication(work, kind, *buffers[:2])
 
 
 def draw_as_on_cpu(generator, kernel):
@@ -237,6 +256,7 @@ def main(mode, workers, texts):
     rng.Generator.run_random_kernel = draw_as_on_cpu
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     observe()
+    sanitize()
     for index, (text, device) in enumerate(itertools.product(texts, ("cpu", "cuda"))):
         seen.__init__()
         values = run(parse(text), rank, workers, device)

@@ -64,6 +64,8 @@ def simulate(folder, mode, texts, workers=2):
 
 
 def assert_gpu_matches_cpu(reports, texts):
+    races = {f"{text}: {race}" for text in texts for rank in reports[text, "cuda"] for race in rank["races"]}
+    assert not races, "\n".join(sorted(races))
     for text in texts:
         on_cpu, on_gpu = ([x for rank in reports[text, device] for x in rank["values"]] for device in ("cpu", "cuda"))
         assert len(on_gpu) == len(on_cpu) > 0 and all(math.isfinite(x) for x in on_gpu), text

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -106,20 +107,11 @@ class PeerLost(RuntimeError):
 class PendingCollective:
     """A collective, from the first rank's entry until its completion.
 
-    `mismatched_signature` holds the signature of a call that was rejected.
+    Attributes:
+        mismatched_signature: The signature of a call that was rejected.
+        after: The ends of the operations that are ahead of it on its ranks' NCCL communicators.
+        launched_before: By group, how many NCCL collectives a rank had launched before this one, and that rank.
     """
-
-    __slots__ = (
-        "calls",
-        "done",
-        "entrants",
-        "group_state",
-        "load",
-        "mismatched_signature",
-        "ops",
-        "sequence",
-        "signature",
-    )
 
     def __init__(self, group_state: SimulatedGroupState, sequence: int, call_sig: tuple[Any, ...], size: int) -> None:
         self.group_state = group_state
@@ -128,6 +120,8 @@ class PendingCollective:
         self.mismatched_signature: tuple[Any, ...] | None = None
         self.calls: list[CollectiveCall | None] = [None] * group_state.size
         self.ops: list[CommOp] = []
+        self.after: list[SimEvent] = []
+        self.launched_before: dict[SimulatedGroupState, tuple[int, int]] = {}
         self.entrants: list[int] = []  # group ranks, in the order of `ops`
         self.load = group_state.collective_link_load(call_sig, size)
         self.done = SimEvent(self._describe)
@@ -190,8 +184,8 @@ class PendingMessage:
         action = "send to" if self.is_send else "recv from"
         peer_name = "any rank" if self.peer is None else f"rank {self.group_state.ranks[self.peer]}"
         state = "in flight" if self.matched else f"no matching {'recv' if self.is_send else 'send'} is posted"
-        if not self.matched and self.group_state.has_deferred_sends(self):
-            state += " (NCCL starts a send only after earlier receives from that rank; use batch_isend_irecv)"
+        if not self.matched and self.done.callbacks:
+            state += " (NCCL starts later operations only after this one; use batch_isend_irecv)"
         return (
             f"{action} {peer_name}, tag {self.tag}, "
             f"group {self.group_state.name} ({format_size(self.op.size)}), {state}"
@@ -214,7 +208,6 @@ class SimulatedGroupState:
         self._sends: dict[tuple[int, int], list[PendingMessage]] = {}
         self._recvs: dict[tuple[int, int], list[PendingMessage]] = {}
         self._transfer_queues: dict[tuple[int, int], deque[tuple[PendingMessage, PendingMessage]]] = {}
-        self._ordered_messages: dict[tuple[int, int | None], deque[PendingMessage]] = {}  # by (rank, peer)
         self._joined: set[int] = set()
         self._lost_ranks: set[int] = set()
         self.created = SimEvent(self._describe)
@@ -265,7 +258,9 @@ class SimulatedGroupState:
             del self.pending_collectives[sequence]
             self._finalize_network_load(collective, group_rank)
             last_entry_time = max(op.posted for op in collective.ops)
-            self.simulation.scheduler.call_at(last_entry_time, lambda: self._enqueue_collective(collective))
+            scheduler = self.simulation.scheduler
+            enqueue = partial(self._enqueue_collective, collective)
+            scheduler.call_at(last_entry_time, lambda: scheduler.call_after(collective.after, enqueue))
         return collective
 
     def _finalize_network_load(self, collective: PendingCollective, group_rank: int) -> None:
@@ -279,6 +274,7 @@ class SimulatedGroupState:
 
     def _enqueue_collective(self, collective: PendingCollective) -> None:
         """Queue a collective at the virtual time at which its last rank entered."""
+        collective.after = []  # or each would keep all earlier ones alive
         if self._lost_ranks:
             self._fail_with_peer_lost(collective.done)
             return
@@ -412,28 +408,6 @@ class SimulatedGroupState:
                 return
         own_side.setdefault(match_key, []).append(message)
 
-    def post_message_in_order(self, message: PendingMessage) -> None:
-        """Post a message, but hold back a send until the rank's earlier receives from that peer have completed.
-
-        NCCL runs a pair's unbatched operations on one stream. Sends hold nothing back here, as if they were buffered.
-        """
-        queue = self._ordered_messages.setdefault((message.group_rank, message.peer), deque())
-        if queue or not message.is_send:
-            queue.append(message)
-        if not (queue and message.is_send):
-            self.post_message(message)
-
-    def has_deferred_sends(self, message: PendingMessage) -> bool:
-        """Return whether the rank that posted `message` has a send to the same peer that waits for a receive."""
-        return any(queued.is_send for queued in self._ordered_messages.get((message.group_rank, message.peer), ()))
-
-    def _post_deferred_sends(self, recv: PendingMessage) -> None:
-        queue = self._ordered_messages.get((recv.group_rank, recv.peer))
-        if queue and recv in queue:
-            queue.remove(recv)
-            while queue and queue[0].is_send:
-                self.post_message(queue.popleft())
-
     def _match_send_recv(self, send: PendingMessage, recv: PendingMessage) -> None:
         if send.tensor.numel() > recv.tensor.numel() or send.tensor.dtype != recv.tensor.dtype:
             raise CollectiveMismatch(
@@ -529,7 +503,6 @@ class SimulatedGroupState:
         recv.op.done = scheduler.now
         self._record_comm_interval([self.ranks[recv.group_rank]], [send.op, recv.op])
         scheduler.fire_event(recv.done)
-        self._post_deferred_sends(recv)
 
 
 def _send_matches_recv(message: PendingMessage, other: PendingMessage) -> bool:

@@ -207,7 +207,7 @@ class FailureExplainer:
             chain = " -> ".join(f"rank {rank}" for rank in [*cycle, cycle[0]])
             return (
                 f"a cycle of waits: {chain}; a blocking send or recv waits for its other end: order the calls so that "
-                "one side sends while the other receives, or use isend/irecv or batch_isend_irecv"
+                "one side sends while the other receives, or use batch_isend_irecv"
             )
         messages = [item for item in awaited if isinstance(item, PendingMessage) and not item.matched]
         if messages:

@@ -40,17 +40,16 @@ class SimulatedWork(dist.Work):
     def __init__(
         self,
         simulation: SimulationState,
-        done: SimEvent,
+        operation: PendingCollective | PendingMessage,
         op: CommOp,
         result: Sequence[Tensor],
-        message: PendingMessage | None,
     ) -> None:
         super().__init__()
         self._simulation = simulation
-        self._done = done
+        self.done = operation.done
         self.op = op
         self._result = result
-        self._message = message
+        self.operation = operation
         self._future: Any = None
         self.tape_index: int | None = None
         """The number of the operation on its rank's tape, until the rank first waits for it."""
@@ -64,32 +63,32 @@ class SimulatedWork(dist.Work):
         if self.tape_index is not None and caller is not None and caller.tape is not None:
             caller.tape.add(AwaitOperation(self.tape_index))  # even if it is done, which it may not be elsewhere
             self.tape_index = None
-        if not self._done.done:
+        if not self.done.done:
             thread = simulation.scheduler.current_thread()
             begin = thread.now
             deadline = None if not timeout else begin + timeout.total_seconds()
-            completed = simulation.scheduler.wait(self._done, deadline)
+            completed = simulation.scheduler.wait(self.done, deadline)
             if log_blocked:
                 simulation.record_blocked(thread, begin, self.op.key, self.op.kind)
             if not completed:
-                raise TimeoutError(f"timed out after {timeout} of virtual time: {self._done}")
-        if self._done.error is not None:
-            raise self._done.error
+                raise TimeoutError(f"timed out after {timeout} of virtual time: {self.done}")
+        if self.done.error is not None:
+            raise self.done.error
         return True
 
     def missing_ranks(self) -> list[int]:
         """Global ranks that have not entered the collective."""
-        collective = getattr(self._done.describe, "__self__", None)
-        return collective.missing_ranks() if isinstance(collective, PendingCollective) and not self._done.done else []
+        collective = self.operation
+        return collective.missing_ranks() if isinstance(collective, PendingCollective) and not self.done.done else []
 
     def is_completed(self) -> bool:
-        return self._simulation.scheduler.poll(self._done)
+        return self._simulation.scheduler.poll(self.done)
 
     def is_success(self) -> bool:
         self._simulation.scheduler.depends_on_timing = True
-        if not self._done.done:
-            self._simulation.scheduler.count_failed_poll(f"polling {self._done}")
-        return self._done.done
+        if not self.done.done:
+            self._simulation.scheduler.count_failed_poll(f"polling {self.done}")
+        return self.done.done
 
     def exception(self) -> None:
         return None
@@ -103,12 +102,13 @@ class SimulatedWork(dist.Work):
     @property
     def end_time(self) -> float:
         """Virtual time at which the operation completed."""
-        return self._done.time
+        return self.done.time
 
     @property
     def source(self) -> int:
         """Group rank of the sender of a received message; -1 if there is no peer."""
-        return -1 if self._message is None or self._message.peer is None else self._message.peer
+        message = self.operation
+        return message.peer if isinstance(message, PendingMessage) and message.peer is not None else -1
 
     def source_rank(self) -> int:
         """Return the group rank of the sender, as `dist.Work` requires."""
@@ -146,6 +146,7 @@ class SimulatedGroup(PythonProcessGroup):
         super().__init__(group_rank, group_state.size)
         self.group_state = group_state
         self.sequence = 0
+        self.num_nccl_collectives = 0
         self._membership = (group_state.name, group_state.ranks, group_rank)
 
     def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> SimulatedWork:
@@ -155,8 +156,8 @@ class SimulatedGroup(PythonProcessGroup):
                 raise CollectiveMismatch(f"the reduction {call.op} of {call.kind} is not simulated, nor is it in gloo")
         return self.enter(call)
 
-    def enter(self, call: CollectiveCall) -> SimulatedWork:
-        """Enter a collective whose reduction is given by name."""
+    def enter(self, call: CollectiveCall, after: Sequence[SimEvent] = ()) -> SimulatedWork:
+        """Enter a collective whose reduction is given by name. It starts only `after` these events."""
         group_state = self.group_state
         simulation = group_state.simulation
         # Earlier events need not run: the collective starts at the latest entry time, in any order of arrival.
@@ -169,9 +170,10 @@ class SimulatedGroup(PythonProcessGroup):
         )
         thread.state.rank.log.ops.append(op)
         collective = group_state.enter_collective(self.group_rank, sequence, call, op)
+        collective.after += after
         op.nbytes, op.messages = collective.load.traffic_by_rank[self.group_rank]
         outputs = call.items[0].outputs if len(call.items) == 1 else [t for item in call.items for t in item.outputs]
-        work = SimulatedWork(simulation, collective.done, op, outputs, None)
+        work = SimulatedWork(simulation, collective, op, outputs)
         if thread.tape is not None:
             work.tape_index = thread.tape.add_collective(self._membership, call)
             if any(tensor.is_sparse for item in call.items for tensor in item.inputs):
@@ -191,13 +193,13 @@ class SimulatedGroup(PythonProcessGroup):
         peer: int | None,
         tag: int,
         on_receive: Callable[[Tensor], None] | None = None,
-        in_order: bool = False,
+        after: Sequence[SimEvent] = (),
     ) -> SimulatedWork:
         """Post a send or receive.
 
         Args:
             on_receive: Gets the data if the buffer is in another process.
-            in_order: Whether this is an unbatched NCCL operation; see `SimulatedGroupState.post_message_in_order`.
+            after: Events that must fire before it can be matched.
         """
         group_state = self.group_state
         if peer is not None and not 0 <= peer < len(group_state.ranks):
@@ -216,12 +218,9 @@ class SimulatedGroup(PythonProcessGroup):
         op = CommOp(key, kind, *sent, thread.now, thread.name, (global_rank,), size)
         thread.state.rank.log.ops.append(op)
         message = PendingMessage(group_state, tensor, is_send, self.group_rank, peer, tag, op, on_receive)
-        if in_order:
-            group_state.post_message_in_order(message)
-        else:
-            group_state.post_message(message)
-        work = SimulatedWork(simulation, message.done, op, [tensor], message)
-        if peer is None or in_order:
+        simulation.scheduler.call_after(after, lambda: group_state.post_message(message))
+        work = SimulatedWork(simulation, message, op, [tensor])
+        if peer is None or after:
             simulation.scheduler.depends_on_timing = True
         if thread.tape is not None:
             work.tape_index = thread.tape.add_transfer(self._membership, is_send, peer, tag, tensor)

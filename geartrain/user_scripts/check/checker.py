@@ -110,12 +110,8 @@ def _check_metrics(runs: ScriptRuns) -> Iterator[RuleOutcome]:
 
 
 CHECKS = (
-    Check(
-        ("buffer-in-flight", "out-of-step"),
-        lambda runs: collectives.check_collectives(runs.main),
-        needs_steps=False,
-        needs_peers=True,
-    ),
+    Check(("buffer-in-flight",), lambda runs: (), needs_steps=False),  # the ranks report these themselves
+    Check(("out-of-step",), lambda runs: collectives.check_collectives(runs.main), needs_steps=False, needs_peers=True),
     Check(("optimizer-settings", "replicas-differ"), _check_replicas, needs_peers=True),
     Check(("optimizer-settings",), lambda runs: schedule.check_schedules(runs.main)),
     Check(("not-updated",), _check_parameter_updates, needs_steps=False),

@@ -98,7 +98,6 @@ class FakeCudaDriver:
         self.on_synchronize: list[Callable[[], None]] = []
         self.sync_debug_mode = 0
         self._current_streams = _CurrentStreams()
-        self._main_thread_id = threading.get_ident()
 
     def install(self, generators: tuple[Any, ...]) -> None:
         """Install the fake bindings in `torch._C` and `torch.cuda`.
@@ -178,8 +177,7 @@ class FakeCudaDriver:
                 "numbered from 0 on each machine: use LOCAL_RANK, not RANK"
             )
         self.index = index
-        if threading.get_ident() == self._main_thread_id:  # a prefetching thread must not redirect its kernels
-            self.streams.current = (index, self._current_streams.by_device[index])
+        self.streams.current = (index, self._current_streams.by_device[index])
 
     def _set_device(self, index: int) -> None:
         """Select the current fake GPU and initialize CUDA, as `torch.cuda.set_device` does."""

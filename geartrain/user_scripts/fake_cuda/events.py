@@ -14,9 +14,6 @@ from geartrain.user_scripts.fake_cuda.graphs.capture import capturable, check_no
 
 CUDA_DEVICE_TYPE = 1  # PyTorch's number for CUDA
 
-_POLL_SECONDS = 2e-6
-"""Host time of a query that finds the GPU busy. Without it, a polling loop would never end."""
-
 _stream_ids = itertools.count(1)
 timeline: GpuTimeline  # set by `install`
 
@@ -31,14 +28,6 @@ def install(streams: GpuTimeline) -> None:
         owner.Stream = Stream
         owner.Event = Event
     cuda.ExternalStream = cuda.streams.ExternalStream = ExternalStream
-
-
-def _has_passed(time: float) -> bool:
-    """Return whether the host has reached virtual `time`. If not, charge it for asking."""
-    if time <= timeline.host.now:
-        return True
-    timeline.host.now += _POLL_SECONDS
-    return False
 
 
 class Stream(torch.Stream):
@@ -86,7 +75,7 @@ class Stream(torch.Stream):
         return event
 
     def query(self) -> bool:
-        return _has_passed(timeline.end_time(self.key))
+        return timeline.has_passed(timeline.end_time(self.key))
 
     def synchronize(self) -> None:
         check_not_capturing("synchronize()")
@@ -143,7 +132,7 @@ class Event(torch.Event):
             timeline.wait(self.time, None if stream is None else stream.key, self._cause)
 
     def query(self) -> bool:
-        return self.time is None or _has_passed(self.time)
+        return self.time is None or timeline.has_passed(self.time)
 
     def synchronize(self) -> None:
         check_not_capturing("synchronize()")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
 
@@ -62,6 +62,7 @@ class FakeCudaMemory:
         self._devices: dict[int, _DeviceMemoryStats] = {}
         self._tracks_results = True
         self.observer: AllocationObserver | None = None
+        self.on_new_block: Callable[[Any, int], None] = lambda storage, nbytes: None
         self.max_errors: int | None = None
         self.num_errors = 0
 
@@ -129,6 +130,7 @@ class FakeCudaMemory:
         if ref.nbytes:
             stats.free(ref.nbytes)
         ref.nbytes = nbytes
+        self.on_new_block(storage, nbytes)
         if self.observer is None:
             return
         if nbytes:

@@ -80,6 +80,12 @@ class RecordedGpuTimeline(GpuTimeline):
         self._recorder.record_event(ActivityEvent("mark", stream=stream or self.current, ref=mark))
         return CompletionTime.with_dependency(super().end_time(stream), "wait_mark", mark)
 
+    def has_passed(self, time: float) -> bool:
+        passed = super().has_passed(time)
+        if passed and isinstance(time, CompletionTime):  # this orders later work, but a replay must not wait for it
+            self._recorder.on_event(ActivityEvent(time.dependency[0], ref=time.dependency[1]))
+        return passed
+
     def wait(self, time: float, stream: StreamKey | None = None, cause: Any = None) -> None:
         super().wait(float(time), stream, cause)
         if isinstance(time, CompletionTime):

@@ -32,8 +32,12 @@ class LazyFuture(Future[Any]):
     def __init__(self, resolve: Callable[[], None]) -> None:
         super().__init__()
         self._resolve_fn: Callable[[], None] | None = resolve
+        self._gpu = get_client().shared.gpu
+        self._ready_time: float | None = None
 
     def set_result(self, result: Any) -> None:
+        if self._gpu is not None and self._gpu.report.gpu_used:
+            self._ready_time = self._gpu.streams.end_time()
         super().set_result(result)
         # Both refer to the operation, whose GPU buffers would stay allocated until the next garbage collection.
         self._resolve_fn = None
@@ -42,6 +46,8 @@ class LazyFuture(Future[Any]):
     def wait(self) -> Any:
         if (resolve := self._resolve_fn) is not None and not self.done():
             resolve()
+        if self._gpu is not None and self._ready_time is not None:  # another stream may have resolved it
+            self._gpu.streams.wait(self._ready_time)
         return super().wait()
 
     def value(self) -> Any:
@@ -101,7 +107,15 @@ _future_watcher = _FutureWatcher()
 
 def resolve_future_if_blocked(resolve: Callable[[], None], future: LazyFuture) -> None:
     """Call `resolve` from the watcher thread if the caller blocks on `future` in native code."""
-    _future_watcher.entries[id(future)] = resolve, get_client(), threading.get_native_id()
+    gpu = get_client().shared.gpu
+    caller_state = {} if gpu is None else vars(gpu.streams.thread_state)
+
+    def resolve_on_blocked_stream() -> None:
+        if gpu is not None:
+            vars(gpu.streams.thread_state).update(caller_state)
+        resolve()
+
+    _future_watcher.entries[id(future)] = resolve_on_blocked_stream, get_client(), threading.get_native_id()
     _future_watcher.has_entries.set()
     if _future_watcher.thread is None:
         _future_watcher.thread = threading.Thread(target=_future_watcher.watch, name="futures", daemon=True)

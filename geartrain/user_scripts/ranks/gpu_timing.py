@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,7 +26,6 @@ from geartrain.common.torch_compat import TENSOR_ITEM_OP, without_dispatch_modes
 from geartrain.common.torch_compat.autograd_dispatch import TO_COPY_OP
 from geartrain.common.torch_compat.compiler import allow_omitted_gradients, compiled_call_patches
 from geartrain.common.torch_compat.introspection import operator_schema
-from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.op_timing import ComputeSpeedSampler, OpTimeCache, OpTimingMode
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
 from geartrain.perf.capture import compute_accounting
@@ -44,12 +43,14 @@ from geartrain.user_scripts.fake_cuda.graphs.capture import (
     graph_state,
 )
 from geartrain.user_scripts.fake_cuda.import_hooks import patch_on_import
+from geartrain.user_scripts.fake_cuda.sanitizer import StreamSanitizer
 from geartrain.user_scripts.host_time.host import SimulatedHost
 from geartrain.user_scripts.host_time.stream_recorder import CompletionTime, RecordedGpuTimeline
 from geartrain.user_scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.user_scripts.ranks.kernel_fusion import KernelFusionEstimator
 from geartrain.user_scripts.ranks.operator_recorder import OperatorRecorder
 from geartrain.user_scripts.ranks.padding import count_padding
+from geartrain.user_scripts.ranks.scheduler_client import SchedulerClient
 
 _COPY_OP: Any = torch.ops.aten.copy_.default
 _SYNC_SECONDS = 10e-6
@@ -59,15 +60,6 @@ _MAX_READ_BYTES = 4096
 _MATMUL_OPS = ("mm", "addmm", "bmm", "baddbmm", "mm.dtype")
 _SDPA_BACKEND = re.compile("_scaled_dot_product_(flash|efficient)_attention")
 _CONVOLUTION_OPS = ("convolution", "convolution_backward")
-
-
-class GpuSchedulerClient(Protocol):
-    """The part of `SchedulerClient` that a simulated GPU uses. Importing that class would be circular."""
-
-    sim_thread: SimThread
-    on_blocked: Callable[[], None]
-
-    def send(self, command: str, *arguments: Any) -> None: ...
 
 
 class SimulatedGpu:
@@ -86,8 +78,8 @@ class SimulatedGpu:
 
     def __init__(
         self,
-        client: GpuSchedulerClient,
-        get_client: Callable[[], GpuSchedulerClient],
+        client: SchedulerClient,
+        get_client: Callable[[], SchedulerClient],
         devices: FakeGpuSpec,
         costs: OpCostCache,
         op_times: OpTimeCache | None,
@@ -109,6 +101,7 @@ class SimulatedGpu:
         self._supports_tf32 = devices.capability >= (8, 0)
         self._tf32_costs: dict[OpCost, OpCost] = {}
         self._uses_cudnn: dict[tuple[int, ...], bool] = {}  # by the shape of the keys
+        self._sanitizer: StreamSanitizer | None = None
         self.report: FakeCudaReport
         self.memory_profile: GpuMemoryProfile
         self.fusion: KernelFusionEstimator
@@ -128,25 +121,39 @@ class SimulatedGpu:
         patch_on_import(compiled_call_patches(self.fusion.run_compiled_function))
         patch_on_import(disabled_call_patches(self.fusion.run_disabled_function))
 
+    def attach_sanitizer(self, sanitizer: StreamSanitizer) -> None:
+        """Show `sanitizer` all operators, allocations and waits from now on."""
+        self._sanitizer = sanitizer
+        self._host.on_event = sanitizer.on_event
+        self.report.memory.on_new_block = lambda *block: sanitizer.on_allocation(*block, self.streams.current[1])
+
     def _on_first_use(self) -> None:
+        self._cuda_pid = os.getpid()
         self.memory_profile.model_calls.install(partial(count_padding, self._host))
         if self._mode is not None:
             self._mode.suspended = True
 
     def on_op(self, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
         """Queue the estimated duration of an operator that has just run on the current simulated CUDA stream."""
+        if os.getpid() != self._cuda_pid:
+            raise RuntimeError("CUDA cannot be used in a forked subprocess: keep a loader's workers on the CPU")
         self._host.gpu_ops += 1
         self.memory_profile.on_op(op, args, result)
+        blocks = _op_requires_host_sync(op, args, kwargs)
+        target, source = args[:2] if op is _COPY_OP else (result, args[0] if op is TO_COPY_OP else None)
+        # `copy_` of a number is a fill.
+        is_transfer = isinstance(source, Tensor) and (target.get_device() < 0) != (source.get_device() < 0)
+        if is_transfer:
+            non_blocking = args[2] if len(args) > 2 else kwargs.get("non_blocking")
+            # PyTorch pins a target that it allocates for a non-blocking copy.
+            blocks = not non_blocking or not (target.is_cuda or op is TO_COPY_OP or target.is_pinned())
+        if self._sanitizer is not None and graph_state.capture is None:
+            self._sanitizer.on_op(op, args, kwargs, result, self.streams.current[1], blocks)
         if compute_accounting.is_op_timing_paused():
             return
-        if op is _COPY_OP or op is TO_COPY_OP:
-            target, source = args[:2] if op is _COPY_OP else (result, args[0])
-            if not isinstance(source, Tensor):  # `copy_` of a number is a fill
-                source = target
-            if (target.get_device() < 0) != (source.get_device() < 0):
-                non_blocking = bool(args[2] if len(args) > 2 else kwargs.get("non_blocking"))
-                self._time_host_device_copy(target, source, non_blocking, op is TO_COPY_OP)
-                return
+        if is_transfer:
+            self._time_host_device_copy(target, source, blocks)
+            return
         op_cost = masked_attention_cost(op, args, kwargs, as_cpu_view) or self._costs(op, args, kwargs, result)
         if op_cost is ZERO_COST:
             self.operators.record_view(args)
@@ -158,7 +165,7 @@ class SimulatedGpu:
             compiled = self.fusion.in_compiled_region()
             graphed = self.fusion.in_graphed_region()
             self.operators.record(op, args, kwargs, result, compiled=compiled, graphed=graphed, cost=op_cost)
-        if _op_requires_host_sync(op, args, kwargs):
+        if blocks:
             self._synchronize_stream()
 
     @capturable
@@ -202,21 +209,19 @@ class SimulatedGpu:
             self._speed_sampler.resample()
 
     @capturable
-    def _time_host_device_copy(self, target: Tensor, source: Tensor, non_blocking: bool, allocates: bool) -> None:
-        """Time a copy between host and device. If it `allocates` a non-blocking target, PyTorch pins that."""
+    def _time_host_device_copy(self, target: Tensor, source: Tensor, blocks: bool) -> None:
+        """Time a copy between host and device, for which the host waits if it `blocks`."""
         if not self._host.is_timing_current_thread():  # a background thread's copy does not hold up the main thread
             return
         to_host = target.get_device() < 0
         nbytes = stored_bytes([target])
-        pinned = (to_host and allocates) or (target if to_host else source).is_pinned()
-        blocks = not non_blocking or (to_host and not pinned)
         is_read = blocks and to_host and nbytes <= _MAX_READ_BYTES
         seconds = 0.0 if self._op_times is None else self._op_times.op_seconds(host_device_copy_cost(nbytes))
         with self._host.attribute_time_to(TimeCategory.HOST_SYNC if is_read else TimeCategory.HOST_COPY):
             self.streams.launch(self.collective_launch_seconds(), seconds, engine="d2h" if to_host else "h2d")
             if blocks:
                 self._synchronize_stream()
-            elif not pinned:
+            elif not to_host and not source.is_pinned():
                 self._host.add_host_time(seconds, TimeCategory.HOST_COPY)  # staging through the driver's pinned buffer
 
     def _synchronize_stream(self) -> None:
@@ -307,8 +312,10 @@ class SimulatedGpu:
 
     def finish(self) -> str:
         """Wait for the simulated GPU at program exit. Return a note saying which GPU was simulated, or "" if unused."""
+        if not self.report.gpu_used:
+            return ""
         self.streams.synchronize()
-        return str(self.report) if self.report.gpu_used else ""
+        return str(self.report)
 
 
 def _op_requires_host_sync(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

@@ -28,9 +28,10 @@ from geartrain.common.torch_compat import (
     register_backend,
     without_dispatch_modes,
 )
-from geartrain.common.usercode.stack_frames import integer_locals_in_user_frames
+from geartrain.common.usercode.stack_frames import frame_variables, integer_locals_in_user_frames
 from geartrain.engines.simulated import collective_results
 from geartrain.engines.simulated.desync_detector import infer_collective_purpose
+from geartrain.perf.trace.script_events import ActivityEvent
 from geartrain.user_scripts.fake_cuda import as_cpu_view
 from geartrain.user_scripts.fake_cuda.graphs.capture import (
     graph_state,
@@ -67,6 +68,10 @@ class SchedulerBackedWork(dist.Work):
         timeout: Virtual time after which waiting fails. None waits indefinitely.
         gpu: The GPU that holds the tensors, if any. Waiting blocks its current stream.
         blocks_host: Whether waiting also blocks the host.
+
+    Attributes:
+        stream: The CUDA stream that launched it.
+        communicator: With NCCL, its group's ID and, for an unbatched message, the peer.
     """
 
     def __init__(
@@ -85,6 +90,9 @@ class SchedulerBackedWork(dist.Work):
         self._blocks_host = blocks_host
         self._end_time = 0.0
         self.number = next(_handle_ids)
+        self.stream = None if gpu is None else gpu.streams.current
+        self.communicator: tuple[int, int | None] | None = None
+        self.asynchronous = True
         self.launch_time: float | None = None  # set for collectives
         self.completion = threading.Event()
         self._request_lock = threading.Lock()  # a future may be completed by another thread than the one that waits
@@ -160,7 +168,10 @@ class SchedulerBackedWork(dist.Work):
             thread.now = asked_at
         elif has_result:
             thread.now = max(thread.now, self._end_time)
-        return has_result and self._end_time <= thread.now
+        is_done = has_result and self._end_time <= thread.now
+        if is_done:
+            client.shared.host.on_event(ActivityEvent("wait_comm", ref=self.number))
+        return is_done
 
     def _poll_scheduler(self) -> bool:
         with self._request_lock:
@@ -298,6 +309,10 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         outputs = [item.outputs for item in call.items]
         blocks_host = call.kind == "barrier" or "nccl" not in self._backend
         work = SchedulerBackedWork(outputs, result, self._timeout, gpu, blocks_host)
+        work.asynchronous = call.asynchronous
+        if "nccl" in self._backend and client.shared.gpu is not None and (gpu is not None or call.kind == "barrier"):
+            work.stream = client.shared.gpu.streams.current
+            work.communicator = (self._group_id, None)
         self._enqueue_collective(work, call)
         _record_launch_overhead(work, gpu)
         if client.shared.on_comm_launch is not None:
@@ -315,7 +330,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             items = [
                 ([pack(t) for t in item.inputs], [_shape_only_ref(t) for t in item.outputs]) for item in call.items
             ]
-        launch_args = self._group_id, work.number, call.kind, items, call.op, call.root
+        launch_args = self._group_id, work.number, call.kind, items, call.op, call.root, work.runs_on_stream
         frame = sys._getframe(1)
         with nullcontext() if gpu is None else gpu.launch_on_current_stream():
             work.launch_time = client.sim_thread.now
@@ -410,17 +425,26 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         work.wait()
 
     def post_send(self, tensor: Tensor, destination: int, tag: int) -> dist.Work:
-        return self._post_p2p(tensor, True, destination, tag)
+        return self._post_p2p(tensor, True, destination, tag, self._position_in_batch())
 
     def post_recv(self, tensor: Tensor, source: int | None, tag: int) -> dist.Work:
-        return self._post_p2p(tensor, False, source, tag)
+        return self._post_p2p(tensor, False, source, tag, self._position_in_batch())
 
-    def _post_p2p(self, tensor: Tensor, is_send: bool, peer: int | None, tag: int) -> dist.Work:
+    def _position_in_batch(self) -> int | None:
+        """Return how many messages precede the next one in its batch, or None if it is not in one."""
+        if self._coalesced_works is not None:
+            return len(self._coalesced_works)
+        for frame, _ in traceback.walk_stack(sys._getframe()):
+            if frame.f_code is dist.distributed_c10d.batch_isend_irecv.__code__:  # it may not tell Python groups
+                return len(dict(frame_variables(frame))["reqs"])
+        return None
+
+    def _post_p2p(self, tensor: Tensor, is_send: bool, peer: int | None, tag: int, position: int | None) -> dist.Work:
         reject_dtensor("send" if is_send else "recv", tensor)
         gpu = self._find_gpu([tensor])
         client = get_client()
         if gpu is not None and graph_state.capture is not None:
-            return GraphCapturedWork(lambda replayed: self._post_p2p(replayed, is_send, peer, tag), tensor, [tensor])
+            return GraphCapturedWork(lambda copy: self._post_p2p(copy, is_send, peer, tag, position), tensor, [tensor])
         uses_nccl = self._uses_nccl(gpu)
         check_p2p_supported(tensor, peer, uses_nccl)
         (data,) = (tensor,) if gpu is None else gpu.cpu_views([tensor])
@@ -429,6 +453,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         work = SchedulerBackedWork(
             [] if is_send else [[data]], [tensor], self._timeout, gpu, "nccl" not in self._backend
         )
+        if uses_nccl:
+            work.communicator = (self._group_id, peer if position is None else None)
         _record_launch_overhead(work, gpu)
         with torch.no_grad(), without_dispatch_modes():
             packed = client.shared.region.store_tensor(data) if is_send else _shape_only_ref(data)
@@ -440,20 +466,9 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             else:
                 client.shared.on_comm_launch(work, "recv", self._ranks, [], [data], None)
         tag = 0 if uses_nccl else tag  # NCCL has no tags: messages of a pair match in order
-        may_be_batched = self._coalesced_works is not None or graph_state.replaying
-        in_order = uses_nccl and not (may_be_batched or _in_batch_isend_irecv())
+        message = self._group_id, work.number, packed, is_send, peer, tag
         with nullcontext() if gpu is None else gpu.launch_on_current_stream():
-            client.send(
-                "post_p2p",
-                self._group_id,
-                work.number,
-                packed,
-                is_send,
-                peer,
-                tag,
-                in_order,
-                stack=current_user_stack(),
-            )
+            client.send("post_p2p", *message, work.communicator, bool(position), stack=current_user_stack())
         return work
 
 
@@ -472,11 +487,6 @@ def patch_ddp_join_work_lifetime(join: Any) -> None:
 def _record_launch_overhead(work: SchedulerBackedWork, gpu: SimulatedGpu | None) -> None:
     stream, seconds = (None, 0.0) if gpu is None else (gpu.streams.current, gpu.collective_launch_seconds())
     get_client().shared.host.record_comm_launch(work.number, stream, seconds)
-
-
-def _in_batch_isend_irecv() -> bool:
-    """Return whether the caller is `batch_isend_irecv`, which does not always tell Python process groups."""
-    return any(frame.f_code.co_name == "batch_isend_irecv" for frame, _ in traceback.walk_stack(sys._getframe(1)))
 
 
 def _resolve_reduce_op(call: CollectiveCall) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import pickle
 import select
 import socket
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -18,11 +19,11 @@ from typing import Any
 
 from torch import Tensor
 
-from geartrain.common.errors import RankFailed, ScriptError
+from geartrain.common.errors import CollectiveMismatch, RankFailed, ScriptError
 from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall, IdenticalMetaTensorList
 from geartrain.common.usercode.stack_frames import SourceLocation, format_source_location
 from geartrain.engines.simulated.desync_detector import CollectiveCallSite, CollectivePurpose, DesyncDetector
-from geartrain.engines.simulated.discrete_event.scheduler import SimThread, WaitAbandoned
+from geartrain.engines.simulated.discrete_event.scheduler import SimEvent, SimThread, WaitAbandoned
 from geartrain.engines.simulated.process_group import SimulatedGroup, SimulatedWork, make_group
 from geartrain.engines.simulated.state import SimulationState
 from geartrain.engines.simulated.store import SimulatedStore
@@ -47,10 +48,25 @@ REQUEST_WAIT_SECONDS = 0.02
 
 _MIN_POLLING_SLEEPS = 100
 _MIN_POLLING_SECONDS = 60.0
+_NCCL_BUFFER_BYTES = 4 << 20  # the default of NCCL_BUFFSIZE; a send that fits holds nothing back
 
 
 class RankDisconnected(Exception):
     """Raised when a simulated rank's process or one of its threads exits without notifying the scheduler."""
+
+
+@dataclass
+class _NcclQueue:
+    """A rank's launches on one NCCL communicator, which run in order. A batch of messages is one launch."""
+
+    pending: list[SimEvent] = field(default_factory=list)
+    ahead: Sequence[SimEvent] = ()
+
+    def begin_launch(self) -> Sequence[SimEvent]:
+        """Return the ends of the operations that a new launch must wait for."""
+        self.ahead = self.pending or self.ahead
+        self.pending = []
+        return self.ahead
 
 
 @dataclass(eq=False)
@@ -89,6 +105,7 @@ class RankProxyState:
     results: dict[int, dict[int, Sequence[Tensor]]] = field(default_factory=dict)
     freed_offsets: list[int] = field(default_factory=list)
     ops: dict[int, CommOp] = field(default_factory=dict)
+    nccl_queues: dict[tuple[int, int | None], _NcclQueue] = field(default_factory=lambda: defaultdict(_NcclQueue))
     num_threads: int = 0
     serialize_threads: bool = False
 
@@ -256,6 +273,7 @@ class RankProxy:
         items: Sequence[tuple[Sequence[SharedTensorRef | SharedSparseRef], Sequence[SharedTensorRef]]],
         op: str | None,
         root: int,
+        uses_nccl: bool,
         progress: tuple[int, Mapping[str, int], CollectivePurpose],
     ) -> None:
         results: dict[int, Sequence[Tensor]] = {}
@@ -268,15 +286,34 @@ class RankProxy:
         call.deliver_outputs = results.__setitem__
         self._state.results[work_id] = results
         handle = self._state.groups[group]
-        work = self._state.works[work_id] = handle.launch(call, _unreachable_forward_callback)
-        self._state.ops[work_id] = work.op
         group_state = handle.group_state
+        queue = self._state.nccl_queues[group, None]
+        work = self._state.works[work_id] = handle.enter(call, queue.begin_launch() if uses_nccl else ())
+        self._state.ops[work_id] = work.op
+        if uses_nccl:
+            queue.pending.append(work.done)
+            self._check_launch_order(work.operation)
+            handle.num_nccl_collectives += 1
         sequence = handle.sequence - 1
         description = f"{kind} #{sequence} of group {group_state.name}"
         call_site = CollectiveCallSite(progress[0], tuple(self._last_stack), *progress[1:])
         self._state.desync_detector.record_collective(
             group_state, group_state.num_running, sequence, description, self._sim_thread.rank, call_site
         )
+
+    def _check_launch_order(self, collective: Any) -> None:
+        """Fail unless the ranks of an NCCL collective have launched the same ones before it, in all shared groups."""
+        rank = self._sim_thread.rank
+        for handle in self._state.groups.values():
+            own = handle.num_nccl_collectives
+            count, other = collective.launched_before.setdefault(handle.group_state, (own, rank))
+            if count != own:
+                raise CollectiveMismatch(
+                    f"ranks {other} and {rank} launch collectives in different orders, on which NCCL can deadlock\n"
+                    f"  before {collective.signature[0]} #{collective.sequence} of group {collective.group_state.name},"
+                    f" they launched {count} and {own} in group {handle.group_state.name}\n"
+                    "  expected: one order on all ranks, also across groups, streams and threads",
+                )
 
     def handle_post_p2p(
         self,
@@ -286,7 +323,8 @@ class RankProxy:
         is_send: bool,
         peer: int | None,
         tag: int,
-        in_order: bool,
+        communicator: tuple[int, int | None] | None,
+        continues_batch: bool,
     ) -> None:
         results: dict[int, Sequence[Tensor]] = {}
         self._state.results[work_id] = results
@@ -295,9 +333,14 @@ class RankProxy:
             results[0] = (data,)
 
         (tensor,) = self._view_shared_tensors([packed])
-        work = self._state.works[work_id] = self._state.groups[group].post_p2p(
-            tensor, is_send, peer, tag, on_receive, in_order
-        )
+        after: Sequence[SimEvent] = ()
+        if communicator is not None:
+            queue = self._state.nccl_queues[communicator]
+            after = queue.ahead if continues_batch else queue.begin_launch()
+        work = self._state.groups[group].post_p2p(tensor, is_send, peer, tag, on_receive, after)
+        if communicator is not None and not (is_send and work.op.size <= _NCCL_BUFFER_BYTES):
+            queue.pending.append(work.done)
+        self._state.works[work_id] = work
         self._state.ops[work_id] = work.op
 
     def _view_shared_tensors(self, packed: Sequence[SharedTensorRef | SharedSparseRef]) -> list[Tensor]:
@@ -473,7 +516,3 @@ class RankProxy:
 
     def handle_rank_error(self, error: BaseException) -> None:
         raise error
-
-
-def _unreachable_forward_callback(group: Any) -> Any:
-    raise AssertionError("a simulated process group never forwards calls")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from geartrain.common.errors import DeadlockError, RankFailed, ScriptError
+from geartrain.common.errors import CollectiveMismatch, DeadlockError, RankFailed, ScriptError
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.compute.models import ConstantCompute
 
@@ -153,6 +153,39 @@ dist.barrier()
 
 
 @pytest.mark.extended
-def test_unbatched_receives_before_sends_deadlock(simulate):
-    with pytest.raises(DeadlockError, match="NCCL starts a send only after"):
-        simulate(NCCL + "[dist.irecv(x.clone(), 1 - rank), dist.isend(x, 1 - rank)][0].wait()", cluster=GPUS)
+@pytest.mark.parametrize(
+    "launches",
+    [
+        "dist.irecv(x.clone(), peer), dist.isend(x, peer)",
+        "dist.isend(large, peer), dist.irecv(large.clone(), peer)",
+        "*batch(dist.irecv), *batch(dist.isend)",
+        "*(batch(dist.irecv) if rank else []), dist.all_reduce(large), *([] if rank else batch(dist.isend))",
+    ],
+)
+def test_a_communicator_runs_its_launches_in_order(simulate, launches):
+    text = f"""
+peer, large = 1 - rank, torch.ones(2 << 20, device="cuda")
+batch = lambda op: dist.batch_isend_irecv([dist.P2POp(op, x, peer)])
+[{launches}][0].wait()
+"""
+    with pytest.raises(DeadlockError):
+        simulate(NCCL + text, cluster=GPUS)
+
+
+@pytest.mark.extended
+def test_ranks_need_one_launch_order_across_nccl_groups(simulate):
+    text = """
+groups = [dist.new_group(backend=sys.argv[1]) for _ in range(2)]
+for work in [dist.all_reduce(x.clone(), group=groups[index], async_op=True) for index in (rank, 1 - rank)]:
+    work.wait()
+"""
+    simulate(NCCL + text, "gloo", cluster=GPUS)
+    with pytest.raises(CollectiveMismatch, match="different orders"):
+        simulate(NCCL + text, "nccl", cluster=GPUS)
+
+
+@pytest.mark.extended
+def test_forked_loader_worker_cannot_use_cuda(simulate):
+    text = "list(torch.utils.data.DataLoader([x.cpu()], num_workers=1, collate_fn=lambda rows: rows[0].cuda()))"
+    with pytest.raises(RankFailed, match="forked subprocess"):
+        simulate(NCCL + text, ranks=1, cluster=GPUS)

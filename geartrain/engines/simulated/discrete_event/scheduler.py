@@ -77,12 +77,13 @@ class SimEvent:
     If `error` is set, the awaited operation will never complete and the waiter must report the error.
     """
 
-    __slots__ = ("describe", "done", "error", "time", "waiters")
+    __slots__ = ("callbacks", "describe", "done", "error", "time", "waiters")
 
     def __init__(self, describe: Callable[[], str] | str = "an event") -> None:
         self.done = False
         self.time = 0.0
         self.waiters: list[tuple[SimThread, int]] = []
+        self.callbacks: list[Callable[[], None]] = []
         self.error: Exception | None = None
         self.describe = describe
 
@@ -397,6 +398,16 @@ class Scheduler:
                 if thread.on_wake_scheduled is not None:
                     thread.on_wake_scheduled(wake_time)
         event.waiters.clear()
+        while event.callbacks:
+            event.callbacks.pop(0)()
+
+    def call_after(self, events: Sequence[SimEvent], callback: Callable[[], None]) -> None:
+        """Call `callback` as soon as all `events` have fired."""
+        for event in events:
+            if not event.done:
+                event.callbacks.append(lambda: self.call_after(events, callback))
+                return
+        callback()
 
     def wait(self, event: SimEvent, deadline: float | None = None) -> bool:
         """Block until `event` fires. Return False, cancelling nothing, if `deadline` passes first.

@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import sys
-import threading
 from collections.abc import Sequence
-from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
-from numpy.typing import NDArray
 from torch import Tensor
 
 from geartrain.common.torch_compat import in_backward
-from geartrain.common.torch_compat.introspection import has_plain_storage
 from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file, is_geartrain_file, user_stack
 from geartrain.perf.trace.script_findings import format_file_and_line
 from geartrain.user_scripts.check.recording.faults import FaultReporter, ScriptFault
@@ -34,22 +28,13 @@ from geartrain.user_scripts.check.recording.tensor_dependencies import (
     GRADIENT,
     LOSSY,
     MODEL,
-    StorageDependencyState,
     TensorDependencyTracker,
 )
 from geartrain.user_scripts.check.recording.tensor_summary import hash_tensors
+from geartrain.user_scripts.fake_cuda.sanitizer import HOST, Launch, StreamSanitizer
 from geartrain.user_scripts.ranks.process_group import SchedulerBackedWork
 
 _MAX_METRIC_SIZE = 1024
-
-
-@dataclass(frozen=True, repr=False, eq=False)
-class _InFlightBuffer:
-    completion: threading.Event
-    footprint: NDArray[Any]
-    is_output: bool
-    kind: str
-    location: SourceLocation | None
 
 
 class CommunicationObserver:
@@ -69,6 +54,7 @@ class CommunicationObserver:
         self._forward = forward
         self._parameters = parameters
         self._reported: set[SourceLocation | None] = set()
+        self.sanitizer = StreamSanitizer(current_script_location, self._report_race)
 
     def install(self) -> None:
         """Check the reads of CPU tensors that run no operator."""
@@ -81,7 +67,7 @@ class CommunicationObserver:
         @replaces(Tensor, name)
         def check_and_read(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
             if type(tensor) is Tensor and not is_geartrain_file(sys._getframe(1).f_code.co_filename):
-                self.check_buffer_race(tensor, self._tracker.storage_state_of(tensor), is_write=False)
+                self.sanitizer.on_host_access(tensor, is_write=False)
             return read(tensor, *args, **kwargs)
 
     def record_launch(
@@ -111,15 +97,7 @@ class CommunicationObserver:
             state.last_comm = tracker.comm_count
             state.writes += 1
             state.unwritten_since = None
-        buffers = [(tensor, True) for tensor in outputs] + [(tensor, False) for tensor in inputs]
-        buffers = [(tensor, is_output) for tensor, is_output in buffers if has_plain_storage(tensor)]
-        if not work.runs_on_stream:  # NCCL runs its operations in order
-            for tensor, is_output in buffers:
-                self.check_buffer_race(tensor, tracker.storage_state_of(tensor), is_write=is_output)
-        for tensor, is_output in buffers:
-            state = tracker.storage_state_of(tensor)
-            buffer = _InFlightBuffer(work.completion, _memory_layout_array(tensor), is_output, kind, location)
-            state.in_flight = [*(other for other in state.in_flight if not other.completion.is_set()), buffer]
+        self.sanitizer.on_communication(work, kind, inputs, outputs)
 
     def record_origin(self, inputs: Sequence[Tensor], output: Tensor) -> None:
         """Remember which line a possible metric comes from. Frameworks reduce metrics after that line has returned."""
@@ -141,20 +119,23 @@ class CommunicationObserver:
         if origin and not in_backward():
             self._writer.write(DeferredCollective(kind, self._tracker.step.index, origin[-1]))
 
-    def check_buffer_race(self, tensor: Tensor, state: StorageDependencyState, *, is_write: bool) -> None:
-        """Report an access to `tensor` that races with communication."""
-        state.in_flight = [buffer for buffer in state.in_flight if not buffer.completion.is_set()]
-        for buffer in state.in_flight:
-            conflicts = (is_write or buffer.is_output) and buffer.location not in self._reported
-            if conflicts and np.shares_memory(buffer.footprint, _memory_layout_array(tensor)):
-                self._reported.add(buffer.location)
-                fault = ScriptFault(
-                    rule="buffer-in-flight",
-                    message=f"A tensor is {'written' if is_write else 'read'} while the {buffer.kind} started at "
-                    f"{format_file_and_line(buffer.location)} may still be using it.",
-                    fix="Call wait() on the handle first, or communicate a copy.",
-                )
-                self._reporter.report(fault, (self._parameters.describe_tensor(tensor),), current_script_location())
+    def _report_race(self, tensor: Tensor, earlier: Launch, later: Launch, access: str) -> None:
+        if earlier.location in self._reported:
+            return
+        self._reported.add(earlier.location)
+        user = f"the {earlier.name.strip('_')} started at {format_file_and_line(earlier.location)}"
+        message = f"A tensor is {access} while {user} may still be using it."
+        if access == "reallocated":
+            message = f"A new tensor can get the memory of a freed one, which {user} may still use on another stream."
+            fix = "Call record_stream() on a tensor with each stream that uses it, other than the one that created it."
+        elif earlier.completion is not None or not isinstance(earlier.stream, int):
+            fix = "Call wait() on the handle first, or communicate a copy."
+        elif later.stream == HOST:
+            fix = "The copy is non-blocking: first call synchronize() on its stream, or on an event recorded after it."
+        else:
+            fix = "They run on different CUDA streams: first call wait_stream() or wait_event() on this line's stream."
+        fault = ScriptFault("buffer-in-flight", message, fix)
+        self._reporter.report(fault, (self._parameters.describe_tensor(tensor),), later.location)
 
     def _record_sent_tensors(
         self,
@@ -186,17 +167,3 @@ class CommunicationObserver:
             step.exchanges.append(exchange)
             return 0
         return tracker.new_dependency_bit(lambda: step.exchanges.append(exchange))
-
-
-def _memory_layout_array(tensor: Tensor) -> NDArray[Any]:
-    """Return an array that is laid out like `tensor` in its storage, for overlap tests. It must never be read."""
-    size = tensor.element_size()
-    base_address = 4096
-    interface = {
-        "version": 3,
-        "data": (base_address + int(tensor.storage_offset()) * size, True),
-        "shape": tuple(tensor.shape),
-        "strides": tuple(stride * size for stride in tensor.stride()),
-        "typestr": f"|V{size}",
-    }
-    return np.asarray(SimpleNamespace(__array_interface__=interface))

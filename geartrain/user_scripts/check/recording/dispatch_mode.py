@@ -134,6 +134,10 @@ class TensorDependencyMode(DispatchMode):
         bits, last_comm = self._collect_input_dependencies(op, tensors, states, written)
         result = func(*args, **kwargs)
         outputs = written or _flatten_tensors((result,))
+        reads_only_shapes = op.name.endswith("_like") or op.name.startswith("new_")
+        if not reads_only_shapes and not any(tensor.is_cuda for tensor in (*tensors, *outputs)):
+            for tensor in tensors:
+                self._comm.sanitizer.on_host_access(tensor, is_write=id(tensor) in map(id, written))
         if not outputs:
             return result
         if not _is_backward_running() and not self.in_optimizer_step():
@@ -180,7 +184,7 @@ class TensorDependencyMode(DispatchMode):
     def _collect_input_dependencies(
         self, op: OperatorSignature, tensors: list[Tensor], states: list[StorageDependencyState], written: list[Tensor]
     ) -> tuple[int, int]:
-        """Check the operator's accesses, and return the dependencies and latest communication of its inputs."""
+        """Return the dependencies and the latest communication of an operator's inputs."""
         tracker = self._tracker
         backward = _is_backward_running()
         if op.name.endswith("_like") or op.name.startswith("new_"):
@@ -192,8 +196,6 @@ class TensorDependencyMode(DispatchMode):
         last_comm = 0
         written_ids = set(map(id, written))
         for tensor, state in zip(tensors, states, strict=True):
-            if state.in_flight:
-                self._comm.check_buffer_race(tensor, state, is_write=id(tensor) in written_ids)
             if op.name not in _OVERWRITING_OPS or id(tensor) not in written_ids:
                 bits = bits | state.bits
                 last_comm = max(last_comm, state.last_comm)

@@ -183,6 +183,8 @@ class TrainingRecorder:
         self._observe_zero_grad(nn.Module, nn.Module.parameters)
         FileObserver(self._tracker, self._writer, self._checkpoints).install()
         self._shared.on_comm_launch = self._comm.record_launch
+        if self._shared.gpu is not None:
+            self._shared.gpu.attach_sanitizer(self._comm.sanitizer)
         self._shared.steps.before_update.append(lambda optimizer: setattr(self, "_entered_optimizer", optimizer))
         self._shared.steps.after_update.append(
             lambda optimizer: self._finish_weight_update(_flatten_param_groups(optimizer.param_groups))

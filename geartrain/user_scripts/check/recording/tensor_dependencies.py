@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
 from torch import Tensor
 from torch.nn import Parameter
@@ -30,7 +30,6 @@ class StorageDependencyState:
         last_comm: Sequence number of the latest communication that it depends on.
         gradient_use: "consumed" once an optimizer has used it, and "stale" if backward then added to it. Likewise
             "unused" if a step has ended without using it, and "leftover" if backward then added to it.
-        in_flight: Buffers in it that belong to communication.
         origin: For a small tensor, the script's call stack when it last took part in computing the values.
         unwritten_since: If nothing has written it before the first step, the line that allocated it, in a tuple.
         is_random: Whether it was computed from nothing but random numbers, before the first step.
@@ -48,7 +47,6 @@ class StorageDependencyState:
     writes: int = 0
     is_parameter: bool = False
     gradient_use: Literal["", "consumed", "stale", "unused", "leftover"] = ""
-    in_flight: list[Any] = field(default_factory=list)
     origin: Sequence[SourceLocation] = ()
     unwritten_since: tuple[SourceLocation | None] | None = None
     is_random: bool = False
