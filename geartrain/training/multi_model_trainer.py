@@ -211,7 +211,7 @@ class SingleRankContext:
         step_time = median(self._step_times) if self._step_times else None
         return TrainedModel(result, step_time)
 
-    def group(self, ranks: Sequence[int]) -> Any:
+    def group(self, ranks: Sequence[int], *, gloo: bool = False) -> Any:
         return self._parent.workers  # creating a group would need all ranks
 
     def mark_step(self, step: int, phase: Literal["begin", "end"], **values: Any) -> None:

@@ -50,8 +50,8 @@ class ElasticGroup:
         self._coordination_log = None
         if ctx.control_plane.elastic:
             self._coordination_log = ctx.control_plane.open_coordination_log(MEMBERSHIP_LOG_NAME)
-            # A rebuild aborts the group, so it must not be one that other code uses.
-            self.group = ctx.group(self.ranks) or ctx.workers
+            # A rebuild aborts the group, so it must not be one that other code uses. NCCL would not raise.
+            self.group = ctx.group(self.ranks, gloo=True) or ctx.workers
         self._entries: deque[CoordinationMessage] = deque()
         self._alive = set(self.ranks)
         self._aborted: set[int] = set()
@@ -103,7 +103,7 @@ class ElasticGroup:
             self._aborted.clear()
             self._completed.clear()
             self.ranks = tuple(sorted(self._alive))
-            self.group = ctx.group(self.ranks) or self.group
+            self.group = ctx.group(self.ranks, gloo=True) or self.group
 
     def _vote(self, *, completed: bool) -> None:
         assert self._coordination_log is not None, "only elastic runs lose workers"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -14,6 +15,9 @@ class BackgroundCollectives:
 
     Gloo receives can be waited for but not polled, so a point-to-point collective needs a task that can block and a
     dedicated process group. Tensors are not copied.
+
+    On a GPU, waiting blocks only a stream, so a side stream replaces the task. The caller then launches everything,
+    which gives NCCL the same order on all ranks.
 
     Args:
         ctx: This rank's context.
@@ -34,8 +38,10 @@ class BackgroundCollectives:
         self._requests = ctx.queue()
         self._completions = ctx.queue()
         self._num_pending = 0
-        # A daemon task does not keep this rank alive while it waits for a peer that has died.
-        self._task = ctx.spawn(self._loop, name, daemon=True)
+        self._stream = torch.cuda.Stream(ctx.device, priority=-1) if ctx.has_own_gpu else None
+        if self._stream is None:
+            # A daemon task does not keep this rank alive while it waits for a peer that has died.
+            self._task = ctx.spawn(self._loop, name, daemon=True)
 
     def _loop(self) -> None:
         while True:
@@ -53,11 +59,21 @@ class BackgroundCollectives:
             tensors: Tensor arguments of the collective.
             function: Collective to run instead of the default.
         """
-        self._num_pending += 1
-        self._requests.put((function or self._function, tensors))
+        function = function or self._function
+        if self._stream is None:
+            self._num_pending += 1
+            self._requests.put((function, tensors))
+            return
+        self._stream.wait_stream(torch.cuda.current_stream())
+        for tensor in tensors:
+            tensor.record_stream(self._stream)
+        with torch.cuda.stream(self._stream):
+            function(*tensors, self._group)
 
     def wait(self) -> None:
-        """Block until all enqueued collectives have completed."""
+        """Block the caller, or on a GPU its stream, until all enqueued collectives have completed."""
+        if self._stream is not None:
+            torch.cuda.current_stream().wait_stream(self._stream)
         while self._num_pending:
             self._completions.get()
             self._num_pending -= 1
@@ -67,11 +83,11 @@ class BackgroundCollectives:
         while self._num_pending and self._completions.ready():
             self._completions.get()
             self._num_pending -= 1
-        return self._num_pending == 0
+        return self._num_pending == 0 and (self._stream is None or self._stream.query())
 
     def close(self) -> None:
         """Stop the background task."""
         self._requests.put(None)
         # A collective that is still pending waits for a missing peer, so joining would hang.
-        if self._num_pending == 0:
+        if self._stream is None and self._num_pending == 0:
             self._task.join()

@@ -143,7 +143,7 @@ class RankConfig:
 
     Attributes:
         rank, world_size, num_workers, role, device, seed, nodes: see `Context`.
-        make_group: Creates and registers a group from `(name, global ranks)`. Returns None on non-members.
+        make_group: Creates and registers a group from `(name, global ranks, gloo)`. Returns None on non-members.
         make_store: Returns the run's store under a prefix, on a new connection. Required by `Trainer` and datagrams.
         exit_with_error: Terminates the rank with an error from any thread. Does not return.
         on_step: Called with the index of each step as it begins.
@@ -157,7 +157,7 @@ class RankConfig:
     device: torch.device
     seed: int
     nodes: tuple[int, ...]
-    make_group: Callable[[str, Sequence[int]], dist.ProcessGroup | None]
+    make_group: Callable[[str, Sequence[int], bool], dist.ProcessGroup | None]
     exit_with_error: Callable[[BaseException], None]
     on_step: Callable[[int], None]
     make_store: Callable[[str], Any] = _raise_store_unavailable
@@ -216,10 +216,10 @@ class RealContext(Context):
                 self._rngs[purpose] = generator.manual_seed(derive_seed(self.seed, self.rank, purpose))
             return self._rngs[purpose]
 
-    def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
+    def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
         name = f"group-{self._num_groups}"
         self._num_groups += 1
-        group = self._config.make_group(name, tuple(ranks))
+        group = self._config.make_group(name, tuple(ranks), gloo)
         if group is not None:
             self._groups.add(group)
         return group

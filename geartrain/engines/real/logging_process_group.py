@@ -409,10 +409,10 @@ def make_rank_group(
     """Wrap and register a new group of a rank's `Context`. All its ranks must call this.
 
     Args:
-        gpu: This rank's device, if every rank of the group has a GPU.
+        gpu: This rank's device, if the group has NCCL.
     """
     has_service = max(ranks) >= num_workers
-    group = RecordingGroup(inner, recorder, name, ranks, "all" if has_service else "tagged")
+    group = RecordingGroup(inner, recorder, name, ranks, "all" if has_service or gpu is None else "tagged")
     add_group_to_world(group, name, "gloo" if gpu is None else "cpu:gloo,cuda:nccl", ranks)
     if gpu is not None and not has_service:
         connect_nccl(group, gpu)

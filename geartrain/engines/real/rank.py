@@ -89,11 +89,11 @@ def open_rank(
     device = torch.device("cpu") if index is None else torch.device("cuda", index)
     store = connect_store()
 
-    def make_group(name: str, ranks: Sequence[int]) -> dist.ProcessGroup | None:
+    def make_group(name: str, ranks: Sequence[int], gloo: bool = False) -> dist.ProcessGroup | None:
         if rank not in ranks:
             return None
         # Groups with a CPU rank carry only point-to-point messages, which go through the host.
-        cuda = all(layout.devices[member] is not None for member in ranks)
+        cuda = not gloo and all(layout.devices[member] is not None for member in ranks)
         make = make_nccl_group if cuda else make_gloo_group
         inner = make(make_prefix_store(store, name), ranks.index(rank), len(ranks), timeout)
         return make_rank_group(inner, recorder, name, ranks, num_workers, device if cuda else None)

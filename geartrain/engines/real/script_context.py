@@ -161,12 +161,12 @@ def _default_device() -> torch.device:
     return torch.device("cpu")
 
 
-def _new_process_group(name: str, ranks: Sequence[int]) -> Any:
+def _new_process_group(name: str, ranks: Sequence[int], gloo: bool = False) -> Any:
     if list(ranks) != sorted(ranks):
         raise ConfigurationError(
             f"the ranks of a script's process group must be in ascending order, got {tuple(ranks)}"
         )
-    group = dist.new_group(list(ranks))
+    group = dist.new_group(list(ranks), backend="gloo" if gloo else None)
     return None if group is dist.GroupMember.NON_GROUP_MEMBER else group
 
 

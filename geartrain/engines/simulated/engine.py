@@ -331,7 +331,7 @@ class SimulatedContext(Context):
             generator.manual_seed(derive_seed(self.seed, self.rank, purpose))
         return generator
 
-    def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
+    def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
         self._num_groups += 1
         name = f"group-{self._num_groups}"
         return self._register_group(name, tuple(ranks)) if self.rank in ranks else None

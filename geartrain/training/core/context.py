@@ -185,10 +185,11 @@ class Context(ABC):
         return torch.Generator(device).manual_seed(derive_seed(self.seed, -1, purpose))
 
     @abstractmethod
-    def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
+    def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
         """Create a process group of the given global ranks. Returns None on non-members.
 
-        All ranks must call this in the same order.
+        All ranks must call this in the same order. With `gloo`, the group does not use NCCL on GPUs either: it takes
+        CPU tensors too, needs no common launch order with other groups, and raises if a peer is lost.
         """
 
     @abstractmethod

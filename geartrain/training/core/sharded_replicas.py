@@ -46,11 +46,11 @@ class _ReplicaContext:
         self.everyone = self.workers
         self.control_plane = SubgroupControlPlane(parent.control_plane)
 
-    def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
+    def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
         # All of the parent's ranks must create the same groups, so each creates those of the other shards too.
         own_group = None
         for shard_ranks in self._peers:
-            group = self._parent.group([shard_ranks[rank] for rank in ranks])
+            group = self._parent.group([shard_ranks[rank] for rank in ranks], gloo=gloo)
             if group is not None:
                 own_group = group
         return own_group

@@ -124,7 +124,7 @@ class RankProcessContext(Context):
         self._num_groups = self._num_datagrams = 0
         if dist.group.WORLD is not None:
             self.workers = dist.group.WORLD
-        self.everyone = self._register_group("everyone", tuple(range(self.world_size)))
+        self.everyone = self._register_group("everyone", tuple(range(self.world_size)), self._backend)
 
     @property
     def device(self) -> torch.device:  # type: ignore[override]
@@ -134,10 +134,10 @@ class RankProcessContext(Context):
             return torch.device("cuda", torch.cuda.current_device())
         return torch.device("cpu")
 
-    def _register_group(self, name: str, ranks: tuple[int, ...]) -> dist.ProcessGroup:
+    def _register_group(self, name: str, ranks: tuple[int, ...], backend: str) -> dist.ProcessGroup:
         group = SchedulerBackedProcessGroup(self.scope + name, ranks, ranks.index(self.rank))
-        group.set_requested_backend(self._backend, rendezvous=False)
-        add_group_to_world(group, self.scope + name, self._backend, ranks)
+        group.set_requested_backend(backend, rendezvous=False)
+        add_group_to_world(group, self.scope + name, backend, ranks)
         return group
 
     def rng(self, purpose: str) -> torch.Generator:
@@ -147,9 +147,10 @@ class RankProcessContext(Context):
             generator.manual_seed(derive_seed(self.seed, self.rank, purpose))
         return generator
 
-    def group(self, ranks: Sequence[int]) -> dist.ProcessGroup | None:
+    def group(self, ranks: Sequence[int], *, gloo: bool = False) -> dist.ProcessGroup | None:
         self._num_groups += 1
-        return self._register_group(f"group-{self._num_groups}", tuple(ranks)) if self.rank in ranks else None
+        backend = "gloo" if gloo else self._backend
+        return self._register_group(f"group-{self._num_groups}", tuple(ranks), backend) if self.rank in ranks else None
 
     def spawn(self, fn: Callable[[], None], name: str, *, daemon: bool = False) -> BackgroundTask:
         return _RemoteBackgroundTask(self._notifier, fn, name, daemon)

@@ -149,12 +149,12 @@ class _JobContext(RankProcessContext):
         self.clock = _JobClock(self.recorder)
         self.trace = RealTraceRecorder(self.recorder)
         if self.rank < self.num_workers:
-            self.workers = self._register_group("workers", tuple(range(self.num_workers)))
+            self.workers = self._register_group("workers", tuple(range(self.num_workers)), self._backend)
 
-    def _register_group(self, name: str, ranks: tuple[int, ...]) -> dist.ProcessGroup:
+    def _register_group(self, name: str, ranks: tuple[int, ...], backend: str) -> dist.ProcessGroup:
         inner = SchedulerBackedProcessGroup(self.scope + name, ranks, ranks.index(self.rank))
-        inner.set_requested_backend(self._backend, rendezvous=False)
-        gpu = self.device if self._layout.devices[0] is not None else None
+        inner.set_requested_backend(backend, rendezvous=False)
+        gpu = self.device if "nccl" in backend else None
         return make_rank_group(inner, self.recorder, self.scope + name, ranks, self._layout.num_workers, gpu)
 
     def tensor_shared_within_node(self, like: torch.Tensor) -> torch.Tensor:

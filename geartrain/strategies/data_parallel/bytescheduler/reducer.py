@@ -1,10 +1,15 @@
-"""ByteScheduler's gradient reducer: one background task orders the partitions, and another all-reduces them."""
+"""ByteScheduler's gradient reducers: with background tasks on CPUs, and with a CUDA stream on GPUs."""
 
 from __future__ import annotations
+
+from collections import deque
 
 import torch
 import torch.distributed as dist
 
+from geartrain.distributed.collectives.groups import new_worker_group
+from geartrain.distributed.collectives.p2p import wait_all
+from geartrain.distributed.gradient_exchange.all_reduce import start_all_reduce
 from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateReducer
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.strategies.data_parallel.bytescheduler.cost import partition_numels
@@ -23,12 +28,9 @@ class PriorityReducer(DeferredUpdateReducer):
 
     def __init__(self, ctx: Context, loop: TrainingLoop, partition_size: int, credit: int) -> None:
         super().__init__(ctx, loop)
-        self._partitions = []
-        for flat in self._allocate_buckets(partition_size):
-            numels = partition_numels(flat.numel(), flat.element_size(), partition_size)
-            self._partitions.append(flat.split_with_sizes(numels))
+        self._partitions = [_partition(flat, partition_size) for flat in self._allocate_buckets(partition_size)]
         # Separate groups, so that the workers can agree on the next partition while an all-reduce is running.
-        self._order_group = ctx.group(range(ctx.num_workers))
+        self._order_group = ctx.group(range(ctx.num_workers), gloo=True)
         self._gradient_group = ctx.group(range(ctx.num_workers))
         self._ready_buckets = ctx.queue()
         self._chosen_partitions = ctx.queue()
@@ -58,7 +60,7 @@ class PriorityReducer(DeferredUpdateReducer):
             self._credits.get()
             if not self._collect_ready_buckets(unsent, required=None):
                 break
-            index = self._agree_on_next_bucket(min(unsent))
+            index = _choice_of_rank_0(min(unsent), self._order_group)
             # Worker 0 may have chosen a bucket that this worker's backward pass has not reached yet.
             if not self._collect_ready_buckets(unsent, required=index):
                 break
@@ -84,14 +86,6 @@ class PriorityReducer(DeferredUpdateReducer):
                 return False
             unsent[index] = list(self._partitions[index])
 
-    def _agree_on_next_bucket(self, index: int) -> int:
-        device = "cpu" if self._ctx.uses_meta_tensors else self._ctx.device
-        with uncharged():
-            message = torch.tensor([index], device=device)
-        dist.broadcast(message, group=self._order_group, group_src=0)
-        with uncharged():
-            return int(message)
-
     def _all_reduce_partitions(self) -> None:
         while True:
             chosen = self._chosen_partitions.get()
@@ -108,3 +102,64 @@ class PriorityReducer(DeferredUpdateReducer):
         if not self._num_buckets_in_flight:  # Otherwise a peer may be missing, and the tasks end with the rank.
             for task in self._tasks:
                 task.join()
+
+
+class StreamPriorityReducer(DeferredUpdateReducer):
+    """`PriorityReducer` for NCCL, which can deadlock if a background task's launches race with the main thread's.
+
+    The backward pass itself schedules. It keeps the kernels of one bucket queued, and sends partitions while it waits
+    for the GPU to finish the bucket before. Rank 0 tells the others over gloo when to send one.
+    """
+
+    def __init__(self, ctx: Context, loop: TrainingLoop, partition_size: int, credit: int) -> None:
+        super().__init__(ctx, loop)
+        self._partitions = [_partition(flat, partition_size) for flat in self._allocate_buckets(partition_size)]
+        self._order_group = ctx.group(range(ctx.num_workers), gloo=True)
+        self._gradient_group = new_worker_group(ctx)
+        self._stream = torch.cuda.Stream(ctx.device)
+        self._computing: deque[tuple[int, torch.cuda.Event]] = deque()
+        self._unsent: list[tuple[int, torch.Tensor]] = []  # A stack: each new bucket is more urgent than all before.
+        self._latest_works: deque[dist.Work] = deque(maxlen=credit)
+        self._works: dict[int, list[dist.Work]] = {}
+
+    def _start_reduction(self, index: int) -> None:
+        is_last = index == 0
+        self._computing.append((index, torch.cuda.current_stream().record_event()))
+        while len(self._computing) > (0 if is_last else 1):
+            bucket, computed = self._computing.popleft()
+            while self._unsent and _choice_of_rank_0(self._gets_credit_before(computed), self._order_group):
+                self._send_next_partition()
+            self._stream.wait_event(computed)
+            self._unsent += [(bucket, partition) for partition in self._partitions[bucket]]
+        while is_last and self._unsent:  # Nothing can overtake these any more.
+            self._send_next_partition()
+
+    def _gets_credit_before(self, computed: torch.cuda.Event) -> bool:
+        works = self._latest_works
+        while self._ctx.rank == 0 and len(works) == works.maxlen and not works[0].is_completed():
+            if computed.query():
+                return False
+        return True
+
+    def _send_next_partition(self) -> None:
+        bucket, partition = self._unsent.pop()
+        with torch.cuda.stream(self._stream):
+            work = start_all_reduce(partition, self._gradient_group, dist.ReduceOp.SUM)
+        self._latest_works.append(work)
+        self._works.setdefault(bucket, []).append(work)
+
+    def _wait_for_reduction(self, index: int) -> None:
+        wait_all(self._works.pop(index))
+        self._latest_works.clear()  # The next backward pass runs after all of them.
+
+
+def _partition(flat: torch.Tensor, partition_size: int) -> tuple[torch.Tensor, ...]:
+    return flat.split_with_sizes(partition_numels(flat.numel(), flat.element_size(), partition_size))
+
+
+def _choice_of_rank_0(choice: int, group: dist.ProcessGroup | None) -> int:
+    with uncharged():
+        message = torch.tensor([choice], dtype=torch.int64, device="cpu")
+    dist.broadcast(message, group=group, group_src=0)
+    with uncharged():
+        return int(message)

@@ -66,13 +66,14 @@ class ByteScheduler(CheckpointingStrategy):
 
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateHooks
-        from geartrain.strategies.data_parallel.bytescheduler.reducer import PriorityReducer
+        from geartrain.strategies.data_parallel.bytescheduler.reducer import PriorityReducer, StreamPriorityReducer
         from geartrain.training.strategy_api import NoOpHooks
 
         self._reject_checkpointing_in_attach()
         if ctx.num_workers == 1:
             return NoOpHooks()
-        return DeferredUpdateHooks(ctx, loop, PriorityReducer(ctx, loop, self.partition_size, self.credit))
+        reducer_class = StreamPriorityReducer if ctx.has_own_gpu else PriorityReducer
+        return DeferredUpdateHooks(ctx, loop, reducer_class(ctx, loop, self.partition_size, self.credit))
 
     def warnings_for_task(self, task: Task) -> tuple[str, ...]:
         from geartrain.training.core.optimizer_step import blocked_overlap_warnings
