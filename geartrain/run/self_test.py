@@ -1,7 +1,8 @@
 """Implements `geartrain.self_test`, which checks on the user's machines that training computes the right model.
 
 Each family of strategies is represented by one member, with options under which it must equal a plain loop. It trains
-half of the steps through `geartrain.train`, and the other half after resuming from its checkpoint.
+half of the steps through `geartrain.train`, and the other half after resuming from its checkpoint. In the
+family "restart", a worker also dies in the second half.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -57,6 +59,7 @@ _REPORTED_ENV_PREFIXES = ("NCCL_", "TORCH_NCCL_", "GLOO_", "CUDA_VISIBLE_DEVICES
 
 FAMILIES = {
     "data parallel": "ddp",
+    "overlapped": "dear:bucket_size=64kB",
     "sharded": "fsdp",
     "tensor parallel": "tensor_parallel:tp={degree}",
     "pipeline": "pipeline:pp={degree}",
@@ -66,6 +69,7 @@ FAMILIES = {
     "servers": "parameter_server",
     "sparse": "table_wise",
     "submodel": "msann:depth=0",
+    "restart": "ddp",
 }
 """The strategy that stands for each family. `degree` is the smallest divisor of the number of workers above 1."""
 
@@ -206,6 +210,8 @@ def _run_self_test(
     device = select_device(requested_device, workers)
     degree = next((divisor for divisor in range(2, workers + 1) if workers % divisor == 0), 1)
     strategies = {family: strategy.format(degree=degree) for family, strategy in FAMILIES.items()}
+    if launch.is_launched:
+        strategies.pop("restart", None)  # that is up to the launcher, which would start the whole test again
     tester = _FamilyTester(workers, device, degree)
 
     make_folder(out)
@@ -275,14 +281,15 @@ class _FamilyTester:
             blocks = [_Block(128 * degree) for _ in range(max(2, degree))]
             return nn.Sequential(nn.Embedding(_VOCAB_SIZE, _HIDDEN_SIZE), *blocks, nn.Linear(_HIDDEN_SIZE, _VOCAB_SIZE))
 
-        self._task = Task(
+        self._make_task = partial(
+            Task,
             model=build_model,
             train_data=TensorDataset(tokens, (7 * tokens + 1) % _VOCAB_SIZE),
-            loss=_loss,
             optimizer=_make_optimizer,
             shuffle=False,
             name="self-test",
         )
+        self._task = self._make_task(loss=_loss)
         self._train_plain_loop(tokens)
         self._cluster: Cluster | None = None
         self._compute: ComputeModel | None = None
@@ -322,11 +329,14 @@ class _FamilyTester:
         result = FamilyResult(family=family, strategy=strategy, outcome="not checked")
         if self._workers == 1 and family not in _FAMILIES_FOR_ONE_WORKER:
             return replace(result, reason="this needs at least two workers")
+        crash_file = folder.with_suffix(".crash") if family == "restart" else None
         phase = "training"
         try:
-            first = self._train(strategy, folder, _RESUME_STEP)
+            first = self._train(strategy, folder, _RESUME_STEP, crash_file)
             phase = "resuming"
-            resumed = self._train(strategy, folder, STEPS)
+            if crash_file is not None:
+                crash_file.touch()
+            resumed = self._train(strategy, folder, STEPS, crash_file)
             result = self._judge(result, first, resumed)
         except PreemptedError:
             raise
@@ -341,9 +351,9 @@ class _FamilyTester:
             return min(self._workers, default_num_workers("real", self._device, strategy))
         return self._workers
 
-    def _train(self, strategy: str, folder: Path, steps: int) -> RunResult:
+    def _train(self, strategy: str, folder: Path, steps: int, crash_file: Path | None) -> RunResult:
         return train(
-            self._task,
+            self._make_task(loss=partial(_loss, crash_file=crash_file)),
             strategy=strategy,
             steps=steps,
             workers=self._num_workers_for(strategy),
@@ -351,6 +361,7 @@ class _FamilyTester:
             device=self._device,
             out=folder,
             resume=steps > _RESUME_STEP,
+            max_restarts=0 if crash_file is None else 1,
             evaluate=False,
             timeout=_TIMEOUT,
             progress=False,
@@ -372,6 +383,8 @@ class _FamilyTester:
                 )
         if resumed.resumed_from != _RESUME_STEP:
             return replace(result, reason=f"the second run did not resume from step {_RESUME_STEP}")
+        if result.family == "restart" and not resumed.restarts:
+            return replace(result, reason="no worker was restarted")
         if not weight_error <= _TOLERANCE:
             return replace(result, reason="the losses are right, but the saved model has other weights")
         return replace(result, outcome="passed")
@@ -396,7 +409,10 @@ class _FamilyTester:
             return None
 
 
-def _loss(model: nn.Module, batch: Any) -> Tensor:
+def _loss(model: nn.Module, batch: Any, crash_file: Path | None = None) -> Tensor:
+    if crash_file is not None and os.environ.get("RANK") == "1" and crash_file.exists():
+        crash_file.unlink()
+        os._exit(1)  # while the others wait in a collective
     inputs, targets = batch
     if inputs.is_cuda:  # in a worker's process; some containers turn on TF32, which would exceed the tolerance
         torch.set_float32_matmul_precision("highest")

@@ -79,5 +79,13 @@ def test_real_processes_pass(monkeypatch, tmp_path):
 
 @pytest.mark.multi
 @pytest.mark.slow
+def test_overlap_and_restart_pass(monkeypatch, tmp_path):
+    monkeypatch.setattr(self_test, "FAMILIES", {name: self_test.FAMILIES[name] for name in ("overlapped", "restart")})
+    report = gt.self_test(out=tmp_path)
+    assert report.outcome == "passed", str(report)
+
+
+@pytest.mark.multi
+@pytest.mark.slow
 def test_all_families_pass(tmp_path):
     assert gt.self_test(out=tmp_path).outcome == "passed"

@@ -11,21 +11,12 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 
-
-class CudaEventLike(Protocol):
-    """The subset of `torch.cuda.Event` needed for timing."""
-
-    def record(self) -> None: ...
-
-    def query(self) -> bool: ...
-
-    def synchronize(self) -> None: ...
-
-    def elapsed_time(self, end_event: Any) -> float: ...
+_ANCHOR_SECONDS = 10.0
+"""CUDA gives the time between events in float32. Counting from one that is this recent keeps microseconds."""
 
 
 class DeviceTimestamps:
@@ -39,10 +30,9 @@ class DeviceTimestamps:
     def __init__(self, origin: Callable[[], float], event: Callable[[], Any] | None = None) -> None:
         self._origin = origin
         self._event: Callable[[], Any] = event or (lambda: torch.cuda.Event(enable_timing=True))
-        self._pending: deque[tuple[CudaEventLike, Any, Callable[[float], None]]] = deque()
+        self._pending: deque[tuple[Any, Any, Callable[[float], None]]] = deque()
         self._lock = threading.Lock()
         self._anchor = self._event()
-        self._anchor_time = 0.0
         self._anchor.record()
         self._anchor.synchronize()
         self._anchor_time = time.monotonic()
@@ -64,18 +54,20 @@ class DeviceTimestamps:
         event = self._event()
         event.record()
         event.synchronize()
-        return self._event_seconds(event)
+        with self._lock:
+            return self._event_seconds(event)
 
     def pending_ids(self) -> set[int]:
         """Return the `id` of each target whose timestamp is not set yet."""
         with self._lock:
             return {id(target) for _, target, _ in self._pending}
 
-    def flush(self) -> None:
-        """Wait for the device and set all pending timestamps."""
+    def flush(self, wait: bool = True) -> None:
+        """Set the pending timestamps: all of them, or without `wait` those that the device has reached."""
+        if wait:
+            for event, _, _ in self._pending.copy():
+                event.synchronize()  # without the lock, which the report of a hang needs
         with self._lock:
-            for event, _, _ in self._pending:
-                event.synchronize()
             self._resolve_completed_events()
 
     def _resolve_completed_events(self) -> None:
@@ -85,4 +77,8 @@ class DeviceTimestamps:
 
     def _event_seconds(self, event: Any) -> float:
         elapsed: float = self._anchor.elapsed_time(event) / 1e3
-        return self._anchor_time + elapsed - self._origin()
+        event_time = self._anchor_time + elapsed
+        if elapsed > _ANCHOR_SECONDS:
+            self._anchor = event
+            self._anchor_time = event_time
+        return event_time - self._origin()

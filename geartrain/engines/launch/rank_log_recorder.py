@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Literal, Protocol
 
@@ -100,11 +100,11 @@ class RankLogRecorder:
         self.spill.write(self.now(), self._pending_ids, between_steps=True)
         return self.spill.read_new()
 
-    def _update_entries(self) -> None:
+    def _update_entries(self, wait: bool = True) -> None:
         for callback in self.before_snapshot:
             callback()
         if self.device_times is not None:
-            self.device_times.flush()
+            self.device_times.flush(wait)
 
     def set_time_origin(self, origin: float) -> None:
         """Set the time origin, in seconds on the monotonic clock."""
@@ -192,9 +192,16 @@ class RankLogRecorder:
             entry.end = self.now()
             self.on_thread_unblocked()
 
-    def snapshot(self) -> RankLog:
-        """Return a copy of the log that is safe to serialize while other threads run."""
-        self._update_entries()
+    def snapshot(self, *, failed: bool = False) -> RankLog:
+        """Return a copy of the log that is safe to serialize while other threads run.
+
+        If the run has `failed`, the GPU may be stuck in a collective or raise in every call, so it is not waited for.
+        """
+        if failed:
+            with suppress(RuntimeError):
+                self._update_entries(wait=False)
+        else:
+            self._update_entries()
         log = self.log
         entries = log if self.spill is None else self.spill.read_all()
         return replace(

@@ -230,7 +230,9 @@ class RankProcess:
         if isinstance(error, RunError) and error.rank is None:
             error.rank = self.rank
         failure = RankFailure.from_exception(error, self.recorder.task_name, peer_lost)
-        self._write_exit_report(pickle.dumps(ExitReport("raised", self.recorder.snapshot(), failure=failure)))
+        self._write_exit_report(
+            pickle.dumps(ExitReport("raised", self.recorder.snapshot(failed=True), failure=failure))
+        )
         if peer_lost:
             time.sleep(_PEER_LOST_GRACE_SECONDS)
         _exit_now(1)
@@ -244,7 +246,7 @@ class RankProcess:
             self._exit_on_signal(signum)
 
     def _exit_on_signal(self, signum: int) -> None:
-        self._write_exit_report(pickle.dumps(ExitReport("stopped", self.recorder.snapshot(), signal=signum)))
+        self._write_exit_report(pickle.dumps(ExitReport("stopped", self.recorder.snapshot(failed=True), signal=signum)))
         _exit_now(128 + signum)
 
     def _write_exit_report(self, data: bytes) -> None:

@@ -55,7 +55,7 @@ def _run_rank(main: Callable[[Context], Any], layout: RankLayout) -> RunRecord:
 
     def make_record(result: Any = None, interrupted: str | None = None) -> RunRecord:
         wall = time.monotonic() - start_time
-        logs = [recorder.snapshot()]
+        logs = [recorder.snapshot(failed=interrupted is not None)]
         return RunRecord(engine="real", logs=logs, results=[result], wall=wall, virtual=False, interrupted=interrupted)
 
     retain_freed_heap_memory()

@@ -144,7 +144,7 @@ class LaunchedEngine(Engine):
             ) from None
         finally:
             if not launch.is_broken:
-                outcome.log = recorder.snapshot()
+                outcome.log = recorder.snapshot(failed=recorder.recording)  # it stops recording when `main` returns
         outcome.has_received_ctrl_c = signal.SIGINT in signals
 
     def _close_rank(self, ctx: RealContext) -> None:

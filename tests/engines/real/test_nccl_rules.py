@@ -44,7 +44,7 @@ class FakeEvent:
         self.device.now = max(self.device.now, self.due)
 
     def elapsed_time(self, end):
-        return (end.due - self.due) * 1e3
+        return torch.tensor((end.due - self.due) * 1e3, dtype=torch.float32).item()
 
 
 def test_timestamps_use_device_time_without_blocking_host():
@@ -66,6 +66,15 @@ def test_timestamps_use_device_time_without_blocking_host():
     assert times.now() - entry.end == pytest.approx(10.0) and device.now == 160.0
 
 
+def test_a_step_time_is_accurate_after_a_week():
+    device = FakeDevice()
+    times = DeviceTimestamps(lambda: 0.0, device.event)
+    device.give(7 * 86400.0)
+    begin = times.now()
+    device.give(0.02)
+    assert times.now() - begin == pytest.approx(0.02, abs=1e-6)
+
+
 def test_snapshot_resolves_device_timestamps():
     recorder = RankLogRecorder(RankLog(0, "worker"))
     device = FakeDevice()
@@ -75,6 +84,8 @@ def test_snapshot_resolves_device_timestamps():
     recorder.set_timestamp(entry, "begin")
     device.give(30.0)
     recorder.set_timestamp(entry, "end")
+    recorder.snapshot(failed=True)
+    assert device.now == 0.0
     assert entry.end - entry.begin < 1.0  # the host's own, until more is known
     recorder.snapshot()
     assert entry.end - entry.begin == pytest.approx(30.0)
