@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils._device import _device_constructors
 
@@ -97,6 +98,8 @@ def install(
     generators = FakeCudaGenerators(devices.count)
     wrappers = KernelWrappers()
     sparse = SparseKernels(relabeler, lambda: driver.index, memory.on_alloc, on_op)
+    # A rank inherits this setting from the process that simulates it, in which the script had no say.
+    checks_determinism = not torch.are_deterministic_algorithms_enabled()
     _device_constructors()  # remembers the factories as they are, before they are wrapped
 
     def restore_for_compiler() -> None:
@@ -114,8 +117,9 @@ def install(
         pinning.install()
         patches.register_torchscript_builtins(["device", *FACTORIES_FROM_DATA, *pinned_memory.TENSOR_FACTORIES])
         extra_kernels: dict[str, Any] = {**attention.KERNELS, **cuda_only_kernels.KERNELS, **rnn_kernels.KERNELS}
+        wrap_random = generators.wrap_random_kernel
         FakeCudaKernels(
-            relabeler, extra_kernels, memory, lambda: driver.index, on_op, generators.wrap_random_kernel, wrappers
+            relabeler, extra_kernels, memory, lambda: driver.index, on_op, wrap_random, wrappers, checks_determinism
         ).register()
         sparse.register()
         patches.reject_strided_nested_ops()
@@ -147,4 +151,5 @@ def install(
     patches.allow_cpu_synchronize()
     patches.patch_profiler()
     patches.patch_cudnn()
+    patches.translate_devices_in_torchscript()
     return FakeCudaReport(driver, memory, wrappers)

@@ -22,7 +22,7 @@ from geartrain.user_scripts.fake_cuda.backend import kernel_registrar, torch_c
 from geartrain.user_scripts.fake_cuda.device_override import DeviceRelabeler
 from geartrain.user_scripts.fake_cuda.graphs.capture import capturable_kernel
 from geartrain.user_scripts.fake_cuda.memory import FakeCudaMemory
-from geartrain.user_scripts.fake_cuda.operator_dtypes import with_cuda_dtypes
+from geartrain.user_scripts.fake_cuda.operator_dtypes import FFT_OPS, fft, with_cuda_dtypes
 from geartrain.user_scripts.fake_cuda.sparse import DENSE_TO_SPARSE_OPS, with_sparse_gradient
 
 KernelFn = Callable[..., Any]
@@ -68,6 +68,7 @@ class FakeCudaKernels:
         on_op: Called after each operator.
         wrap_random: Wraps a random kernel so that it uses the right generator.
         wrappers: Applied to every kernel.
+        checks_determinism: Whether kernels follow `torch.use_deterministic_algorithms`.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class FakeCudaKernels:
         on_op: OpCallback | None,
         wrap_random: Callable[[KernelFn, KernelFn], KernelFn],
         wrappers: KernelWrappers,
+        checks_determinism: bool,
     ) -> None:
         self._wrappers = wrappers
         self._relabeler = relabeler
@@ -88,8 +90,7 @@ class FakeCudaKernels:
         self._memory = memory
         self._on_op = on_op
         self._wrap_random = wrap_random
-        # A rank inherits this setting from the process that simulates it, in which the script had no say.
-        self._checks_determinism = not torch.are_deterministic_algorithms_enabled()
+        self._checks_determinism = checks_determinism
 
     def make_kernel(self, op: Any) -> KernelFn:
         """Build the fake CUDA kernel for `op`."""
@@ -149,6 +150,8 @@ class FakeCudaKernels:
         for key in ("PrivateUse1", "AutogradPrivateUse1"):
             aten.impl("scaled_dot_product_attention", key, attention.scaled_dot_product_attention, False)
             aten.impl("ctc_loss.Tensor", key, cuda_only_kernels.ctc_loss, False)
+            for name in FFT_OPS:
+                aten.impl(name, key, partial(fft, getattr(torch.ops.aten, name).default), False)
 
     def _lazy_kernel(self, name: str) -> KernelFn:
         """Return a kernel that is built on first call, since few of the two thousand are ever used."""

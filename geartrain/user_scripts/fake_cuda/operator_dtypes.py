@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from importlib import resources
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 TABLE_FILE = "operator_dtypes.toml"
+FFT_OPS = [f"fft_{kind}fft{dims}" for kind in ("", "i", "r", "ir", "h", "ih") for dims in ("", "2", "n")]
 
 _LISTED_LIKE = {
     "_upsample_bicubic2d_aa": "_upsample_bilinear2d_aa",
@@ -63,6 +65,21 @@ def with_cuda_dtypes(op: Any, kernel: Callable[..., Any]) -> Callable[..., Any]:
         return kernel(*args, **kwargs)
 
     return run
+
+
+def fft(op: Any, signal: Tensor, *args: Any) -> Any:
+    """Run one of `FFT_OPS`, whose C++ code accepts half precision only on real CUDA. cuFFT then needs powers of two."""
+    kernel = partial(op._op_dk, torch.DispatchKey.CompositeImplicitAutograd)
+    if signal.dtype not in (torch.float16, torch.complex32):
+        return kernel(signal, *args)
+    result = compute_in_wider_dtype(op, kernel, signal.dtype, (signal, *args), {})
+    sizes = args[0] if args else None
+    if sizes is None:
+        dims = args[1] if len(args) > 1 else op._schema.arguments[2].default_value
+        sizes = np.maximum(signal.shape, result.shape)[dims]  # a one-sided spectrum is shorter than its signal
+    if any(int(size).bit_count() != 1 for size in np.ravel(sizes)):
+        raise RuntimeError(f"in half precision, cuFFT only supports sizes that are powers of two, but got {sizes}")
+    return result
 
 
 def compute_in_wider_dtype(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import functools
 from collections.abc import Callable, Iterable
@@ -11,7 +12,7 @@ import torch
 
 from geartrain.common.errors import ScriptError
 from geartrain.user_scripts.fake_cuda import pinned_memory, unsupported
-from geartrain.user_scripts.fake_cuda.backend import kernel_registrar
+from geartrain.user_scripts.fake_cuda.backend import BACKEND_NAME, kernel_registrar
 from geartrain.user_scripts.fake_cuda.fallbacks.usage import report_fallback
 
 
@@ -132,6 +133,31 @@ def register_torchscript_builtins(names: Iterable[str]) -> None:
     table: dict[int, str] | None = torch.jit._builtins._builtin_table
     if table is not None:  # else it will find the new ones
         table.update({id(getattr(torch, name)): f"aten::{name}" for name in names})
+
+
+def translate_devices_in_torchscript() -> None:
+    """Compile `x.is_cuda` and `device.type` to expressions that also count the fake device as CUDA."""
+    frontend: Any = torch.jit.frontend
+    build = frontend.ExprBuilder.build_Attribute
+
+    def build_attribute(ctx: Any, expr: ast.Attribute) -> Any:
+        node = build(ctx, expr)
+        owner = ast.unparse(expr.value)
+        where = node.range()
+
+        def call(target: Any, method: str, *texts: str) -> Any:
+            arguments = [frontend.StringLiteral(where, text) for text in texts]
+            return frontend.Apply(frontend.Select(target, frontend.Ident(where, method)), arguments, [])
+
+        if expr.attr == "is_cuda" and owner != "self":
+            return frontend.BinOp(
+                ">=", call(frontend.build_expr(ctx, expr.value), "get_device"), frontend.Const(where, "0")
+            )
+        if expr.attr == "type" and owner.endswith("device"):
+            return call(node, "replace", BACKEND_NAME, "cuda")
+        return node
+
+    frontend.ExprBuilder.build_Attribute = staticmethod(build_attribute)
 
 
 def patch_profiler() -> None:

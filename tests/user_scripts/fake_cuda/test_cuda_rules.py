@@ -1,5 +1,7 @@
 """The fake CUDA device accepts and rejects what CUDA does, where that differs from the CPU."""
 
+import warnings
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -40,7 +42,9 @@ def test_nondeterministic_kernels_unaligned_products_and_missing_gpus_fail_as_on
         def pool(device):
             F.adaptive_avg_pool2d(torch.ones(1, 1, 5, 5, device=device, requires_grad=True), 2).sum().backward()
 
+        torch.use_deterministic_algorithms(True)  # before the first use of a GPU
         float8_product("cuda", 16, True)
+        torch.use_deterministic_algorithms(False)
         pool("cuda")
         torch.use_deterministic_algorithms(True)
         for function in (
@@ -184,3 +188,33 @@ def test_jagged_attention_equals_attention_on_each_sequence(dtype, kernel, toler
         assert f"_{kernel}_attention_backward" in rank.seen
 
     with_fake_gpus(work)
+
+
+def test_fft_takes_half_precision_in_powers_of_two():
+    def work(rank):
+        signal = torch.randn(3, 8).half().cuda().requires_grad_()
+        restored = torch.fft.irfft(torch.fft.rfft(signal))
+        torch.testing.assert_close(restored, signal, atol=1e-2, rtol=0)
+        restored.sum().backward()
+        assert signal.grad.eq(1).all()
+        assert torch.fft.fft(signal, n=4, dim=0).dtype is torch.complex32
+        for transform in (torch.fft.rfft2, torch.fft.fftn, lambda x: torch.fft.rfft(x, 6)):
+            transform(signal.float())
+            with pytest.raises(RuntimeError, match="powers of two"):
+                transform(signal)
+
+    with warnings.catch_warnings(action="ignore"):  # complex32 is experimental
+        with_fake_gpus(work)
+
+
+def _describe_device(x: torch.Tensor):
+    return x.is_cuda, x.device.type
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.script` is")
+def test_torchscript_sees_cuda():
+    def work(rank):
+        scripted = torch.jit.script(_describe_device)
+        return [scripted(torch.ones(1, device=device)) for device in ("cuda", "cpu")]
+
+    assert with_fake_gpus(work) == [(True, "cuda"), (False, "cpu")]
