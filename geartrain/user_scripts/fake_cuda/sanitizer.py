@@ -86,7 +86,7 @@ class StreamSanitizer:
                 if event.stream is not None:
                     self._order.stream_wait_for_event(event.stream[1], (event.action, event.ref))
                 elif event.ref is not None:
-                    self._order.all_streams_wait_for_event((event.action, event.ref))
+                    self._order.stream_wait_for_event(HOST, (event.action, event.ref))
                 else:
                     self._order.sync_all_streams()
 
@@ -127,7 +127,7 @@ class StreamSanitizer:
             self._launch(name, actual, read, written)
             self._wait_stream(stream, actual)
             if blocks_host:
-                self._order.all_streams_wait_for_stream(stream)
+                self._wait_stream(HOST, stream)
 
     def on_communication(self, work: Any, kind: str, inputs: Sequence[Tensor], outputs: Sequence[Tensor]) -> None:
         """Check the operation of a `SchedulerBackedWork`, which starts when the stream that launched it gets there."""
@@ -158,7 +158,8 @@ class StreamSanitizer:
     def _is_ordered(self, earlier: Launch, stream: Hashable) -> bool:
         if earlier.completion is not None:
             return earlier.completion.is_set()
-        return bool(self._order.is_ordered_after(stream, earlier.number, earlier.stream))
+        # What the host has waited for precedes all that it launches afterwards.
+        return any(self._order.is_ordered_after(later, earlier.number, earlier.stream) for later in (stream, HOST))
 
     def _launch(
         self, name: str, stream: Hashable, read: Sequence[Any], written: Sequence[Any], completion: Any = None
