@@ -31,11 +31,9 @@ STRATEGIES = (
     "mg_wfbp",
     "pipe_sgd",
     "fsdp",
-    f"gtop_k:{BUCKET}",
-    f"top_k:{BUCKET}",
-    "cocod_sgd:period=2",
-    "dasgd:period=2",
-    "dreamddp:period=2",
+    *(f"{name}:{BUCKET}" for name in ("adascale", "gtop_k", "top_k", "powersgd", "qsgd", "sign_sgd", "terngrad")),
+    *(f"{name}:period=2" for name in ("cocod_sgd", "dasgd", "dreamddp")),
+    "streaming_diloco:period=4,fragments=2",
 )
 
 

@@ -207,7 +207,8 @@ def run_counted(strategy, rank, workers, device):
 
 
 def run_staged(strategy, rank, workers, device):
-    """Train with the mistake that the test must notice."""
+    """Train with the mistakes that the tests must notice: copies through the host, and no waits between streams."""
+    events.Stream.wait_stream = lambda *_: None
     goes_through_host = RecordingGroup._goes_through_host
     RecordingGroup._goes_through_host = lambda group, tensor, source, tag: tensor.is_cuda
     try:

@@ -146,9 +146,10 @@ def test_a_loss_that_counts_its_items_never_waits_for_the_gpu(tmp_path):
 
 
 @pytest.mark.extended
-def test_a_payload_staged_through_the_host_is_noticed(tmp_path):
+def test_a_payload_staged_through_the_host_and_a_race_are_noticed(tmp_path):
     reports = simulate(tmp_path, "staged", ["ddp:exchange=ring"])
     assert leaves_the_device(reports["ddp:exchange=ring", "cuda"])
+    assert all(rank["races"] for rank in reports["ddp:exchange=ring", "cuda"])
 
 
 def test_replay_of_nccl_calls_finds_hangs():
@@ -195,6 +196,7 @@ def assert_nccl_carries_messages(reports, texts):
 @pytest.mark.extended
 def test_attachable_strategies(tmp_path):
     texts = [*filter(is_attachable, NAMES), "ddp:exchange=ring", "pc_asgd:delay=1"]
+    texts.append("bytescheduler:partition_size=64B,credit=2")
     assert_gpu_matches_cpu(simulate(tmp_path, "attach", texts), texts)
     assert_gpu_matches_cpu(simulate(tmp_path, "attach", ["single"], workers=1), ["single"])
 

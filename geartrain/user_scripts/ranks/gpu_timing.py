@@ -125,7 +125,8 @@ class SimulatedGpu:
         """Show `sanitizer` all operators, allocations and waits from now on."""
         self._sanitizer = sanitizer
         self._host.on_event = sanitizer.on_event
-        self.report.memory.on_new_block = lambda *block: sanitizer.on_allocation(*block, self.streams.current[1])
+        memory = self.report.memory
+        memory.on_new_block = lambda storage, nbytes: sanitizer.on_allocation(storage, nbytes, self.streams.current[1])
 
     def _on_first_use(self) -> None:
         self._cuda_pid = os.getpid()

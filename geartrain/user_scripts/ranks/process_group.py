@@ -436,7 +436,8 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             return len(self._coalesced_works)
         for frame, _ in traceback.walk_stack(sys._getframe()):
             if frame.f_code is dist.distributed_c10d.batch_isend_irecv.__code__:  # it may not tell Python groups
-                return len(dict(frame_variables(frame))["reqs"])
+                posted: Any = dict(frame_variables(frame))["reqs"]
+                return len(posted)
         return None
 
     def _post_p2p(self, tensor: Tensor, is_send: bool, peer: int | None, tag: int, position: int | None) -> dist.Work:
