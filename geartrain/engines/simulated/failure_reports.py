@@ -221,17 +221,13 @@ class FailureExplainer:
         collective = (
             channel.pending_collectives.get(actual.key[2]) if channel is not None and actual.key[1] == "c" else None
         )
-        if collective is None:
+        if collective is None or collective.mismatched_signature is None:
             return ""
         this_rank = f"rank {thread.rank}"
         others = format_ranks(collective.entered_ranks())
         expected = collective.ops[0]
         if actual.kind == expected.kind:
-            mismatch = (
-                describe_mismatch(collective.mismatched_signature, collective.signature)
-                if collective.mismatched_signature
-                else ""
-            )
+            mismatch = describe_mismatch(collective.mismatched_signature, collective.signature)
             if mismatch:
                 return f"{this_rank} {mismatch}"
             return (

@@ -146,7 +146,6 @@ class SimulatedGroup(PythonProcessGroup):
         super().__init__(group_rank, group_state.size)
         self.group_state = group_state
         self.sequence = 0
-        self.num_nccl_collectives = 0
         self._membership = (group_state.name, group_state.ranks, group_rank)
 
     def launch(self, call: CollectiveCall, forward: ForwardCollectiveFn) -> SimulatedWork:

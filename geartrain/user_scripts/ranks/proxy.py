@@ -10,7 +10,7 @@ from __future__ import annotations
 import pickle
 import select
 import socket
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -106,6 +106,7 @@ class RankProxyState:
     freed_offsets: list[int] = field(default_factory=list)
     ops: dict[int, CommOp] = field(default_factory=dict)
     nccl_queues: dict[tuple[int, int | None], _NcclQueue] = field(default_factory=lambda: defaultdict(_NcclQueue))
+    nccl_launches: Counter[object] = field(default_factory=Counter)  # collectives, by the shared state of their group
     num_threads: int = 0
     serialize_threads: bool = False
 
@@ -293,7 +294,7 @@ class RankProxy:
         if uses_nccl:
             queue.pending.append(work.done)
             self._check_launch_order(work.operation)
-            handle.num_nccl_collectives += 1
+            self._state.nccl_launches[group_state] += 1
         sequence = handle.sequence - 1
         description = f"{kind} #{sequence} of group {group_state.name}"
         call_site = CollectiveCallSite(progress[0], tuple(self._last_stack), *progress[1:])
@@ -305,7 +306,7 @@ class RankProxy:
         """Fail unless the ranks of an NCCL collective have launched the same ones before it, in all shared groups."""
         rank = self._sim_thread.rank
         for handle in self._state.groups.values():
-            own = handle.num_nccl_collectives
+            own = self._state.nccl_launches[handle.group_state]
             count, other = collective.launched_before.setdefault(handle.group_state, (own, rank))
             if count != own:
                 raise CollectiveMismatch(
