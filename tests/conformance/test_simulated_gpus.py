@@ -185,6 +185,12 @@ def test_messages_of_uneven_pipelines_follow_the_rules_of_nccl(tmp_path):
         assert reports[text, "cuda"][0]["values"] == pytest.approx(reports[text, "cpu"][0]["values"], abs=1e-5), text
 
 
+@pytest.mark.slow
+def test_layouts_of_four_workers(tmp_path):
+    texts = ["parallel:dp_shard=2,dp_replicate=2", "pipeline"]
+    assert_gpu_matches_cpu(simulate(tmp_path, "counted", texts, workers=4), texts)
+
+
 def assert_nccl_carries_messages(reports, texts):
     assert_gpu_matches_cpu(reports, texts)
     for text in texts:

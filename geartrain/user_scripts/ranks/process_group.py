@@ -174,6 +174,8 @@ class SchedulerBackedWork(dist.Work):
         return is_done
 
     def _poll_scheduler(self) -> bool:
+        if self._request_lock.locked():  # by a thread that waits for the result, and cannot run until this one yields
+            return self.completion.is_set()
         with self._request_lock:
             if not self.completion.is_set():
                 outcome = get_client().request("poll_work", self.number)
