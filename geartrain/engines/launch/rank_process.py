@@ -230,9 +230,8 @@ class RankProcess:
         if isinstance(error, RunError) and error.rank is None:
             error.rank = self.rank
         failure = RankFailure.from_exception(error, self.recorder.task_name, peer_lost)
-        self._write_exit_report(
-            pickle.dumps(ExitReport("raised", self.recorder.snapshot(failed=True), failure=failure))
-        )
+        report = ExitReport("raised", self.recorder.snapshot(failed=True), failure=failure)
+        self._write_exit_report(pickle.dumps(report))
         if peer_lost:
             time.sleep(_PEER_LOST_GRACE_SECONDS)
         _exit_now(1)

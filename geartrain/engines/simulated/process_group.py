@@ -104,15 +104,10 @@ class SimulatedWork(dist.Work):
         """Virtual time at which the operation completed."""
         return self.done.time
 
-    @property
-    def source(self) -> int:
+    def source_rank(self) -> int:
         """Group rank of the sender of a received message; -1 if there is no peer."""
         message = self.operation
         return message.peer if isinstance(message, PendingMessage) and message.peer is not None else -1
-
-    def source_rank(self) -> int:
-        """Return the group rank of the sender, as `dist.Work` requires."""
-        return self.source
 
     _source_rank = source_rank
 

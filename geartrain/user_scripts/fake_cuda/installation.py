@@ -10,7 +10,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.utils._device import _device_constructors
 
@@ -98,8 +97,10 @@ def install(
     generators = FakeCudaGenerators(devices.count)
     wrappers = KernelWrappers()
     sparse = SparseKernels(relabeler, lambda: driver.index, memory.on_alloc, on_op)
-    # A rank inherits this setting from the process that simulates it, in which the script had no say.
-    checks_determinism = not torch.are_deterministic_algorithms_enabled()
+    extra_kernels: dict[str, Any] = {**attention.KERNELS, **cuda_only_kernels.KERNELS, **rnn_kernels.KERNELS}
+    kernels = FakeCudaKernels(
+        relabeler, extra_kernels, memory, lambda: driver.index, on_op, generators.wrap_random_kernel, wrappers
+    )
     _device_constructors()  # remembers the factories as they are, before they are wrapped
 
     def restore_for_compiler() -> None:
@@ -116,11 +117,7 @@ def install(
         storages.install(memory.on_resize)
         pinning.install()
         patches.register_torchscript_builtins(["device", *FACTORIES_FROM_DATA, *pinned_memory.TENSOR_FACTORIES])
-        extra_kernels: dict[str, Any] = {**attention.KERNELS, **cuda_only_kernels.KERNELS, **rnn_kernels.KERNELS}
-        wrap_random = generators.wrap_random_kernel
-        FakeCudaKernels(
-            relabeler, extra_kernels, memory, lambda: driver.index, on_op, wrap_random, wrappers, checks_determinism
-        ).register()
+        kernels.register()
         sparse.register()
         patches.reject_strided_nested_ops()
         FakeCudaAutocast().register()

@@ -68,7 +68,6 @@ class FakeCudaKernels:
         on_op: Called after each operator.
         wrap_random: Wraps a random kernel so that it uses the right generator.
         wrappers: Applied to every kernel.
-        checks_determinism: Whether kernels follow `torch.use_deterministic_algorithms`.
     """
 
     def __init__(
@@ -80,7 +79,6 @@ class FakeCudaKernels:
         on_op: OpCallback | None,
         wrap_random: Callable[[KernelFn, KernelFn], KernelFn],
         wrappers: KernelWrappers,
-        checks_determinism: bool,
     ) -> None:
         self._wrappers = wrappers
         self._relabeler = relabeler
@@ -90,7 +88,8 @@ class FakeCudaKernels:
         self._memory = memory
         self._on_op = on_op
         self._wrap_random = wrap_random
-        self._checks_determinism = checks_determinism
+        # A rank inherits this setting from the process that simulates it, in which the script had no say.
+        self._checks_determinism = not torch.are_deterministic_algorithms_enabled()
 
     def make_kernel(self, op: Any) -> KernelFn:
         """Build the fake CUDA kernel for `op`."""

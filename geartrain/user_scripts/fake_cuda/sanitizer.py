@@ -28,7 +28,7 @@ HOST = "host"
 
 
 @dataclass(frozen=True)
-class Launch:
+class StreamLaunch:
     """An operator or a communication operation. If gloo runs it, it is in flight until `completion` is set."""
 
     name: str
@@ -39,7 +39,7 @@ class Launch:
 
 
 @dataclass
-class _Block:
+class _MemoryBlock:
     """The uses of a storage's memory.
 
     Attributes:
@@ -49,10 +49,10 @@ class _Block:
         inherited: The unprotected launches on freed tensors whose memory this may be.
     """
 
-    uses: dict[Hashable, dict[Any, Launch]] = field(default_factory=dict)
-    unprotected: dict[Hashable, Launch] = field(default_factory=dict)
+    uses: dict[Hashable, dict[Any, StreamLaunch]] = field(default_factory=dict)
+    unprotected: dict[Hashable, StreamLaunch] = field(default_factory=dict)
     known_streams: set[int] = field(default_factory=set)
-    inherited: list[Launch] = field(default_factory=list)
+    inherited: list[StreamLaunch] = field(default_factory=list)
 
 
 class StreamSanitizer:
@@ -64,7 +64,7 @@ class StreamSanitizer:
     """
 
     def __init__(
-        self, locate: Callable[[], SourceLocation | None], report: Callable[[Tensor, Launch, Launch, str], None]
+        self, locate: Callable[[], Any], report: Callable[[Tensor, StreamLaunch, StreamLaunch, str], None]
     ) -> None:
         from torch.cuda import _sanitizer  # importing it starts to trace real GPUs
 
@@ -74,7 +74,9 @@ class StreamSanitizer:
         self._locate = locate
         self._report = report
         self._numbers = itertools.count(1)
-        self._freed: dict[int, list[tuple[int, dict[Hashable, Launch]]]] = defaultdict(list)  # by allocating stream
+        self._freed: dict[int, list[tuple[int, dict[Hashable, StreamLaunch]]]] = defaultdict(
+            list
+        )  # by allocating stream
         self._forward_streams: dict[int, int] = {}  # by the sequence number of the autograd node
 
     def on_event(self, event: ActivityEvent) -> None:
@@ -93,7 +95,7 @@ class StreamSanitizer:
     def on_allocation(self, storage: Any, nbytes: int, stream: int) -> None:
         """Give a storage new GPU memory. The caching allocator may hand out any that was allocated on this stream."""
         with self._lock:
-            block = storage.block = _Block(known_streams={stream})
+            block = storage.block = _MemoryBlock(known_streams={stream})
             pool = self._freed[stream]
             for _ in range(len(pool)):
                 size, launches = pool.pop(0)
@@ -148,14 +150,14 @@ class StreamSanitizer:
         """Check that no copy or communication is still using a CPU tensor."""
         if has_plain_storage(tensor) and hasattr(raw_storage(tensor), "block") and not _block_of(tensor).known_streams:
             with self._lock:
-                self._check(tensor, Launch("", HOST, 0, self._locate()), is_write)
+                self._check(tensor, StreamLaunch("", HOST, 0, self._locate()), is_write)
 
     def _wait_stream(self, stream: Hashable, other: Hashable) -> None:
         if stream != other:
             self._order.record_state("wait_stream", other)
             self._order.stream_wait_for_event(stream, "wait_stream")
 
-    def _is_ordered(self, earlier: Launch, stream: Hashable) -> bool:
+    def _is_ordered(self, earlier: StreamLaunch, stream: Hashable) -> bool:
         if earlier.completion is not None:
             return earlier.completion.is_set()
         # What the host has waited for precedes all that it launches afterwards.
@@ -164,7 +166,7 @@ class StreamSanitizer:
     def _launch(
         self, name: str, stream: Hashable, read: Sequence[Any], written: Sequence[Any], completion: Any = None
     ) -> None:
-        launch = Launch(name, stream, next(self._numbers), self._locate(), completion)
+        launch = StreamLaunch(name, stream, next(self._numbers), self._locate(), completion)
         self._order.update_seq_num(stream, launch.number)
         uses = [(value, False) for value in read] + [(value, True) for value in written]
         uses = [use for use in uses if isinstance(use[0], Tensor) and has_plain_storage(use[0]) and use[0].numel()]
@@ -180,7 +182,7 @@ class StreamSanitizer:
             if isinstance(stream, int) and completion is None and stream not in block.known_streams:
                 block.unprotected[stream] = launch
 
-    def _check(self, tensor: Tensor, launch: Launch, is_write: bool) -> None:
+    def _check(self, tensor: Tensor, launch: StreamLaunch, is_write: bool) -> None:
         block = _block_of(tensor)
         while block.inherited:
             earlier = block.inherited.pop()
@@ -196,8 +198,8 @@ class StreamSanitizer:
                     break  # a stream runs in order
 
 
-def _block_of(tensor: Tensor) -> _Block:
-    block: _Block = vars(raw_storage(tensor)).setdefault("block", _Block())
+def _block_of(tensor: Tensor) -> _MemoryBlock:
+    block: _MemoryBlock = vars(raw_storage(tensor)).setdefault("block", _MemoryBlock())
     return block
 
 

@@ -33,7 +33,7 @@ class LazyFuture(Future[Any]):
         super().__init__()
         self._resolve_fn: Callable[[], None] | None = resolve
         self._gpu = get_client().shared.gpu
-        self._ready_time: float | None = None
+        self._ready_time = 0.0
 
     def set_result(self, result: Any) -> None:
         if self._gpu is not None and self._gpu.report.gpu_used:
@@ -46,7 +46,7 @@ class LazyFuture(Future[Any]):
     def wait(self) -> Any:
         if (resolve := self._resolve_fn) is not None and not self.done():
             resolve()
-        if self._gpu is not None and self._ready_time is not None:  # another stream may have resolved it
+        if self._gpu is not None:  # another stream may have resolved it
             self._gpu.streams.wait(self._ready_time)
         return super().wait()
 

@@ -38,10 +38,7 @@ from geartrain.perf.trace.script_events import TimeCategory
 from geartrain.user_scripts.fake_cuda import FakeCudaReport, FakeGpuSpec, as_cpu_view, install
 from geartrain.user_scripts.fake_cuda.compiler import disabled_call_patches
 from geartrain.user_scripts.fake_cuda.fallbacks.attention_cost import masked_attention_cost
-from geartrain.user_scripts.fake_cuda.graphs.capture import (
-    capturable,
-    graph_state,
-)
+from geartrain.user_scripts.fake_cuda.graphs.capture import capturable, graph_state
 from geartrain.user_scripts.fake_cuda.import_hooks import patch_on_import
 from geartrain.user_scripts.fake_cuda.sanitizer import StreamSanitizer
 from geartrain.user_scripts.host_time.host import SimulatedHost

@@ -33,9 +33,7 @@ from geartrain.engines.simulated import collective_results
 from geartrain.engines.simulated.desync_detector import infer_collective_purpose
 from geartrain.perf.trace.script_events import ActivityEvent
 from geartrain.user_scripts.fake_cuda import as_cpu_view
-from geartrain.user_scripts.fake_cuda.graphs.capture import (
-    graph_state,
-)
+from geartrain.user_scripts.fake_cuda.graphs.capture import graph_state
 from geartrain.user_scripts.ranks.backend_checks import (
     check_collective_supported,
     check_devices,
@@ -298,7 +296,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         result = [tensor for item in call.items for tensor in item.outputs]
         gpu = self._find_gpu([*result, *(tensor for item in call.items for tensor in item.inputs)])
         if gpu is not None and graph_state.capture is not None:
-            return capture_collective(call, self._launch_from_graph_replay)
+            return capture_collective(call, lambda replayed: self.launch(replayed, lambda group: NotImplemented))
         check_collective_supported(call, self._uses_nccl(gpu))
         if gpu is not None and not self._uses_nccl(gpu) and self.group_size > 1:
             client.shared.host.activity.unmodeled_settings.add("gloo instead of NCCL")
@@ -347,9 +345,6 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
                 stack=current_user_stack(),
             )
         return work
-
-    def _launch_from_graph_replay(self, call: CollectiveCall) -> dist.Work:
-        return self.launch(call, lambda group: NotImplemented)  # this group forwards nothing
 
     def _enqueue_collective(self, work: SchedulerBackedWork, call: CollectiveCall) -> None:
         """Order a collective after the group's earlier ones. NCCL always does so, and gloo only for a barrier."""

@@ -215,14 +215,11 @@ class RankProxy:
             previous_marker = sleep_marker
             sleep_marker = sleeping_thread_stats(self._native_id, self._state.pid)
             if sleep_marker and sleep_marker == previous_marker:
-                self._simulation.scheduler.wait_for_external_event(self._has_request)
+                self._simulation.scheduler.wait_for_external_event(self._connection.poll)
         try:
             return RankRequest(*pickle.loads(self._connection.recv_bytes()))
         except (EOFError, ConnectionError) as error:
             raise RankDisconnected from error
-
-    def _has_request(self) -> bool:
-        return self._connection.poll()
 
     def _reply(self, value: Any, *, raised: bool = False, now: float | None = None) -> None:
         self._replied = True
@@ -378,7 +375,7 @@ class RankProxy:
         """Let other simulated threads run until this thread sends its next request."""
         if not self._replied:
             self._reply(None)
-        self._simulation.scheduler.wait_for_external_event(self._has_request)
+        self._simulation.scheduler.wait_for_external_event(self._connection.poll)
 
     def handle_record_stall(self, work_id: int, begin: float, end: float) -> None:
         """Log that the rank's GPU stalled on an operation from `begin` to `end`."""
@@ -466,7 +463,7 @@ class RankProxy:
     def _work_result(self, work_id: int) -> WorkResult:
         """Return the result of a finished communication operation, and drop its handle if it has no output tensors."""
         state = self._state
-        source = state.works[work_id].source
+        source = state.works[work_id].source_rank()
         ended = state.works[work_id].end_time
         result_refs = {
             position: [to_shared_ref(tensor, state.results_region) for tensor in outputs]

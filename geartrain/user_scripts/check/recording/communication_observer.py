@@ -31,7 +31,7 @@ from geartrain.user_scripts.check.recording.tensor_dependencies import (
     TensorDependencyTracker,
 )
 from geartrain.user_scripts.check.recording.tensor_summary import hash_tensors
-from geartrain.user_scripts.fake_cuda.sanitizer import HOST, Launch, StreamSanitizer
+from geartrain.user_scripts.fake_cuda.sanitizer import HOST, StreamLaunch, StreamSanitizer
 from geartrain.user_scripts.ranks.process_group import SchedulerBackedWork
 
 _MAX_METRIC_SIZE = 1024
@@ -119,7 +119,7 @@ class CommunicationObserver:
         if origin and not in_backward():
             self._writer.write(DeferredCollective(kind, self._tracker.step.index, origin[-1]))
 
-    def _report_race(self, tensor: Tensor, earlier: Launch, later: Launch, access: str) -> None:
+    def _report_race(self, tensor: Tensor, earlier: StreamLaunch, later: StreamLaunch, access: str) -> None:
         if earlier.location in self._reported:
             return
         self._reported.add(earlier.location)
