@@ -2,6 +2,8 @@
 
 import mmap
 import os
+import subprocess
+import sys
 import time
 from functools import partial
 
@@ -160,6 +162,20 @@ def test_lost_state_is_noted_at_the_start_and_a_warning_after_resuming(model, di
     resumed = train(task, workers=1, out=tmp_path, resume=True)
     assert torch.equal(flat_state(whole), flat_state(resumed)) != differs
     assert (len(started.notes), len(started.warnings), len(resumed.warnings)) == (differs, 0, differs)
+
+
+def test_resuming_does_not_repeat_what_the_first_step_saved(tmp_path):
+    probe = "from geartrain.engines.launch.landlock import restrict_writes; restrict_writes([])"
+    if subprocess.run([sys.executable, "-c", probe], check=False, capture_output=True).returncode:
+        pytest.skip("no sandbox works here, so the trial can write")
+
+    def save(model, step):
+        if step % 4 == 0:
+            torch.save(step, tmp_path / "latest.pt")
+
+    for steps in (5, 6):
+        train(make_task(after_step=save), steps=steps, workers=1, out=tmp_path / "run", resume=True)
+    assert torch.load(tmp_path / "latest.pt") == 4
 
 
 def spin():

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from multiprocessing.connection import Connection, Pipe
@@ -17,8 +18,10 @@ from multiprocessing.connection import Connection, Pipe
 import psutil
 import torch
 
+from geartrain.common.os_features import IS_LINUX
 from geartrain.common.resource_limits import available_memory_bytes
 from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
+from geartrain.engines.launch.landlock import restrict_writes
 from geartrain.engines.simulated.host_gpus import can_use_torch_after_fork, spawn_without_gpus
 from geartrain.models.tracing.meta_device import build_meta_model
 from geartrain.run.arguments import resolve_cluster
@@ -134,6 +137,9 @@ class TaskTrial:
     def _child_main(self, folder: str, writer: Connection) -> None:
         torch.set_num_threads(1)  # the parent's thread pool does not survive a fork
         tempfile.tempdir = folder  # which the parent deletes, even if it kills this process
+        if IS_LINUX:
+            with suppress(OSError):  # the kernel is too old
+                restrict_writes([folder, "/dev"])  # `after_step` may save a model, over that of the resumed run
         # What the task prints, and a `breakpoint()` in it, belong to the training.
         with open(os.devnull, "r+", encoding="utf-8") as null:
             for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
@@ -144,7 +150,7 @@ class TaskTrial:
                 try:
                     finding = self._run_check(check)
                 except Exception as error:
-                    reason = f"a trial on the CPU raised {type(error).__name__}"
+                    reason = f"a read-only trial on the CPU raised {type(error.__cause__ or error).__name__}"
                     finding = TrialFinding(NOT_CHECKED_NOTE.format(check, reason))
                 writer.send(finding)
 

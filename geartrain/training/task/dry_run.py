@@ -11,7 +11,6 @@ from torch import nn
 
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.options import Option
-from geartrain.common.torch_compat.rank_view import GroupView
 from geartrain.common.usercode.stack_frames import as_user_error
 from geartrain.training.task.batch import Batch, check_can_slice, shared_list_lengths
 from geartrain.training.task.definition import Task
@@ -41,7 +40,7 @@ EVAL_MODE_NOTE = (
 def validate_task(
     task: Task, batch: int, seed: int = 0, *, splits_batch: bool = False, has_microbatches: bool = False
 ) -> tuple[str, ...]:
-    """Call each function of a task once, and return warnings for the user.
+    """Call each function of a task but `after_step` once, and return warnings for the user.
 
     The forward pass runs on the CPU and, if it fails there, on a GPU. It is skipped for large models. Of a built-in
     task, only the loader is created.
@@ -222,9 +221,6 @@ def _dry_run_train_and_eval(task: Task, model: nn.Module, example: Batch, is_spl
             loss.mean.backward()
     if loss.items != 0 and all(parameter.grad is None for parameter in model.parameters()):
         raise TaskError("loss does not depend on the model it was given; use its argument, and do not detach the loss")
-    if task.after_step is not None:
-        with _wrap_task_argument_errors("after_step"), torch.no_grad(), GroupView().applied():
-            task.after_step(model, 0)
     with _wrap_task_argument_errors("eval_data or metrics"), torch.no_grad():
         for batch in itertools.islice(task.eval_batches(), 1):
             task.evaluate_batch(model.eval(), batch.to(next(model.parameters()).device))

@@ -1,4 +1,4 @@
-"""Linux's interfaces for confining a process; see landlock(7), seccomp(2) and seccomp_unotify(2)."""
+"""Linux's interfaces for confining a process; see seccomp(2) and seccomp_unotify(2)."""
 
 from __future__ import annotations
 
@@ -6,31 +6,20 @@ import ctypes
 import errno
 import os
 import platform
-import stat
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache
 
-from geartrain.engines.launch.linux_syscalls import libc
+from geartrain.engines.launch.landlock import PR_SET_NO_NEW_PRIVS, call
 from geartrain.user_scripts.sandbox.view import FileAction
 
 AT_FDCWD = -100
 AT_SYMLINK_NOFOLLOW = 0x100
 WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_PR_SET_NO_NEW_PRIVS = 38
 _OPENAT2 = 437
 _RESOLVE_IN_ROOT = 0x10
-
-_LANDLOCK_CREATE_RULESET = 444
-_LANDLOCK_ADD_RULE = 445
-_LANDLOCK_RESTRICT_SELF = 446
-_LANDLOCK_GET_VERSION = 1
-_LANDLOCK_PATH_RULE = 1
-_LANDLOCK_WRITE_FILE = 0x2
-_LANDLOCK_CHANGE_FOLDER = 0x3FF0  # create, remove, link and rename
-_LANDLOCK_TRUNCATE = 0x4000
 
 _BPF_LOAD = 0x20
 _BPF_JUMP_IF_EQUAL = 0x15
@@ -123,22 +112,6 @@ _SECCOMP = CallSignature(317, 277)
 _AUDIT_ARCHITECTURES = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 
 
-def call(name: str, *arguments: object) -> int:
-    """Call a function of the C library with integers, strings and buffers. A negative result raises `OSError`."""
-    values: list[object] = []
-    for argument in arguments:
-        if isinstance(argument, int):
-            values.append(ctypes.c_long(argument))
-        elif isinstance(argument, str):
-            values.append(os.fsencode(argument))
-        else:
-            values.append(argument)
-    result: int = getattr(libc, name)(*values)
-    if result < 0:
-        raise OSError(ctypes.get_errno(), f"{name}: {os.strerror(ctypes.get_errno())}")
-    return result
-
-
 @contextmanager
 def open_as_seen_by(pid: int, path: str) -> Iterator[str]:
     """Yield a link to what `path` is for process `pid`. Below `/proc/PID/root`, absolute links would lead to ours."""
@@ -152,31 +125,6 @@ def open_as_seen_by(pid: int, path: str) -> Iterator[str]:
         yield f"/proc/self/fd/{descriptor}"
     finally:
         os.close(descriptor)
-
-
-def restrict_writes(writable: Iterable[str]) -> None:
-    """Use Landlock to let this process and its children write only to, or below, the given paths."""
-    version = call("syscall", _LANDLOCK_CREATE_RULESET, None, 0, _LANDLOCK_GET_VERSION)
-    if version < 2:
-        raise OSError("it needs Linux 5.19")
-    file_rights = _LANDLOCK_WRITE_FILE
-    if version > 2:
-        file_rights |= _LANDLOCK_TRUNCATE
-    all_rights = file_rights | _LANDLOCK_CHANGE_FOLDER
-    rules = call("syscall", _LANDLOCK_CREATE_RULESET, struct.pack("Q", all_rights), 8, 0)
-    for path in writable:
-        with suppress(OSError):  # a missing rule only forbids more
-            descriptor = os.open(path, os.O_PATH)
-            try:
-                rights = all_rights if stat.S_ISDIR(os.fstat(descriptor).st_mode) else file_rights
-                call(
-                    "syscall", _LANDLOCK_ADD_RULE, rules, _LANDLOCK_PATH_RULE, struct.pack("=Qi", rights, descriptor), 0
-                )
-            finally:
-                os.close(descriptor)
-    call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
-    call("syscall", _LANDLOCK_RESTRICT_SELF, rules, 0)
-    os.close(rules)
 
 
 @cache
@@ -211,7 +159,7 @@ def intercept_calls(open_flags: int, network: bool) -> int:
 
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *instruction) for instruction in program))
     header = struct.pack("HP", len(program), ctypes.addressof(code))
-    call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
     flags = _SECCOMP_NEW_LISTENER | _SECCOMP_SPEC_ALLOW
     with suppress(OSError):  # before Linux 5.19
         return call("syscall", _SECCOMP.number, _SECCOMP_SET_FILTER, flags | _SECCOMP_WAIT_KILLABLE, header)

@@ -21,6 +21,7 @@ from itertools import islice
 from pathlib import Path
 
 from geartrain.common.os_features import IS_LINUX
+from geartrain.engines.launch import landlock
 from geartrain.user_scripts.sandbox import kernel
 from geartrain.user_scripts.sandbox.view import (
     KERNEL_FOLDERS,
@@ -178,7 +179,7 @@ class MirrorView(FileView):
         _copy_status(path, temporary, stat.S_IRWXU)
         if IS_LINUX:
             with suppress(OSError):  # where the file system can swap them, other ranks never miss the folder
-                kernel.call("renameat2", kernel.AT_FDCWD, temporary, kernel.AT_FDCWD, path, _RENAME_EXCHANGE)
+                landlock.call("renameat2", kernel.AT_FDCWD, temporary, kernel.AT_FDCWD, path, _RENAME_EXCHANGE)
                 os.unlink(temporary)
                 return
         os.unlink(path)
@@ -249,7 +250,7 @@ class LandlockView(MirrorView):
     def enter(self) -> None:
         super().enter()
         output = ["/proc/self/fd/1", "/proc/self/fd/2"]  # `tee /dev/stderr` opens the user's log file again
-        kernel.restrict_writes([str(self.spec.folder), *self.spec.writable, "/dev", "/proc", *output])
+        landlock.restrict_writes([str(self.spec.folder), *self.spec.writable, "/dev", "/proc", *output])
 
 
 class SeatbeltView(MirrorView):

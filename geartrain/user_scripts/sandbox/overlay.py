@@ -14,7 +14,8 @@ from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
 
-from geartrain.user_scripts.sandbox.kernel import AT_FDCWD, call, open_as_seen_by
+from geartrain.engines.launch.landlock import call
+from geartrain.user_scripts.sandbox.kernel import AT_FDCWD, open_as_seen_by
 from geartrain.user_scripts.sandbox.view import (
     KERNEL_FOLDERS,
     SHARED_MEMORY,

@@ -15,7 +15,8 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.user_scripts.sandbox import kernel, mirror, session
+from geartrain.engines.launch import landlock
+from geartrain.user_scripts.sandbox import mirror, session
 from geartrain.user_scripts.sandbox.overlay import OverlayView
 from geartrain.user_scripts.sandbox.session import open_sandbox
 from tests.user_scripts.sandbox import file_operations
@@ -143,7 +144,7 @@ def test_large_dataset_is_found_whole_before_and_after_a_write(backend, monkeypa
 
 
 def test_backend_that_protects_nothing_is_rejected(backend, monkeypatch):
-    monkeypatch.setattr(kernel, "restrict_writes", lambda writable: None)
+    monkeypatch.setattr(landlock, "restrict_writes", lambda writable: None)
     monkeypatch.setattr(OverlayView, "enter", lambda view: None)
     with pytest.raises(ConfigurationError, match="sandbox=False"), open_sandbox():
         pass
