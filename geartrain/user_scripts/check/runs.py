@@ -53,7 +53,7 @@ class ScriptRuns:
         self.one_rank_error = "the script failed"
         self._private_parameters: set[str] = set()
         bounds = DEFAULT_BOUNDS if steps is None else RecordingOptions(max_steps=steps)
-        options = replace(bounds, record_values=True)
+        options = replace(bounds, record_values=True, finds_races=True)
         if sandbox is None:  # short epochs would take the script to its saving and publishing code
             options = replace(options, shorten_epochs=False)
         self.main = self.record(num_ranks, options)
@@ -61,7 +61,8 @@ class ScriptRuns:
             # The script may rely on whole epochs.
             self.main = self.record(num_ranks, replace(options, shorten_epochs=False))
         self._private_parameters = self.main.private_parameters()
-        self.main = self.main.without_parameters(self._private_parameters)
+        options = replace(self.main.options, finds_races=False)  # further runs start from these
+        self.main = replace(self.main, options=options).without_parameters(self._private_parameters)
 
     @cached_property
     def one_rank(self) -> ScriptRecording | None:

@@ -65,6 +65,7 @@ class RecordingOptions:
         max_cpu_seconds: Stop once a rank has trained for this long.
         shorten_epochs: End long passes over a data loader early.
         record_values: Keep the batches and random draws of the first steps, for a replay.
+        finds_races: Follow the CUDA streams, which is slow. Without it, the findings about races are meaningless.
         replay: Replaces the batches and random draws.
         probe: Changes the output for one evaluation sample.
         replaced_half: Makes loaders fill the first (0) or second (1) half of each batch with the other half's samples.
@@ -76,6 +77,7 @@ class RecordingOptions:
     max_cpu_seconds: float = float("inf")
     shorten_epochs: bool = False
     record_values: bool = False
+    finds_races: bool = False
     replay: ReplayPlan | None = None
     probe: EvaluationProbe | None = None
     replaced_half: int | None = None
@@ -183,7 +185,7 @@ class TrainingRecorder:
         self._observe_zero_grad(nn.Module, nn.Module.parameters)
         FileObserver(self._tracker, self._writer, self._checkpoints).install()
         self._shared.on_comm_launch = self._comm.record_launch
-        if self._shared.gpu is not None:
+        if self._shared.gpu is not None and self._options.finds_races:
             self._shared.gpu.attach_sanitizer(self._comm.sanitizer)
         self._shared.steps.before_update.append(lambda optimizer: setattr(self, "_entered_optimizer", optimizer))
         self._shared.steps.after_update.append(
