@@ -27,6 +27,7 @@ from geartrain.distributed.collectives.ring import all_gather_in_place, reduce_s
 from geartrain.distributed.gradient_exchange.deferred_updates import DeferredUpdateHooks, DeferredUpdateReducer
 from geartrain.strategies.data_parallel.dear.cost import CollectiveImplementation, DeARExchange, pick_faster_collective
 from geartrain.strategies.data_parallel.dear.tuner import BayesianTuner
+from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.strategy_api import Context, TrainingLoop
 
 
@@ -101,6 +102,8 @@ class DeARReducer(DeferredUpdateReducer):
         tuner: BayesianTuner | None,
     ) -> None:
         super().__init__(ctx, loop)
+        # A user's loop needs its gradients after backward, so that is the only pass that can hide the all-gathers.
+        self._gathers_in_backward = not isinstance(loop, TaskLoop)
         self._bucket_size = bucket_size
         self._modules_per_bucket = modules_per_bucket
         self.tuner = tuner
@@ -139,19 +142,22 @@ class DeARReducer(DeferredUpdateReducer):
 
     def _start_reduction(self, index: int) -> None:
         self._groups[index].start_reduce_scatter(self._queue)
+        if self._gathers_in_backward:
+            self._groups[index].start_all_gather(self._queue)
 
     def wait_after_backward(self) -> None:
         self._queue.wait()
 
     def end_step(self, update_all: Callable[[], Any] | None = None) -> None:
-        self._groups[0].start_all_gather(self._queue)
+        if not self._gathers_in_backward:
+            self._groups[0].start_all_gather(self._queue)
         super().end_step(update_all)
         if self.tuner:
             self._tune_bucket_size(self.tuner)
 
     def _wait_for_reduction(self, index: int) -> None:
         self._queue.wait()
-        if index + 1 < len(self._groups):
+        if not self._gathers_in_backward and index + 1 < len(self._groups):
             self._groups[index + 1].start_all_gather(self._queue)
 
     def apply_pending_updates(self) -> None:
