@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from geartrain.common.torch_compat.introspection import has_plain_storage, operator_signature, raw_storage, tree_leaves
@@ -74,9 +75,8 @@ class StreamSanitizer:
         self._locate = locate
         self._report = report
         self._numbers = itertools.count(1)
-        self._freed: dict[int, list[tuple[int, dict[Hashable, StreamLaunch]]]] = defaultdict(
-            list
-        )  # by allocating stream
+        # Freed blocks, by the stream that allocated them.
+        self._freed: dict[int, list[tuple[int, dict[Hashable, StreamLaunch]]]] = defaultdict(list)
         self._forward_streams: dict[int, int] = {}  # by the sequence number of the autograd node
 
     def on_event(self, event: ActivityEvent) -> None:
@@ -110,7 +110,8 @@ class StreamSanitizer:
         """Check a GPU operator that was launched on `stream`."""
         signature = operator_signature(op)
         name = signature.name
-        self._forward_streams.setdefault(torch_c._autograd._get_sequence_nr() - 1, stream)
+        latest_node = torch_c._autograd._get_sequence_nr() - 1
+        self._forward_streams.setdefault(latest_node, stream)
         if name == "record_stream":
             _block_of(args[0]).known_streams.add(args[1].stream_id)
             _block_of(args[0]).unprotected.pop(args[1].stream_id, None)
@@ -121,6 +122,9 @@ class StreamSanitizer:
         read = [] if name.endswith("_like") or name.startswith("new_") else tree_leaves(arguments)
         # CUDA has taken what it needs from pageable memory when the launch returns.
         read = [value for value in read if isinstance(value, Tensor) and (value.is_cuda or value.is_pinned())]
+        is_differentiable = any(isinstance(value, Tensor) and value.is_floating_point() for value in written)
+        if is_differentiable and torch.is_grad_enabled() and any(value.requires_grad for value in read):
+            self._forward_streams[latest_node] = stream  # a hook for its saved tensors may have run first
         # On CUDA, autograd runs a node on the stream of its forward pass, and orders that with the others.
         node = torch_c._current_autograd_node()
         actual = stream if node is None or stream else self._forward_streams.get(node._sequence_nr(), stream)

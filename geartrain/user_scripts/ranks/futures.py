@@ -9,8 +9,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+import torch
 from torch.futures import Future
 
 from geartrain.user_scripts.ranks.blocked_threads import sleeping_thread_stats
@@ -34,9 +36,14 @@ class LazyFuture(Future[Any]):
         self._resolve_fn: Callable[[], None] | None = resolve
         self._gpu = get_client().shared.gpu
         self._ready_time = 0.0
+        self._work_id: int | None = None
 
-    def set_result(self, result: Any) -> None:
-        if self._gpu is not None and self._gpu.report.gpu_used:
+    def set_result(self, result: Any, ready_time: float | None = None, work_id: int | None = None) -> None:
+        """Resolve it. The GPU has the result once the current stream gets here, or at `ready_time` of an operation."""
+        self._work_id = work_id
+        if ready_time is not None:
+            self._ready_time = ready_time
+        elif self._gpu is not None and self._gpu.report.gpu_used:
             self._ready_time = self._gpu.streams.end_time()
         super().set_result(result)
         # Both refer to the operation, whose GPU buffers would stay allocated until the next garbage collection.
@@ -47,14 +54,24 @@ class LazyFuture(Future[Any]):
         if (resolve := self._resolve_fn) is not None and not self.done():
             resolve()
         if self._gpu is not None:  # another stream may have resolved it
-            self._gpu.streams.wait(self._ready_time)
+            self._gpu.streams.wait(self._ready_time, cause=self._work_id)
         return super().wait()
 
     def value(self) -> Any:
         self.wait()
         return super().value()
 
+    def order_stream(self) -> None:
+        """Make the current stream wait for a future that NCCL has resolved ahead of the GPU."""
+        if self._work_id is not None:
+            self.wait()
+
+    def add_done_callback(self, callback: Callable[[Future[Any]], None]) -> None:
+        self.order_stream()
+        super().add_done_callback(callback)
+
     def then(self, callback: Callable[[Future[Any]], Any]) -> Any:
+        self.order_stream()
         chained = LazyFuture(self.wait)
 
         def call(done: Future[Any]) -> None:
@@ -65,6 +82,19 @@ class LazyFuture(Future[Any]):
 
         super().then(call)
         return chained
+
+
+def order_collected_futures() -> None:
+    """Make `collect_all` and `wait_all` count as waits. They reach a future in C++, past `LazyFuture.wait`."""
+
+    def call(function: Callable[..., Any], futures: list[Any]) -> Any:
+        for future in futures:
+            if isinstance(future, LazyFuture):
+                future.order_stream()
+        return function(futures)
+
+    for name in ("collect_all", "wait_all"):
+        setattr(torch.futures, name, partial(call, getattr(torch.futures, name)))
 
 
 class _FutureWatcher:

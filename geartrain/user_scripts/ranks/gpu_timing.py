@@ -44,6 +44,7 @@ from geartrain.user_scripts.fake_cuda.sanitizer import StreamSanitizer
 from geartrain.user_scripts.host_time.host import SimulatedHost
 from geartrain.user_scripts.host_time.stream_recorder import CompletionTime, RecordedGpuTimeline
 from geartrain.user_scripts.memory.gpu_tracker import GpuMemoryProfile
+from geartrain.user_scripts.ranks.futures import order_collected_futures
 from geartrain.user_scripts.ranks.kernel_fusion import KernelFusionEstimator
 from geartrain.user_scripts.ranks.operator_recorder import OperatorRecorder
 from geartrain.user_scripts.ranks.padding import count_padding
@@ -114,6 +115,7 @@ class SimulatedGpu:
         steps.before_update.append(lambda _: self._note_environment())
         self.fusion = KernelFusionEstimator(self.report.memory, self.add_op_time, self.operators)
         self.report.kernel_wrappers.on_gpu = self.fusion.wrap_kernel
+        order_collected_futures()
         patch_on_import(allow_omitted_gradients())
         patch_on_import(compiled_call_patches(self.fusion.run_compiled_function))
         patch_on_import(disabled_call_patches(self.fusion.run_disabled_function))

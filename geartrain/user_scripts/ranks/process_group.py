@@ -34,6 +34,7 @@ from geartrain.engines.simulated.desync_detector import infer_collective_purpose
 from geartrain.perf.trace.script_events import ActivityEvent
 from geartrain.user_scripts.fake_cuda import as_cpu_view
 from geartrain.user_scripts.fake_cuda.graphs.capture import graph_state
+from geartrain.user_scripts.host_time.stream_recorder import CompletionTime
 from geartrain.user_scripts.ranks.backend_checks import (
     check_collective_supported,
     check_devices,
@@ -128,6 +129,13 @@ class SchedulerBackedWork(dist.Work):
 
     def wait(self, timeout: Any = None) -> bool:
         """Block in virtual time until the operation completes. Raises `RuntimeError` on timeout."""
+        self._receive_result(timeout)
+        self._was_waited_for = True
+        if self._gpu is not None:
+            self._gpu.wait_for_work(self._end_time, self.number, self._blocks_host)
+        return True
+
+    def _receive_result(self, timeout: Any = None) -> None:
         with self._request_lock:
             if not self.completion.is_set():
                 limit = timeout or self._timeout
@@ -135,10 +143,6 @@ class SchedulerBackedWork(dist.Work):
                     self._finish(self._wait_for_scheduler_result(limit.total_seconds() if limit else None))
                 except TimeoutError as error:
                     raise RuntimeError(str(error)) from None  # matches gloo
-            self._was_waited_for = True
-            if self._gpu is not None:
-                self._gpu.wait_for_work(self._end_time, self.number, self._blocks_host)
-        return True
 
     def _wait_for_scheduler_result(self, limit: float | None) -> WorkResult:
         """Block until the scheduler returns the operation's result."""
@@ -208,6 +212,11 @@ class SchedulerBackedWork(dist.Work):
             if in_backward() and not self.completion.is_set():
                 at_end_of_backward(self._resolve_future)
                 resolve_future_if_blocked(self._resolve_future, self._future)
+            elif self.runs_on_stream and not in_backward():
+                # NCCL's future is done at once. It holds up only the streams that wait for it.
+                self._receive_result()
+                end_time = CompletionTime.with_dependency(self._end_time, "wait_comm", self.number)
+                self._future.set_result(self._result, end_time, self.number)
             else:
                 self._resolve_future()
         return self._future

@@ -1,5 +1,6 @@
 """Uses CUDA streams correctly or, given an argument, without one wait per function. Comments mark the racing lines."""
 
+import io
 import os
 import sys
 import threading
@@ -79,6 +80,37 @@ def wait_on_another_stream(x):
     if CORRECT:
         future.wait()
     x.sum()  # later
+
+
+def future_that_is_not_awaited(x):
+    future = dist.all_reduce(x, async_op=True).get_future()  # earlier
+    if CORRECT:
+        torch.futures.wait_all([future])
+    x.sum()  # later
+
+
+def saved_before_its_copy_ends(x):
+    host = x.to("cpu", non_blocking=True)  # earlier
+    if CORRECT:
+        main.synchronize()
+    torch.save(host, io.BytesIO())  # later
+
+
+def offloaded_activation(x):
+    def pack(tensor):
+        with torch.cuda.stream(side):
+            return tensor.to("cpu", non_blocking=True)
+
+    def unpack(host):
+        with torch.cuda.stream(side):
+            tensor = host.to("cuda", non_blocking=True)  # earlier
+        if CORRECT:
+            main.wait_stream(side)
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, unpack):
+        loss = x.requires_grad_().sin().sum()
+    loss.backward()  # later
 
 
 def stream_of_a_thread(x):

@@ -19,6 +19,7 @@ from geartrain.user_scripts.check.recording.patches import replaces
 from geartrain.user_scripts.check.recording.records import RecordWriter, current_script_location
 from geartrain.user_scripts.check.recording.tensor_dependencies import TensorDependencyTracker
 from geartrain.user_scripts.check.recording.tensor_summary import tensor_norm
+from geartrain.user_scripts.fake_cuda.sanitizer import StreamSanitizer
 from geartrain.user_scripts.sandbox.rank_hooks import real_path
 
 _CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp", ".tar", ".pkl")
@@ -62,13 +63,15 @@ class CheckpointObserver:
         self._optimizers: list[Optimizer] = []
         self._latest_by_line: dict[SourceLocation | None, Optimizer] = {}
 
-    def install(self) -> None:
+    def install(self, sanitizer: StreamSanitizer) -> None:
         """Observe `torch.save` and `torch.load`, whose files may have any name."""
         save = torch.save
         load = torch.load
 
         @replaces(torch, "save")
         def record_and_save(obj: Any, *args: Any, **kwargs: Any) -> None:
+            for _, tensor in named_tensors([obj]):  # saving reads them without an operator
+                sanitizer.on_host_access(tensor, is_write=False)
             norms = {}
             for key, tensor in named_tensors(obj):
                 if tensor.is_floating_point() and tensor.numel() > 1:

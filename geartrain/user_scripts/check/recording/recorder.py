@@ -173,7 +173,7 @@ class TrainingRecorder:
         self._comm.install()
         self._tape.install()
         self._gradient_path.install()
-        self._checkpoints.install()
+        self._checkpoints.install(self._comm.sanitizer)
         self._model_state.install()
         observe_data_attribute(nn.Parameter)
         DATA_OBSERVER.set(self)
