@@ -152,7 +152,7 @@ def test_mnist_and_cifar_train_on_a_gpu(generated_images):
         lab = Lab("full", device="cuda")
         job = TrainingJob(task=CIFAR_RESNET, workers=1, batch=2, steps=1, compute="constant:0 s")
         for task in ("mnist", "cifar10", ImageTask(data="mnist"), job.task):
-            (run,) = lab.train(replace(job, task=task), "ddp", [0]).runs
+            (run,) = lab.train(replace(job, task=task), "ddp").runs
             assert 1 < run.final_loss < 5 and run.metric in (0, 0.5, 1)
         assert torch.cuda.max_memory_allocated() > 4 * 11_000_000  # the weights of ResNet-18
 
