@@ -17,12 +17,14 @@ STEPS = 3 * WINDOW
 MAX_OBJECTS_PER_STEP = 2.5
 
 
-def counting_task(path):
+def counting_task(path, is_alone=False):
     """Its first worker writes to `path` by how many Python objects it grows per step."""
     counts = array("q")
 
     def loss(model, batch):
-        if dist.is_initialized() and dist.get_rank() == 0 and len(counts) < STEPS:
+        # The loss of a worker without peers sees no process group.
+        is_first = is_alone or (dist.is_initialized() and dist.get_rank() == 0)
+        if is_first and len(counts) < STEPS:
             if not counts:
                 gc.collect()
                 gc.freeze()  # makes the other collections fast
@@ -63,5 +65,5 @@ def test_memory_is_flat(strategy, tmp_path):
 
 @pytest.mark.extended
 def test_memory_is_flat_with_several_models(tmp_path):
-    gt.train_many({"only": counting_task(tmp_path / "growth")}, workers=1, batch=2, steps=STEPS)
+    gt.train_many({"only": counting_task(tmp_path / "growth", is_alone=True)}, workers=1, batch=2, steps=STEPS)
     assert float((tmp_path / "growth").read_text()) < MAX_OBJECTS_PER_STEP
