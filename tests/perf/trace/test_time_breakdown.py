@@ -1,4 +1,4 @@
-import time
+import sys
 
 import numpy as np
 import pytest
@@ -126,8 +126,8 @@ def test_components_sum_to_total_time():
         assert total.compute + total.wait + total.exposed_communication == total.time
 
 
-def breakdown_cpu_seconds(num_ranks):
-    """Return the CPU seconds needed to break down twenty all-reduces of `num_ranks` ranks."""
+def breakdown_lines(num_ranks):
+    """Return the lines of Python that run to break down twenty all-reduces of `num_ranks` ranks."""
     rng = np.random.default_rng(0)
     peers = tuple(range(num_ranks))
     logs = []
@@ -136,15 +136,27 @@ def breakdown_cpu_seconds(num_ranks):
         ops = [op(("g", n), float(t), n + 0.9, peers=peers) for n, t in enumerate(entered)]
         blocked = [BlockedInterval(one.posted, one.done, one.key, "") for one in ops]
         logs.append(rank(number, ops=ops, blocked=blocked, steps=[(float(n), n + 1.0) for n in range(20)], end=20.0))
-    begin = time.process_time()
-    assert len(compute_run_time_breakdown(record(*logs)).ranks) == num_ranks
-    return time.process_time() - begin
+    run = record(*logs)
+    num_lines = 0
+
+    def count(frame, event, argument):
+        nonlocal num_lines
+        num_lines += event == "line"
+        return count
+
+    previous = sys.gettrace()
+    sys.settrace(count)
+    try:
+        assert len(compute_run_time_breakdown(run).ranks) == num_ranks
+    finally:
+        sys.settrace(previous)
+    return num_lines
 
 
 @pytest.mark.extended
-def test_breakdown_time_scales_linearly_with_ranks():
-    """Quadratic scaling would give a factor of 16. A busy host alone can give 8."""
-    assert breakdown_cpu_seconds(1024) < 11 * breakdown_cpu_seconds(256)
+def test_breakdown_work_scales_linearly_with_ranks():
+    """Quadratic scaling would give a factor of 16."""
+    assert breakdown_lines(256) < 5 * breakdown_lines(64)
 
 
 def buffered_push(*, straggler: float):
