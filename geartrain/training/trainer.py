@@ -9,7 +9,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -357,6 +357,7 @@ class _WorkerLoop:
         if isinstance(worker, HasOptimizerStep):
             self._optimizer = worker.optimizer_step.optimizer
         self._steps_at_zero_lr = 0  # in a row
+        self._evaluation_warnings: list[str] = []
         self._nonfinite_flag_param = worker.nonfinite_flag_param
         self._rng_stream, _ = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
         self._data_group = None  # the workers that run the same forward passes on the other shards of the batch
@@ -455,7 +456,7 @@ class _WorkerLoop:
         return notes
 
     def _warnings(self) -> list[str]:
-        warnings = [*self._guard.notes, *self._average.warnings(self._trainer.steps)]
+        warnings = [*self._guard.notes, *self._evaluation_warnings, *self._average.warnings(self._trainer.steps)]
         if isinstance(self._worker, HookedWorker) and self._worker.optimizer_step.scaler:
             warnings += self._worker.optimizer_step.scaler.notes()
         # Many schedules begin or end with one such step. A task that knows its schedule has warned before training.
@@ -492,8 +493,13 @@ class _WorkerLoop:
         with uncharged(), self._average.evaluation_model() as model:
             metrics = self._compute_metrics(model)
             if trainer.evaluate_training_set and not metrics and trainer.task.num_train_samples():
-                with suppress(Exception):  # nobody asked for this, and the loss may work in training mode only
+                try:
                     metrics = with_loss(trainer.task, model, metrics)
+                except Exception as error:  # nobody asked for this, and the loss may work in training mode only
+                    self._evaluation_warnings.append(
+                        f"the merged model was not checked, since its loss raised {type(error).__name__} in eval mode; "
+                        "the losses shown are those of the workers' own models"
+                    )
         if self._targets.can_stop_early and self._monitor.reached is None:
             # The last chance to meet the targets. The other workers have finished, and need not hear of it.
             self._monitor.record_evaluation(steps - 1, self._crossing(metrics), end, metrics, is_final=True)

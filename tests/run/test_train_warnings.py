@@ -156,6 +156,21 @@ def test_weights_that_only_decay_warn(activation, num_warnings):
     assert len(train(task, workers=1).warnings) == num_warnings
 
 
+def test_merged_model_that_cannot_be_judged_warns():
+    def loss(model, batch):
+        assert model.training
+        return model(batch).square().mean()
+
+    task = gt.Task(
+        model=lambda: nn.Linear(4, 1),
+        train_data=list(torch.linspace(-1, 1, 128).view(32, 4)),
+        loss=loss,
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1),
+    )
+    result = train(task, strategy="diloco:outer_lr=10")
+    assert (result.steps, result.metric, len(result.warnings)) == (4, None, 1)
+
+
 def test_merged_model_is_judged_without_evaluation_data():
     inputs = torch.linspace(-1, 1, 128).view(32, 4)
     task = gt.Task(

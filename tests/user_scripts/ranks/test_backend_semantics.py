@@ -164,7 +164,8 @@ dist.barrier()
 )
 def test_a_communicator_runs_its_launches_in_order(simulate, launches):
     text = f"""
-peer, large = 1 - rank, torch.ones(2 << 20, device="cuda")
+peer = 1 - rank
+large = torch.ones(2 << 20, device="cuda")
 batch = lambda op: dist.batch_isend_irecv([dist.P2POp(op, x, peer)])
 [{launches}][0].wait()
 """
