@@ -15,7 +15,13 @@ from geartrain.engines.launch.launcher_env import detect_launcher
 from geartrain.models.shipped_traces import preset_metadata
 from geartrain.models.workloads import check_workload_name
 from geartrain.perf.cluster import load_cluster, resolve_gpu_name
-from geartrain.run.arguments import check_epochs, check_target, resolve_worker_count, validate_batch_size
+from geartrain.run.arguments import (
+    check_epochs,
+    check_target,
+    resolve_worker_count,
+    split_gpu_count,
+    validate_batch_size,
+)
 from geartrain.run.config import OPTION_SPECS
 from geartrain.strategies.registry import STRATEGY_ALIASES, check_strategy_name
 from geartrain.training.core.strategy_options import validate_option
@@ -82,7 +88,7 @@ def _check_names(params: Mapping[str, Any]) -> None:
         load_cluster(name)
     for name in _plain_names(params.get("gpu")):
         if name != "all":
-            resolve_gpu_name(name)
+            resolve_gpu_name(split_gpu_count(name)[0])
     workloads = params.get("workload") or ()
     for text in [workloads] if isinstance(workloads, str) else workloads:
         check_workload_name(text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import fields, is_dataclass
 from numbers import Real
@@ -159,6 +160,19 @@ def resolve_gpu_presets(value: str | Iterable[str], cluster: object = None) -> l
         )
     names = value.split(",") if isinstance(value, str) else _as_nonempty_list("gpu", value, "GPU names")
     return list(dict.fromkeys(resolve_gpu_name(str(name).strip()) for name in names))
+
+
+def split_gpu_count(gpu: str, workers: int | None = None) -> tuple[str, int | None]:
+    """Return the name and the count in "8xh100", or a plain name and `workers`. The counts must not differ."""
+    match = re.fullmatch(r"\s*(\d{1,9}) ?[xX] ?(\w.+)", str(gpu))
+    if match is None:
+        return gpu, workers
+    count = resolve_worker_count(int(match[1]))
+    if workers not in (None, count):
+        raise ConfigurationError(
+            "{} and {} give different numbers of GPUs; leave out one", Option("gpu", gpu), Option("workers", workers)
+        )
+    return match[2], count
 
 
 def resolve_cluster_or_gpu(cluster: ClusterLike | None, gpu: str | None, ranks: int) -> Cluster:

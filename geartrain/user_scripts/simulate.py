@@ -58,7 +58,7 @@ def simulate(
             machine up to its first training program, which is simulated.
         args: The command-line arguments of the script or command.
         cluster, compute: See `geartrain.Run`. `compute="measured"` is not supported for scripts.
-        gpu: Instead of `cluster`, typical servers of this GPU, such as "h100". Default for both: this machine.
+        gpu: Instead of `cluster`, typical servers of these GPUs, such as "8xh100". Default for both: this machine.
         workers: Number of ranks. Default: as many as the command starts, or 4 for a Python file or module.
         module: Treat `script` as a module name, like `python -m`.
         real_clock: Let the script see real time instead of virtual time.
@@ -89,6 +89,8 @@ def simulate(
     """
     if workers is not None:
         workers = arguments.require_int("workers", workers)
+    if gpu is not None:
+        gpu, workers = arguments.split_gpu_count(gpu, workers)
     resolved_cluster = arguments.resolve_cluster_or_gpu(cluster, gpu, max(workers or 0, _GPUS_PER_SERVER))
     compute_model = resolve_compute_model(compute)
     if steps is not None:

@@ -49,7 +49,7 @@ def simulate(
         ),
     ] = None,
     gpu: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Instead of --cluster: typical servers of this GPU, like h100.")
+        str | None, typer.Option(metavar="NAME", help="Instead of --cluster: typical servers of GPUs, like 8xh100.")
     ] = None,
     workers: Annotated[
         int | None, typer.Option(metavar="N", help="Number of ranks. (default: the command's; 4 for a Python file)")
