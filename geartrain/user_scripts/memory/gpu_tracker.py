@@ -32,7 +32,6 @@ from geartrain.common.torch_compat.introspection import (
 from geartrain.common.units import format_memory
 from geartrain.common.usercode.stack_frames import SourceLocation, innermost_model_location, model_stack
 from geartrain.perf.capture.op_cost import iter_tensors
-from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.memory import allocator_cache_bytes, gpu_memory_overhead, total_bytes
 from geartrain.perf.trace.script_memory import (
@@ -50,6 +49,7 @@ from geartrain.user_scripts.fake_cuda.memory import FakeCudaMemory
 from geartrain.user_scripts.memory.model_calls import ModelCalls
 from geartrain.user_scripts.memory.scaling import FIXED, ScalingInference, SizeScaling, scaling_of
 from geartrain.user_scripts.memory.timeline import Lifetime, Timeline, recorded_lifetimes
+from geartrain.user_scripts.steps import ScriptSteps
 
 _MAX_TRACE_ALLOCATIONS = 250_000
 _NUM_LISTED_ALLOCATIONS = 5
@@ -81,7 +81,7 @@ class GpuMemoryProfile:
         input_listeners: Called at the start of each pass of the model.
     """
 
-    def __init__(self, steps: TrainingStepTracker, device: Device) -> None:
+    def __init__(self, steps: ScriptSteps, device: Device) -> None:
         self._steps = steps
         self.device = device
         self.time = 0
@@ -117,7 +117,7 @@ class GpuMemoryProfile:
         """Observe the modules and optimizer updates of this process."""
         for register in (register_parameter_hook, register_module_module_registration_hook):
             register(lambda module, *_: self._modules.__setitem__(id(module), module))
-        self._steps.before_update.append(self._categorize_optimizer)
+        self._steps.on_gradients_ready.append(self._categorize_optimizer)
         self._steps.on_step_end.append(lambda *_: self._on_step_end())
 
     # --- allocations ---

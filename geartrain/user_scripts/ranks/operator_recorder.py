@@ -181,17 +181,14 @@ class OperatorRecorder:
         """Return the site and phase of the running operator, and in backward the position of its forward operator."""
         site = current_call_site()
         phase: Phase = "forward"
-        if in_backward() and not self._is_optimizer_hook():
+        if in_backward() and not self._steps.in_optimizer_step:
             phase = "recompute"
             if not (site.modules and _backward_called_module()) and not _is_in_checkpointed_function():
                 return self._locate_forward_operator(site)
-        elif self._steps.in_optimizer_step and not site.modules and not torch.is_grad_enabled():  # not in a closure
+        elif self._steps.in_optimizer_step and not site.modules:
             phase = "optimizer"
             site = site._replace(modules=(self._optimizer_name,))
         return self._sites.setdefault(site, site), phase, -1
-
-    def _is_optimizer_hook(self) -> bool:
-        return self._steps.in_optimizer_step and is_called_from_file(sys._getframe(), "optim", "optimizer.py")
 
     def _locate_forward_operator(self, backward_site: CallSite) -> tuple[CallSite, Phase, int]:
         # Views are not recorded, so their nodes count for the operator before them.

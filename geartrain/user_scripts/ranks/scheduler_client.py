@@ -26,7 +26,6 @@ from geartrain.common.usercode.stack_frames import SourceLocation, is_geartrain_
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread, WaitAbandoned
 from geartrain.engines.simulated.failure_reports import RankProcessError
 from geartrain.engines.simulated.overlap_slowdown import OverlapSlowdown
-from geartrain.perf.capture.training_steps import TrainingStepTracker
 from geartrain.user_scripts.host_time.host import SimulatedHost
 from geartrain.user_scripts.ranks.shared_memory import (
     SharedMemory,
@@ -34,6 +33,7 @@ from geartrain.user_scripts.ranks.shared_memory import (
     SharedSparseRef,
     SharedTensorRef,
 )
+from geartrain.user_scripts.steps import ScriptSteps
 
 if TYPE_CHECKING:
     from geartrain.user_scripts.memory.lookahead import Lookahead
@@ -132,7 +132,7 @@ class RankProcessState:
     thread_socket: socket.socket
     serialize_threads: bool = False
     copied_work_ids: list[int] = field(default_factory=list)
-    steps: TrainingStepTracker = field(default_factory=TrainingStepTracker)
+    steps: ScriptSteps = field(default_factory=ScriptSteps)
     host: SimulatedHost = field(init=False)
     shapes_only: bool = False
     gpu: SimulatedGpu | None = None
