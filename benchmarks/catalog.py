@@ -153,6 +153,9 @@ BENCHMARKS = (
         timed=True,
     ),
     Benchmark("speed-memory-advice", "speed.memory_advice:advice_cost", 3, "all advice for Llama 3 8B"),
+    Benchmark(
+        "speed-simulate", "speed.simulate:against_meta_device", 2, "the README's Llama 3 8B against a plain loop"
+    ),
     Benchmark("speed-strategies", "speed.strategies:step_times", 1, "strategies against PyTorch's own", timed=True),
     Benchmark(
         "speed-diloco",

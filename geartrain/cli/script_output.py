@@ -47,7 +47,7 @@ def run_and_print(
     sys.stdout.flush()
     print_result(result, as_json, details)
     if as_json:
-        print_notes(*result.notes)
+        print_notes(*result.notes, *result.background)
     if result.record.interrupted:
         print_notes(f"the run ended early: {result.record.interrupted}")
         return 130

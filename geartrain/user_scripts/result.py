@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, ScriptError
+from geartrain.common.garbage_collection import collect_garbage_less_often
 from geartrain.common.options import Option
 from geartrain.common.output_files import check_output_files, write_files_atomically
 from geartrain.common.resource_limits import check_can_start_ranks
+from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.display.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.perf.compute.models import collect_missing_dtypes
@@ -19,12 +21,22 @@ from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import pretty_json, write_trace
 from geartrain.perf.trace.summary import summarise, summary_table
 from geartrain.perf.trace.time_breakdown import RunBreakdown, compute_run_time_breakdown
+from geartrain.planning.gpu_prices import GpuPrice
 from geartrain.user_scripts.diagnosis.results import StepDiagnosis
 from geartrain.user_scripts.memory.advice import MemoryAdvice, advise_on_memory
-from geartrain.user_scripts.memory.rendering import memory_headline, memory_json, memory_paragraphs
+from geartrain.user_scripts.memory.rendering import (
+    describe_advice,
+    memory_headline,
+    memory_json,
+    memory_paragraphs,
+    scope_paragraphs,
+)
 from geartrain.user_scripts.memory.snapshot import memory_snapshot
 from geartrain.user_scripts.memory.verdict import MemoryVerdict, judge_memory
-from geartrain.user_scripts.shapes_only.assumptions import describe_shapes_only_assumptions, shapes_only_json
+from geartrain.user_scripts.shapes_only.assumptions import describe_placeholder_uses, shapes_only_json
+
+_NUM_LISTED_CAUSES = 3
+_GC_THRESHOLD = 1_000_000
 
 
 @dataclass(frozen=True, repr=False)
@@ -33,14 +45,18 @@ class ScriptRun(Result):
 
     Attributes:
         record: The logs of all ranks.
-        notes: Notes on how compute time was estimated, or how accurate the emulation was.
+        notes: What to know about this run, such as where its files went, or how accurate the emulation was.
         first_program_only: Whether a shell script was stopped at its first training program, so that the results say
             nothing about any later one.
+        background: Notes that only `details` shows, such as how compute time was estimated.
+        price: The rent of one simulated GPU, if it is known.
     """
 
     record: RunRecord
     notes: tuple[str, ...] = ()
     first_program_only: bool = False
+    background: tuple[str, ...] = ()
+    price: GpuPrice | None = None
 
     @cached_property
     def time_breakdown(self) -> RunBreakdown:
@@ -54,13 +70,21 @@ class ScriptRun(Result):
 
         knows_memory = self.memory is not None and self.memory.verdict != "not checked"
         batch = self.memory_advice.batch if knows_memory else None
-        with collect_missing_dtypes():  # the ranks have already noted them
+        # The ranks have already noted the missing dtypes.
+        with collect_missing_dtypes(), collect_garbage_less_often(_GC_THRESHOLD):
             return diagnose_script_run(self.record, self.time_breakdown, batch)
 
     @property
     def step_time(self) -> float | None:
         """The mean seconds per training step after warm-up, or None if the script took fewer than two steps."""
         return self.diagnosis.step_time
+
+    @property
+    def usd_per_step(self) -> float | None:
+        """The rent of all GPUs for one step, or None without a price or a step time."""
+        if self.price is None or self.step_time is None:
+            return None
+        return self.price.cost(self.record.world_size * self.step_time)
 
     @cached_property
     def summary(self) -> dict[str, Any]:
@@ -85,56 +109,73 @@ class ScriptRun(Result):
         return MemoryAdvice() if self.memory is None else advise_on_memory(self.record, self.memory)
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
-        """Yield the report: step time, straggler, ranked causes and notes. `details` adds the times of each rank."""
+        """Yield the answer, the evidence, what to try, and the limits that could change the answer."""
         diagnosis = self.diagnosis
-        record = self.record
         memory = self.memory
-        # A step time is of no use for a job that does not fit, and a full-size run is mostly asked whether it does.
-        memory_leads = memory is not None and (bool(record.equivalent_ranks) or memory.fits is False)
-        if memory is not None and memory_leads:
-            yield memory_headline(memory)
-        yield Paragraph(diagnosis.format_headline(self.time), "bold")
-        if memory is not None and not memory_leads:
-            yield memory_headline(memory)
-        yield from diagnosis.speed.warnings()
-        if self.first_program_only:
-            yield Paragraph("This covers only the shell script's first training program; no later one ran.", "yellow")
-        yield from (Paragraph(refusal, "yellow") for refusal in record.refusals)
+        headlines = [Paragraph(diagnosis.format_headline(self.time), "bold")]
+        if memory is not None:
+            # A step time is of no use for a job that does not fit, and a full-size run is mostly asked whether it does.
+            memory_leads = bool(self.record.equivalent_ranks) or memory.fits is False
+            headlines.insert(0 if memory_leads else 1, memory_headline(memory))
+        yield from headlines
+        yield Paragraph("")
         yield Paragraph(self._describe_run(), label="Run")
         yield from diagnosis.straggler_paragraphs()
         if memory is not None:
-            yield from memory_paragraphs(memory, self.memory_advice, details)
-        yield from diagnosis.speed_paragraphs()
-        yield from diagnosis.cause_paragraphs(self.time, details)
-        if details and diagnosis.compute is not None:
-            yield from diagnosis.compute.tables()
-        yield from describe_shapes_only_assumptions(record)
+            yield from memory_paragraphs(memory, details)
+            yield from scope_paragraphs(memory, details)
+            if self.price is not None and self.step_time is not None and memory.fits is not False:
+                yield Paragraph(self.price.describe_steps(self.record.world_size, self.step_time), label="Cost")
         if details:
-            yield summary_table(self.summary)
+            yield from diagnosis.speed_paragraphs()
+        if advice := list(self._advice_paragraphs(details)):
+            yield Paragraph("\nTry", "bold")
+            yield from advice
+        yield Paragraph("")
+        yield from self._limit_paragraphs(details)
+        if not details:
+            yield Paragraph(f"{Option('details')} shows all advice, and where the time goes.", "dim")
+            return
+        if diagnosis.compute is not None:
+            yield from diagnosis.compute.tables()
+        yield summary_table(self.summary)
+        for name, seconds in diagnosis.measured_on_host.items():
+            yield Paragraph(f"Measured on this machine: {name}, {format_time(seconds)}", "dim")
+        yield from (Paragraph(note, "dim") for note in self.background)
+
+    def _advice_paragraphs(self, details: bool) -> Iterator[Paragraph]:
+        num_causes = _NUM_LISTED_CAUSES
+        if self.memory is not None:
+            for text in describe_advice(self.memory, self.memory_advice, details):
+                yield Paragraph(wrap_text(text, "- "))
+            if self.memory.fits is False:
+                num_causes -= 1  # the advice on memory takes its place
+        yield from self.diagnosis.cause_paragraphs(self.time, None if details else num_causes)
+
+    def _limit_paragraphs(self, details: bool) -> Iterator[Paragraph]:
+        record = self.record
+        yield from self.diagnosis.speed.warnings()
+        if self.first_program_only:
+            yield Paragraph("This covers only the shell script's first training program; no later one ran.", "yellow")
+        yield from (Paragraph(refusal, "yellow") for refusal in record.refusals)
         for rank, cause in record.lost.items():
             yield Paragraph(f"Rank {rank} {cause}; the others continued.")
         yield from (Paragraph(f"Restart: {restart}") for restart in record.restarts)
         yield from (Paragraph(f"Noticed: {finding}") for finding in record.findings)
-        if record.virtual:
-            yield Paragraph(self._describe_measured_host_times(), "dim")
-        for note in (*diagnosis.caveats, *record.notes, *self.notes):
+        for note in (*describe_placeholder_uses(record, details), *self.diagnosis.caveats, *record.notes, *self.notes):
             yield Paragraph(note, "dim")
 
     def _describe_run(self) -> str:
         diagnosis = self.diagnosis
         num_ranks = self.record.world_size
         ranks = f"{num_ranks} {self.record.engine} rank{'' if num_ranks == 1 else 's'}"
+        if self.memory is not None:
+            ranks += f" on {self.record.gpu_memory[self.memory.rank].device.name}"
         if diagnosis.step_time is None:
-            return f"{ranks}; too few optimizer steps recorded for a step time"
-        return (
-            f"{ranks}, {diagnosis.steps} steps ({diagnosis.warmup_steps} as warm-up), {format_time(self.time)} in total"
-        )
-
-    def _describe_measured_host_times(self) -> str:
-        measured = [f"{name} ({format_time(time)})" for name, time in self.diagnosis.measured_on_host.items()]
-        if not measured:
-            return "No host time was measured on this machine; all of it is modeled."
-        return f"CPU time measured on this machine: {', '.join(measured)}. The rest is modeled."
+            return f"{ranks}; too few optimizer steps for a step time"
+        if self.record.equivalent_ranks:
+            return f"{ranks}, {diagnosis.steps} steps; losses are placeholders"
+        return f"{ranks}, {diagnosis.steps} steps in {format_time(self.time)}"
 
     def as_json(self) -> dict[str, Any]:
         """Return the data that `geartrain simulate --json` prints."""
@@ -143,6 +184,7 @@ class ScriptRun(Result):
         diagnostics = {"findings": [finding.as_json() for finding in self.record.findings], "notes": self.record.notes}
         return {
             **self.summary,
+            "usd_per_step": self.usd_per_step,
             "restarts": restarts,
             "lost_work": lost_work,
             **diagnostics,

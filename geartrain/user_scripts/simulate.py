@@ -14,6 +14,7 @@ from geartrain.perf.cluster.gpu_servers import typical_cluster
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.graph.framework_overhead import with_eager_timing
+from geartrain.planning.gpu_prices import PricesLike, find_gpu_price
 from geartrain.run import arguments
 from geartrain.run.arguments import DEFAULT_COMPUTE_MODEL, ClusterLike, resolve_compute_model
 from geartrain.user_scripts.command.launch import Launch
@@ -34,6 +35,7 @@ def simulate(
     cluster: ClusterLike | None = None,
     gpu: str | None = None,
     workers: int | None = None,
+    price: PricesLike | None = None,
     compute: str | ComputeModel = DEFAULT_COMPUTE_MODEL,
     module: bool = False,
     real_clock: bool = False,
@@ -60,6 +62,7 @@ def simulate(
         cluster, compute: See `geartrain.Run`. `compute="measured"` is not supported for scripts.
         gpu: Instead of `cluster`, typical servers of these GPUs, such as "8xh100". Default for both: this machine.
         workers: Number of ranks. Default: as many as the command starts, or 4 for a Python file or module.
+        price: USD per GPU-hour, or "marketplace". Default: the list price that `geartrain.plan` takes.
         module: Treat `script` as a module name, like `python -m`.
         real_clock: Let the script see real time instead of virtual time.
         seed: Seed for the ranks' RNG states. Default: a new seed each time.
@@ -81,7 +84,8 @@ def simulate(
     Raises:
         ConfigurationError: If no sandbox works on this machine.
         ScriptError: If the script cannot be simulated, or the command does not start training.
-        RankFailed, DeadlockError, CollectiveMismatch: If the script fails while running.
+        RankFailed, DeadlockError, CollectiveMismatch: If the script fails while running. The message says which
+            changed setting, if any, cured that in a rerun.
 
     Example:
         >>> simulate("train.py", ["--epochs", 2], cluster="ethernet-10g", workers=8).time  # doctest: +SKIP
@@ -92,6 +96,9 @@ def simulate(
     if gpu is not None:
         gpu, workers = arguments.split_gpu_count(gpu, workers)
     resolved_cluster = arguments.resolve_cluster_or_gpu(cluster, gpu, max(workers or 0, _GPUS_PER_SERVER))
+    gpu_price = None
+    if price is not None or len({node.device.name for node in resolved_cluster.nodes}) == 1:
+        gpu_price = find_gpu_price(resolved_cluster.nodes[0].device, price)
     compute_model = resolve_compute_model(compute)
     if steps is not None:
         steps = arguments.require_int("steps", steps)
@@ -116,12 +123,17 @@ def simulate(
             share_ranks=share_ranks,
             steps=steps,
             sandbox=confinement,
+            explain=True,
         )
-        notes = launch.notes + describe_placement(launch, target)
-        notes += compute_model.report() + compute_model.cluster_notes(target)
+        notes = describe_placement(launch, target)
+        background = compute_model.report() + compute_model.cluster_notes(target)
+        if launch.first_program_only or len(launch.notes) > 1:  # the first only names the program
+            notes += launch.notes
+        else:
+            background += launch.notes
         if confinement is not None and (out is not None or not shapes_only):
             notes += confinement.describe_outputs()
-        return ScriptRun(record, notes, launch.first_program_only)
+        return ScriptRun(record, notes, launch.first_program_only, background, gpu_price)
 
     visible = resolved_cluster if fake_cuda else None
     request = LaunchRequest(str(script), tuple(map(str, args)), module, workers, _DEFAULT_WORKERS, visible)

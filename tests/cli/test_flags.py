@@ -165,6 +165,7 @@ FLAGS = {
         "--network",
         "--out",
         "--overwrite",
+        "--price",
         "--ranks",
         "--real-clock",
         "--repeatable",

@@ -36,7 +36,7 @@ def test_run_ends_with_a_summary(script, capsys):
     assert code == 0 and given["ranks"] == 2
     assert lines[0] == "the script's output"
     assert lines[1].startswith("10 s in total, slowed most by")
-    assert lines[3].startswith("Straggler rank 1 ") and "exposed comm." not in out
+    assert lines[4].startswith("Straggler rank 1 ") and "exposed comm." not in out
     detailed = run_cli(capsys, "run", "--details", path)[1]
     assert "exposed comm." in detailed and max(map(len, detailed.splitlines())) <= 80
 

@@ -21,7 +21,7 @@ from geartrain.cli.flags import (
     TimeoutFlag,
     TraceFileFlag,
 )
-from geartrain.cli.startup import import_torch_with_gc_paused
+from geartrain.cli.startup import import_with_gc_paused
 
 HELP_EPILOG = (
     "Examples:\n\n"
@@ -53,6 +53,9 @@ def simulate(
     ] = None,
     workers: Annotated[
         int | None, typer.Option(metavar="N", help="Number of ranks. (default: the command's; 4 for a Python file)")
+    ] = None,
+    price: Annotated[
+        str | None, typer.Option(metavar="USD", help="Price per GPU-hour, or marketplace. (default: a list price)")
     ] = None,
     shapes_only: Annotated[
         bool, typer.Option("--shapes-only", help="Full size: large tensors hold no data. Times 3 steps by default.")
@@ -109,7 +112,7 @@ def simulate(
 
     Training is real; only time is simulated. Options go before SCRIPT. Exit code 1 if the job does not fit.
     """
-    import_torch_with_gc_paused()
+    import_with_gc_paused("geartrain.user_scripts.simulate")
     from geartrain.cli.script_output import run_and_print
 
     simulate_script = partial(
@@ -119,6 +122,7 @@ def simulate(
         cluster=cluster,
         gpu=gpu,
         workers=workers,
+        price=price,
         compute=compute,
         module=module,
         real_clock=real_clock,

@@ -27,18 +27,22 @@ class RankProcessError(Exception):
         type_name: Name of the exception type.
         message: The exception message.
         stack: Traceback frames in the user's program.
+        notes: The lines of `add_note`.
     """
 
-    def __init__(self, type_name: str, message: str, stack: Sequence[SourceLocation]) -> None:
-        super().__init__(type_name, message, stack)
+    def __init__(
+        self, type_name: str, message: str, stack: Sequence[SourceLocation], notes: Sequence[str] = ()
+    ) -> None:
+        super().__init__(type_name, message, stack, notes)
         self.type_name = type_name
         self.message = message
         self.stack = stack
+        self.notes = notes
 
     @classmethod
     def from_exception(cls, error: BaseException) -> RankProcessError:
         """Summarize `error` by its type name, message and user stack."""
-        return cls(type(error).__name__, safe_str(error), tuple(user_traceback(error)))
+        return cls(type(error).__name__, safe_str(error), tuple(user_traceback(error)), getattr(error, "__notes__", ()))
 
     def __str__(self) -> str:
         return f"{self.type_name}: {self.message}"
@@ -256,7 +260,8 @@ class FailureExplainer:
     def _format_exception(self, error: BaseException, thread: SimThread) -> str:
         task_label = f", background task {thread.name}," if thread.name else ""
         raised = error if isinstance(error, RankProcessError) else RankProcessError.from_exception(error)
-        return f"rank {thread.rank}{task_label} raised {raised}\n{_format_stack(raised.stack, 3)}"
+        heading = f"rank {thread.rank}{task_label} raised {raised}"
+        return "\n".join([heading, _format_stack(raised.stack, 3), *raised.notes])
 
 
 def safe_str(error: BaseException) -> str:

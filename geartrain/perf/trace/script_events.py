@@ -135,6 +135,7 @@ class ScriptActivity:
         strategy_period: The steps after which the communication of an attached strategy repeats.
         unmodeled_settings: The script's settings that slow real GPUs down, and change no simulated time.
         optimizers: The optimizers that were stepped, by the name of their class.
+        fused_attention: The fused `attn_implementation` that its Transformers model supports, or "".
         compile_disabled_by: The setting that made code under `torch.compile` run eagerly, if any.
         padding: The padding of the batches, by what declares it: "attention_mask" or "padding_idx".
         call_sites: The caller of each communication operation, by the ID that events use for it.
@@ -155,6 +156,7 @@ class ScriptActivity:
     strategy_period: int = 1
     unmodeled_settings: set[str] = field(default_factory=set)
     optimizers: dict[str, ScriptOptimizer] = field(default_factory=dict)
+    fused_attention: str = ""
     compile_disabled_by: str | None = None
     padding: dict[str, PaddingCount] = field(default_factory=dict)
     call_sites: dict[int, CommCallSite] = field(default_factory=dict)

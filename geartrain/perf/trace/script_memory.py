@@ -155,14 +155,6 @@ class LoaderCoverage:
 
 
 @dataclass(frozen=True)
-class RankDifference:
-    """A sign that other ranks need more memory: those in `ranks`, or any if it is empty. `reason` is a clause."""
-
-    reason: str
-    ranks: tuple[int, ...] = ()
-
-
-@dataclass(frozen=True)
 class ScriptCoverage:
     """The parts of a script that a rank's memory was measured in.
 
@@ -173,7 +165,6 @@ class ScriptCoverage:
         later_batches: Without a loader, how the sizes of the batches that did not run compare, if they were read.
         inputs_vary: Whether the size of the model's input changed from step to step.
         selection: The first source line of training at which the values of a large mask decided a tensor's size.
-        has_callbacks: Whether a library runs the training loop, and may call the script's hooks in later iterations.
         evaluation: Whether one ran after the optimizer had allocated its state, and ended.
         evaluation_rise: For a partial evaluation whose memory rose with every batch, the bytes that its other batches
             would add: 0 if it did not rise, and None if their number is unknown.
@@ -184,9 +175,8 @@ class ScriptCoverage:
         skipped_steps: The number of steps that were left out to reach the end of an epoch, or of the training.
         assignments: The values given to loop counters, such as "step = 500", each after its time in allocations.
         ended_after_jump: Whether the script reached its end after a jump.
-        last_growing_step: If memory grows, the step by which the training loop ends or its buffers are full.
         unfinished_stages: The source line of a loop over stages of training, if not all of them ran.
-        rank_difference: Why this rank may not stand for the others.
+        rank_difference: Why this rank may not stand for the others, as a clause.
         stopped_by: What prevented a look further ahead, as a clause.
         is_final: False if the rank was still looking ahead when the run ended.
     """
@@ -197,7 +187,6 @@ class ScriptCoverage:
     later_batches: Literal["unread", "no larger", "larger"] = "unread"
     inputs_vary: bool = False
     selection: str = ""
-    has_callbacks: bool = False
     evaluation: Literal["none", "partial", "complete"] = "none"
     evaluation_rise: int | None = 0
     saved: bool = False
@@ -207,9 +196,8 @@ class ScriptCoverage:
     skipped_steps: int = 0
     assignments: tuple[tuple[int, str], ...] = ()
     ended_after_jump: bool = False
-    last_growing_step: int | None = None
     unfinished_stages: str = ""
-    rank_difference: RankDifference | None = None
+    rank_difference: str = ""
     stopped_by: str = ""
     is_final: bool = True
 

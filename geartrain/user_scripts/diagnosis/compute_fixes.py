@@ -52,14 +52,13 @@ def propose_compute_fixes(run: RecordedRun) -> Iterator[CandidateFix | None]:
     timers = [rank.timer for rank in run.ranks if rank.timer is not None]
     if not timers:
         return
-    yield _propose(
-        run,
-        fuse_attention,
-        "unfused_attention",
-        "unfused attention",
-        'call F.scaled_dot_product_attention on 4-D tensors (attn_implementation="sdpa" in Transformers, '
-        "need_weights=False in nn.MultiheadAttention), or flex_attention if the scores are modified",
+    fix = (
+        "call F.scaled_dot_product_attention on 4-D tensors (need_weights=False in nn.MultiheadAttention), "
+        "or flex_attention if the scores are modified"
     )
+    if implementation := run.ranks[0].activity.fused_attention:
+        fix = f'load the model with attn_implementation="{implementation}"'
+    yield _propose(run, fuse_attention, "unfused_attention", "unfused attention", fix)
     fix = "pass is_causal=True instead of the mask; if it is not causal, use flex_attention with a block mask"
     yield _propose(run, use_causal_kernels, "attention_mask", "attention with a mask tensor", fix)
     yield _propose_no_anomaly_detection(run)

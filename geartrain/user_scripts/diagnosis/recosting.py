@@ -120,8 +120,12 @@ class StepTimer:
         def with_storages(tensors: Sequence[TensorUse]) -> list[TensorUse]:
             return [TensorUse(storages[tensor.storage], *tensor[1:]) for tensor in tensors]
 
+        in_forward = True
         for operator in step:
             position = operator.position
+            if in_forward != (operator.phase == "forward"):  # no kernel spans forward and backward
+                in_forward = not in_forward
+                planner.end_kernel(())
             if operator.compiled and operator.fusible:
                 inputs = with_storages(operator.inputs)
                 planner.fuse(operator.cost.name, inputs, with_storages(operator.outputs), operator)

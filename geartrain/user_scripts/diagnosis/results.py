@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from geartrain.common.options import Option
 from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_time
 from geartrain.display.result import Paragraph
@@ -13,8 +12,6 @@ from geartrain.prediction.error_range import ErrorRange
 from geartrain.user_scripts.diagnosis.compute_profile import ComputeProfile
 from geartrain.user_scripts.diagnosis.source_lines import ScriptLine
 from geartrain.user_scripts.diagnosis.verdict import SpeedVerdict
-
-_DEFAULT_NUM_CAUSES = 4
 
 
 @dataclass(frozen=True)
@@ -96,16 +93,13 @@ class StepDiagnosis:
         time = f"{format_time(run_time)} in total"
         if self.step_time is not None:
             time = f"{format_time(self.step_time)} per step"
+        if self.step_time_range is not None:
+            time += f" ({' to '.join(map(format_time, self.step_time_range))})"
         if self.speed.outcome == "avoidable delay":
             return f"{time}, slowed most by {self.causes[0]}"
         if self.speed.outcome == "no avoidable delay":
-            steps = f"steps {self.warmup_steps + 1} to {self.steps}"
-            if self.steps == self.warmup_steps + 1:
-                steps = f"step {self.steps}"
-            return f"{time}; no delay of the examined kinds in {steps}"
-        if self.step_time is None and self.causes:
-            return f"{time}; too few steps were found to tell delays from setup"
-        return f"{time}; no delay was found, but the check is incomplete"
+            return f"{time}; no delay was found"
+        return time
 
     def speed_paragraphs(self) -> Iterator[Paragraph]:
         """Yield the error range of the step time, where the GPU's time goes, and the scope of the verdict."""
@@ -125,20 +119,14 @@ class StepDiagnosis:
             if straggler.line is not None:
                 yield Paragraph(straggler.line.format_indented(10), "code")
 
-    def cause_paragraphs(self, run_time: float, details: bool) -> Iterator[Paragraph]:
-        """Yield the ranked causes; without `details`, only the first few."""
-        if not self.causes:
-            return
-        yield Paragraph(f"\nTime {'' if self.step_time is None else 'per step '}that each fix would save:")
-        shown = self.causes if details else self.causes[:_DEFAULT_NUM_CAUSES]
-        for position, cause in enumerate(shown, start=1):
+    def cause_paragraphs(self, run_time: float, count: int | None) -> Iterator[Paragraph]:
+        """Yield the first `count` causes with their main source line, or with None, all causes and lines."""
+        for cause in self.causes[:count]:
             share = cause.gain / (self.step_time or run_time)
             gain = f"{'up to ' if cause.upper_bound else ''}{format_time(cause.gain)} ({min(share, 0.99):.0%})"
-            gain += " after fix 1" if cause.after_first_fix else ""
-            heading = f"{gain}: {cause}" + (f", {cause.detail}" if cause.detail else "")
-            yield Paragraph(wrap_text(heading, f"{position}. "), "bold")
-            yield from (Paragraph(line.format_indented(3), "code") for line in cause.lines)
-            yield Paragraph(wrap_text(cause.fix, "   Fix: "))
-        if len(shown) < len(self.causes):
-            yield Paragraph(f"{len(self.causes) - len(shown)} more with {Option('details')}", "dim")
-        yield Paragraph("")
+            if cause.after_first_fix:
+                gain += " after the first fix"
+            heading = f"save {gain} on {cause}" + (f", {cause.detail}" if cause.detail else "")
+            yield Paragraph(wrap_text(f"{heading}: {cause.fix}", "- "))
+            for line in cause.lines if count is None else cause.lines[:1]:
+                yield Paragraph(line.format_indented(4), "code")

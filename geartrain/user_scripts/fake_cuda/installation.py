@@ -13,7 +13,6 @@ from typing import Any
 from torch import Tensor
 from torch.utils._device import _device_constructors
 
-from geartrain.common.options import Option
 from geartrain.user_scripts.cuda_streams import GpuTimeline
 from geartrain.user_scripts.fake_cuda import (
     attention,
@@ -50,7 +49,7 @@ _cpu_view_fns: list[Callable[[Tensor], Tensor]] = []
 
 @dataclass(frozen=True)
 class FakeCudaReport:
-    """Handle to the installed fake GPUs. As a string, it is the notice that says which GPU was simulated."""
+    """Handle to the installed fake GPUs."""
 
     driver: FakeCudaDriver
     memory: FakeCudaMemory
@@ -60,12 +59,6 @@ class FakeCudaReport:
     def gpu_used(self) -> bool:
         """Whether the script has used a GPU."""
         return self.driver.used
-
-    def __str__(self) -> str:
-        name = self.driver.devices.name
-        if name == "cpu":
-            name = f"a core of it (a cluster with GPUs gives their times: {Option('cluster', 'dgx-a100')})"
-        return f"Simulated GPU: computing on the CPU, with the timing of {name} and the rules of CUDA and NCCL."
 
 
 def as_cpu_view(tensor: Tensor) -> Tensor:

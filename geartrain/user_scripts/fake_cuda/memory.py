@@ -52,6 +52,8 @@ class FakeCudaMemory:
     Attributes:
         max_errors: After this many out-of-memory errors, allocations succeed even if they do not fit. None: no limit.
         num_errors: The number of out-of-memory errors so far.
+        needs_error: Asked when an allocation does not fit. After a False, all allocations succeed.
+        was_exceeded: Whether an allocation has succeeded without fitting.
     """
 
     def __init__(self, devices: FakeGpuSpec) -> None:
@@ -65,6 +67,8 @@ class FakeCudaMemory:
         self.on_new_block: Callable[[Any, int], None] = lambda storage, nbytes: None
         self.max_errors: int | None = None
         self.num_errors = 0
+        self.needs_error: Callable[[], bool] = lambda: True
+        self.was_exceeded = False
 
     @contextmanager
     def untracked(self) -> Iterator[None]:
@@ -148,10 +152,12 @@ class FakeCudaMemory:
         stats = self.device_stats(index)
         if stats.current + nbytes <= min(self._total - stats.other_ranks_bytes, stats.fraction * self._total):
             return
+        has_limit = not self.was_exceeded and (self.max_errors is None or self.num_errors < self.max_errors)
         # Ranks that share a GPU by mistake need this error, since each one's own peak may well fit.
-        if self.max_errors is None or self.num_errors < self.max_errors or stats.other_ranks_bytes:
+        if stats.other_ranks_bytes or (has_limit and self.needs_error()):
             self.num_errors += 1
             raise self._oom_error(index, nbytes, stats) from None
+        self.was_exceeded = True
 
     def _oom_error(self, index: int, nbytes: int, stats: _DeviceMemoryStats) -> torch.OutOfMemoryError:
         message = (

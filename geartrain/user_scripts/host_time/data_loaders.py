@@ -7,6 +7,7 @@ both to the batch, and `DataLoaderPrefetchModel` works out when it would have ar
 from __future__ import annotations
 
 import functools
+import statistics
 import time
 import warnings
 import weakref
@@ -17,9 +18,10 @@ from itertools import count
 from time import thread_time
 from typing import Any, NamedTuple
 
+import torch
 from torch.utils.data import get_worker_info
 
-from geartrain.common.torch_compat import DispatchMode
+from geartrain.common.torch_compat import DispatchMode, without_dispatch_modes
 from geartrain.common.torch_compat.autograd_dispatch import without_dispatch_modes_of_type
 from geartrain.common.torch_compat.dataloader_hooks import (
     observe_multiprocess_loaders,
@@ -36,6 +38,7 @@ WORKER_STARTUP_SECONDS = 0.01
 """Approximate time to fork one worker from a process that has imported PyTorch."""
 
 _CORE_MEMORY_BANDWIDTH = 10e9
+_MIN_CORRECTED_OPERATORS = 16
 
 
 class _TimedBatch(NamedTuple):
@@ -92,11 +95,13 @@ class _OpTimeCorrectionMode(DispatchMode):
 
     _costs = OpCostCache()
     correction = 0.0
+    num_operators = 0
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         start = thread_time()
         result = func(*args, **(kwargs or {}))
         modeled = self._costs(func, args, kwargs, result).nbytes / _CORE_MEMORY_BANDWIDTH
+        self.num_operators += 1
         self.correction += modeled - (thread_time() - start)
         return result
 
@@ -105,9 +110,32 @@ def _measure_cpu_time(load: Callable[[], Any]) -> tuple[Any, float]:
     """Return the result and the CPU seconds of `load`, whose operators bypass the simulator's timing."""
     modeled = _OpTimeCorrectionMode()
     # Shapes-only mode has to stay active. It slows small operators down and skips large ones, so they are not measured.
-    with without_dispatch_modes_of_type(OpTimingMode) as other_modes, modeled if other_modes else nullcontext():
+    with without_dispatch_modes_of_type(OpTimingMode) as other_modes:
+        with modeled if other_modes else nullcontext():
+            start = thread_time()
+            result = load()
+            seconds = thread_time() - start + modeled.correction
+        if modeled.num_operators > _MIN_CORRECTED_OPERATORS:
+            seconds -= modeled.num_operators * statistics.median(_measure_mode_overhead() for _ in range(3))
+    return result, max(0.0, seconds)
+
+
+def _measure_mode_overhead() -> float:
+    """Return the CPU seconds that PyTorch takes to hand one operator to a mode, which the mode itself cannot see."""
+
+    def time_small_operators() -> float:
         start = thread_time()
-        return load(), thread_time() - start + modeled.correction
+        for index in range(len(samples)):
+            samples[index].permute(1, 0).float().mul(2)
+        return thread_time() - start
+
+    with without_dispatch_modes():
+        samples = torch.zeros(16, 2, 2, dtype=torch.uint8, device="cpu")
+        native_seconds = time_small_operators()
+    mode = _OpTimeCorrectionMode()
+    with mode:
+        seconds = time_small_operators()
+    return (seconds + mode.correction - native_seconds) / mode.num_operators
 
 
 class _EpochTimingState(NamedTuple):

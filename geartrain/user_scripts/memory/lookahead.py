@@ -33,15 +33,7 @@ from geartrain.user_scripts.fake_cuda.import_hooks import patch_on_import
 from geartrain.user_scripts.host_time.host import SimulatedHost
 from geartrain.user_scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.user_scripts.memory.loaders import BatchScanner, compare_remaining_batches
-from geartrain.user_scripts.memory.loops import (
-    LoopSkipper,
-    innermost_items,
-    running_generator,
-    running_loops,
-    visible_variables,
-)
-from geartrain.user_scripts.memory.progress import OuterLoop, step_that_fills_buffers
-from geartrain.user_scripts.memory.rank_differences import find_rank_difference
+from geartrain.user_scripts.memory.loops import LoopSkipper, innermost_items, running_generator
 from geartrain.user_scripts.memory.verdict import growth_per_step, num_rises
 
 _OPERATOR_BUDGET = 20_000
@@ -53,6 +45,7 @@ _MAX_SKIPS = 16
 _STEPS_AFTER_JUMP = 2  # one batch may have been prefetched
 _MIN_EVALUATION_PASSES = 5
 _CONFIRMING_RISES = 3
+_MIN_EVEN_SHARE = 0.9
 _MIN_TIMEOUT_SECONDS = 300
 _TIMEOUT_PER_TIMED_SECOND = 10
 _EVALUATION_OR_SAVE = re.compile(r"eval|valid|test|no_grad|inference_mode|generate|save|\.fit\(")
@@ -77,7 +70,6 @@ class Lookahead:
         steps: TrainingStepTracker,
         host: SimulatedHost,
         enabled: bool,
-        world_size: int,
         absent_ranks: bool,
         agree: Callable[[str, bool], bool],
         finish: Callable[[], NoReturn],
@@ -86,7 +78,6 @@ class Lookahead:
         self._steps = steps
         self._host = host
         self.enabled = enabled
-        self._world_size = world_size
         self._absent_ranks = absent_ranks
         self._agree = agree
         self._finish = finish
@@ -94,7 +85,6 @@ class Lookahead:
         self._coverage = ScriptCoverage()
         self._loaders = BatchScanner(steps, profile.model_calls, enabled, absent_ranks)
         self._loops = LoopSkipper(self._on_counter_assignment)
-        self._outer_loop = OuterLoop()
         self._created_at = os.times().elapsed
         self._in_evaluation = False
         self._evaluation_was_cut = False
@@ -131,7 +121,6 @@ class Lookahead:
             steps=self._steps.completed_steps,
             loaders=self._loaders.coverage(),
             selection=self._profile.selection,
-            last_growing_step=self._last_growing_step(),
             unfinished_stages=self._loops.unfinished_stages,
         )
         if coverage.jumped_after_step is None:  # later sizes differ because their iterations were chosen for that
@@ -150,12 +139,8 @@ class Lookahead:
         self._timed_steps = self._steps.completed_steps
         self._timed_operators = self._host.gpu_ops
         self._largest_timed_input = self._profile.largest_input_after_first_step
-        source = _running_source()
         # Whether it is worth waiting for an evaluation or a save. A wrong "no" only narrows the verdict.
-        self._expects_evaluation = self._uses_trainer or bool(_EVALUATION_OR_SAVE.search(source))
-        # The `Trainer` has to be given its callbacks, whereas a Lightning module has hooks in any file.
-        if not any(running_loops()) and (not self._uses_trainer or "callback" in source.lower()):
-            self._coverage = replace(self._coverage, has_callbacks=True)
+        self._expects_evaluation = self._uses_trainer or bool(_EVALUATION_OR_SAVE.search(_running_source()))
         # The results of the timed steps have been sent, so a script that never comes back loses nothing else.
         timeout = _TIMEOUT_PER_TIMED_SECOND * (os.times().elapsed - self._created_at)
         signal.signal(signal.SIGALRM, lambda *_: os._exit(0))
@@ -168,17 +153,13 @@ class Lookahead:
         if not self._loaders.coverage():
             self._generator = running_generator()
         if self._absent_ranks:
-            difference = find_rank_difference(
-                source, _running_variables(), self._world_size, self._steps.optimizers, self._loaders.has_unknown_split
-            )
-            self._coverage = replace(self._coverage, rank_difference=difference)
+            self._coverage = replace(self._coverage, rank_difference=self._find_rank_difference())
         self.on_step_end()
 
     def on_step_end(self) -> None:
         """End the process unless there is a reason for another step."""
         self._operators_at_step_end = self._host.gpu_ops
         self._loops.on_step_end()
-        self._outer_loop.on_step_end()
         step = self._steps.completed_steps
         if step > self._timed_steps and self._steps_for_largest_batches:
             has_arrived = self._profile.largest_input_after_first_step > self._largest_timed_input
@@ -247,15 +228,13 @@ class Lookahead:
             self.is_running = False
             signal.alarm(0)
 
-    def _last_growing_step(self) -> int | None:
-        kept = self._profile.kept_bytes
-        # A counter that was set no longer tells how many steps an iteration takes.
-        if self._num_skips or not growth_per_step(kept, self._profile.device.memory):
-            return None
-        steps = self._steps.completed_steps
-        loop_end = self._outer_loop.last_step(steps + self._coverage.skipped_steps)
-        buffer_end = step_that_fills_buffers(steps, kept[-1] - kept[0])
-        return min((step for step in (loop_end, buffer_end) if step is not None), default=None)
+    def _find_rank_difference(self) -> str:
+        """Return why ranks without a process may need more memory than this one, as a clause, or ""."""
+        if self._loaders.has_unknown_split:
+            return "batch shapes vary, and other ranks may get larger ones"
+        if any(map(_has_small_share, self._steps.optimizers)):
+            return "other ranks hold more of the optimizer's state"
+        return ""
 
     def _note_jump(self) -> None:
         if self._coverage.jumped_after_step is None:
@@ -367,12 +346,17 @@ class Lookahead:
         module.DefaultFlowCallback.on_step_end = jump_to_end
 
 
-def _running_variables() -> dict[str, Any]:
-    """Return the variables of the user's functions that are on the stack. Inner ones hide outer ones."""
-    variables: dict[str, Any] = {}
-    for frame in user_frames(sys._getframe(1)):
-        variables = visible_variables(frame) | variables
-    return variables
+def _has_small_share(optimizer: Any) -> bool:
+    """`ZeroRedundancyOptimizer` deals out whole parameters, including frozen ones, which have no state."""
+    local = getattr(optimizer, "optim", None)
+    if type(optimizer).__name__ != "ZeroRedundancyOptimizer" or not hasattr(local, "param_groups"):
+        return False
+    world_size: int = optimizer.world_size
+    return _trained_elements(local) < _MIN_EVEN_SHARE * _trained_elements(optimizer) / world_size
+
+
+def _trained_elements(optimizer: Any) -> int:
+    return sum(param.numel() for group in optimizer.param_groups for param in group["params"] if param.requires_grad)
 
 
 def _running_source() -> str:

@@ -33,14 +33,6 @@ class LoopCounter:
     values: list[int]
 
 
-@dataclass(frozen=True)
-class LoopProgress:
-    """A loop has completed `done` of at most `total` iterations."""
-
-    done: int
-    total: int
-
-
 class _UnknownValueError(Exception):
     """An expression cannot be evaluated without running the script's code, or is not a number."""
 
@@ -68,15 +60,6 @@ def find_counters(loop: LoopNode, variables: Mapping[str, Any]) -> list[LoopCoun
         if values:
             counters.append(LoopCounter(name, values))
     return counters
-
-
-def find_progress(loop: LoopNode, variables: Mapping[str, Any]) -> LoopProgress | None:
-    """Return how far a running loop over `range` or `enumerate` has come. None for other loops."""
-    for name, sequence in _counter_ranges(loop, variables).items():
-        current = variables.get(name)
-        if sequence is not None and type(current) is int and current in sequence:
-            return LoopProgress(sequence.index(current), len(sequence))
-    return None
 
 
 def find_items(loop: LoopNode, variables: Mapping[str, Any]) -> Sequence[Any]:
@@ -108,17 +91,6 @@ def find_batch_source(loop: LoopNode, variables: Mapping[str, Any]) -> Any:
         return _evaluate(sources[0], variables)
     except _UnknownValueError:
         return None
-
-
-def find_last_step(loop: LoopNode, variables: Mapping[str, Any], steps: int) -> int | None:
-    """Return the step by which a loop's test or a `break` ends it, if it has a counter of the `steps` so far."""
-    for name in _counter_ranges(loop, variables):
-        current = evaluate_integer(ast.parse(name, mode="eval").body, variables)
-        if current is not None and abs(current - steps) <= 1:
-            end = _first_exit(loop, name, variables, current, range(current + 1, current + MAX_TRAINING_STEPS))
-            if end is not None:
-                return steps + end - current
-    return None
 
 
 def evaluate_integer(expression: ast.expr, variables: Mapping[str, Any]) -> int | None:

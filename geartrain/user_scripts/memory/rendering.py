@@ -2,79 +2,88 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
 
-from geartrain.common.terminal_text import wrap_text
 from geartrain.common.units import format_memory
 from geartrain.display.result import Paragraph
 from geartrain.perf.rank_memory import RankMemory
-from geartrain.perf.trace.script_memory import LoaderCoverage, short_source_line
+from geartrain.perf.trace.script_memory import short_source_line
 from geartrain.user_scripts.memory.advice import MemoryAdvice, MemoryFix, SizeLimit
-from geartrain.user_scripts.memory.verdict import MemoryScope, MemoryVerdict
+from geartrain.user_scripts.memory.verdict import MemoryVerdict
 
-_MIN_LISTED_FRACTION = 0.005
-_NUM_LISTED_LINES = 5
-_NUM_LISTED_GPUS = 4
+_MIN_LISTED_FRACTION = 0.02
+_NUM_LISTED_LINES = 2
+_NUM_LISTED_GPUS = 3
 _SOURCE_WIDTH = 44
+_BAR_WIDTH = 20
 _INDENT = " " * 10
 
 
 def memory_headline(memory: MemoryVerdict) -> Paragraph:
-    """Return the answer, with its scope."""
+    """Return the answer. Unless an evaluation ran, it is only about the training steps."""
     need = f"{format_memory(memory.required)} of {format_memory(memory.limit)}"
-    scope = memory.scope
     if memory.growth is not None:
         growth = memory.growth
         rate = format_memory(growth.bytes_per_step)
         text = f"Does not fit beyond about step {growth.last_step:,}: memory grows by {rate} in each step"
-        return Paragraph(f"{text}, unless the script frees it before then", "red")
+        return Paragraph(text, "red")
     if memory.verdict == "does not fit":
         return Paragraph(f"Does not fit: {_peak_place(memory)} needs {need}", "red")
     if memory.verdict == "not checked":
-        return Paragraph(f"May not fit: needs {need} so far, but {scope.doubts[0]}", "yellow")
-    answer = "Fits tightly" if memory.verdict == "tight" else "Fits"
-    if not scope.all_batches:
-        answer += " if later batches are no larger"
-    text = f"{answer}: needs {need} {_covered(scope)}"
-    missing = _not_covered(scope)
-    return Paragraph(f"{text}; {missing}" if missing else text, "bold")
+        return Paragraph(f"May not fit: needs {need} so far, but {memory.scope.doubts[0]}", "yellow")
+    answer = "The training steps fit" if memory.scope.evaluation == "none" and memory.scope.steps else "Fits"
+    if memory.verdict == "tight":
+        answer += " tightly"
+    return Paragraph(f"{answer}: {need}", "bold")
 
 
-def memory_paragraphs(memory: MemoryVerdict, advice: MemoryAdvice, details: bool) -> Iterator[Paragraph]:
-    """Yield what takes the memory and what was checked. Unless there is ample room, also yield the advice."""
-    categories = []
-    for category, nbytes in memory.kinds.items():
-        if nbytes >= _MIN_LISTED_FRACTION * memory.total:
-            categories.append(f"{category} {format_memory(nbytes)}")
-    text = (
-        f"Rank {memory.rank} peaks in {_peak_place(memory)} at {format_memory(memory.total)} allocated "
-        f"({', '.join(categories)}), plus {format_memory(sum(memory.overhead.values()))} of CUDA's overhead."
-    )
-    if memory.fits:
-        text += f" About {format_memory(memory.reserved)} is reserved."
-    yield Paragraph(text, label="Memory")
-
-    needs_advice = memory.verdict in ("does not fit", "tight") or memory.required > memory.limit
-    if needs_advice or details:
+def memory_paragraphs(memory: MemoryVerdict, details: bool) -> Iterator[Paragraph]:
+    """Yield what takes the memory, and if it is short, the source lines that hold most."""
+    filled = min(_BAR_WIDTH, round(_BAR_WIDTH * memory.required / memory.limit))
+    parts = []
+    for category, nbytes in {**memory.kinds, "CUDA": sum(memory.overhead.values())}.items():
+        if details or nbytes >= _MIN_LISTED_FRACTION * memory.required:
+            parts.append(f"{category} {format_memory(nbytes)}")
+    yield Paragraph(f"[{'#' * filled:.<{_BAR_WIDTH}}] {', '.join(parts)}", label="Memory")
+    if _is_short(memory) or details:
         for line in memory.lines if details else memory.lines[:_NUM_LISTED_LINES]:
-            if line.nbytes >= _MIN_LISTED_FRACTION * memory.total:
-                source = short_source_line(line.file, line.line)
-                while len(source) > _SOURCE_WIDTH and "/" in source:
-                    source = source.partition("/")[2]
-                yield Paragraph(f"{_INDENT}{format_memory(line.nbytes):>9}  {line.category:<13}  {source}", "code")
-    if memory.growth is not None and memory.growth.line is not None:
-        yield Paragraph(
-            f"Tensors made at {short_source_line(*memory.growth.line)} stay on the GPU. Keep `.item()` or "
-            "`.detach().cpu()` of them instead. This is harmless only if the script ends or frees them in time.",
-            label="Growth",
-        )
-    yield from _scope_paragraphs(memory)
-    if needs_advice or details:
-        yield from _advice_paragraphs(memory, advice)
-    elif memory.verdict == "fits" and advice.batch is not None and advice.batch.with_margin > advice.batch.current:
-        yield Paragraph(f"The batch can grow {_describe_limit(advice.batch)}. {_batch_basis(advice)}", label="Room")
+            source = short_source_line(line.file, line.line)
+            while len(source) > _SOURCE_WIDTH and "/" in source:
+                source = source.partition("/")[2]
+            yield Paragraph(f"{_INDENT}{format_memory(line.nbytes):>9}  {line.category:<13}  {source}", "code")
+    if details:
+        sizes = f"{format_memory(memory.total)} allocated, about {format_memory(memory.reserved)} reserved"
+        yield Paragraph(f"rank {memory.rank}, in {_peak_place(memory)}: {sizes}", label="Peak")
+
+
+def scope_paragraphs(memory: MemoryVerdict, details: bool) -> Iterator[Paragraph]:
+    """Yield what did not run, unless the script is already known not to fit."""
+    if memory.fits is False and not details:
+        return
+    scope = memory.scope
+    has_run = {
+        "an evaluation": scope.evaluation != "none",
+        "the rest of the evaluation": scope.evaluation != "partial",
+        "a save": scope.save,
+        "later batches": scope.all_batches,
+        "the script's end": scope.script_end,
+    }
+    missing = [] if scope.whole_script else [part for part, ran in has_run.items() if not ran]
+    if scope.running_ranks < scope.num_ranks:
+        missing.append(f"{scope.num_ranks - scope.running_ranks:,} of {scope.num_ranks:,} ranks")
+    if missing:
+        yield Paragraph(", ".join(missing), label="Not run")
+    clauses = list(scope.limits)
+    if details:
+        clauses += [*scope.doubts, f"{scope.steps} steps ran", *(f"sampled {text}" for text in scope.iterations)]
+    if clauses:
+        yield Paragraph("; ".join(clauses), label="Scope")
+
+
+def _is_short(memory: MemoryVerdict) -> bool:
+    return memory.verdict in ("does not fit", "tight") or memory.required > memory.limit
 
 
 def _peak_place(memory: MemoryVerdict) -> str:
@@ -91,123 +100,53 @@ def _peak_place(memory: MemoryVerdict) -> str:
     return f"the evaluation after step {memory.step}" if memory.step else "the first evaluation"
 
 
-def _covered(scope: MemoryScope) -> str:
-    ranks = f"on {scope.running_ranks} of {scope.num_ranks:,} ranks " if scope.running_ranks < scope.num_ranks else ""
-    if scope.whole_script:
-        return f"{ranks}for the whole script"
-    parts = ["1 step" if scope.steps == 1 else f"{scope.steps} steps"]
-    if scope.loaders:
-        parts.append(_describe_loader(scope.loaders[0]))
-    if scope.evaluation != "none":
-        parts.append("an evaluation" if scope.evaluation == "complete" else "the start of an evaluation")
-    if scope.save:
-        parts.append("a save")
-    return f"{ranks}for {_join(parts)}"
-
-
-def _describe_loader(loader: LoaderCoverage) -> str:
-    if loader.is_complete:
-        count = f"all {loader.seen:,}"
-    elif loader.total is None:
-        count = f"the first {loader.seen:,}"
-    else:
-        count = f"{loader.seen:,} of {loader.total:,}"
-    return f"the largest of {count} batches" if loader.shapes_vary else f"the one shape of {count} batches"
-
-
-def _not_covered(scope: MemoryScope) -> str:
-    if scope.whole_script:
-        return ""
-    missing = []
-    if scope.evaluation == "none":
-        missing.append("evaluation")
-    if not scope.save:
-        missing.append("save")
-    clauses = []
-    if missing:
-        clauses.append(f"no {' or '.join(missing)} ran")
-    unchecked = []
-    if scope.evaluation != "none" and not scope.script_end:  # the evaluation that ran may not be the largest
-        unchecked.append("any final test")
-    if scope.unchecked_callbacks:
-        unchecked.append("what hooks or callbacks change later")
-    if unchecked:
-        clauses.append(f"not checked: {_join(unchecked)}")
-    return "; ".join(clauses)
-
-
-def _scope_paragraphs(memory: MemoryVerdict) -> Iterator[Paragraph]:
-    scope = memory.scope
-    clauses = [*scope.doubts, *scope.limits]
-    if scope.iterations:
-        clauses.append(f"later iterations were sampled at {_join(scope.iterations)}")
-    if memory.verdict == "not checked":
-        del clauses[0]  # the headline has it
-    if not memory.fits:  # otherwise, the headline has these too
-        clauses = [f"measured {_covered(scope)}", _not_covered(scope), *clauses]
-    text = "; ".join(filter(None, clauses))
-    if text:
-        yield Paragraph(f"{text[0].upper()}{text[1:]}.", label="Scope")
-
-
-def _join(parts: Sequence[str]) -> str:
-    return parts[0] if len(parts) == 1 else f"{', '.join(parts[:-1])} and {parts[-1]}"
-
-
-def _describe_limit(limit: SizeLimit) -> str:
-    text = f"from {limit.current:,} to {limit.largest:,}"
-    if limit.largest == limit.current and 0 < limit.with_margin < limit.current:
-        return f"from {limit.current:,} to {limit.with_margin:,} for a safe margin"
-    if not limit.with_margin:
-        return f"{text}, which is tight"
-    return text if limit.with_margin == limit.largest else f"{text}, or to {limit.with_margin:,} with a safe margin"
-
-
-def _batch_basis(advice: MemoryAdvice) -> str:
-    assert advice.model_input is not None
-    text = f"The model's input is {list(advice.model_input.shape)} at {short_source_line(*advice.model_input.line)}."
-    if advice.evaluation_batch is None:
-        return text
-    return f"This holds only if the evaluation's batch stays at {advice.evaluation_batch:,}. {text}"
-
-
-def _advice_paragraphs(memory: MemoryVerdict, advice: MemoryAdvice) -> Iterator[Paragraph]:
-    if memory.growth is not None:
+def describe_advice(memory: MemoryVerdict, advice: MemoryAdvice, details: bool) -> Iterator[str]:
+    """Yield the changes that make the script fit, or else how far its batch can grow."""
+    if memory.growth is not None and memory.growth.line is not None:
+        line = short_source_line(*memory.growth.line)
+        yield f"keep .item() or .detach().cpu() of the tensors of {line}, unless the script ends or frees them in time"
+    has_room = memory.fits and advice.batch is not None and advice.batch.with_margin > advice.batch.current
+    shows_all = _is_short(memory) or details
+    if advice.batch is not None and (has_room or shows_all):
+        text = _describe_limit("batch", advice.batch)
+        if advice.evaluation_batch is not None:
+            text += f", if the evaluation's stays at {advice.evaluation_batch:,}"
+        yield text
+    if not shows_all:
         return
-    items = []
     if memory.in_evaluation:
-        items.append("Evaluation: use smaller batches, and move each batch's outputs to the CPU or reduce them.")
-    if advice.model_input is not None:
-        source = _batch_basis(advice)
-        for name, limit in (("Batch per rank", advice.batch), ("Sequence length", advice.sequence)):
-            if limit is not None and limit.largest:
-                items.append(f"{name}: {_describe_limit(limit)}. {source}".strip())
-                source = ""
-            elif limit is not None:
-                items.append(f"{name}: no size fits.")
-    items += [_describe_fix(fix) for fix in advice.fixes]
+        yield "evaluate in smaller batches, and move their outputs to the CPU"
+    if advice.sequence is not None:
+        yield _describe_limit("sequence", advice.sequence)
+    sufficient = [fix for fix in advice.fixes if fix.fits and fix.kind != "combined"]
+    yield from map(_describe_fix, advice.fixes if details or not sufficient else sufficient)
     if advice.gpus:
-        items.append(f"GPUs with enough memory: {', '.join(advice.gpus[:_NUM_LISTED_GPUS])}.")
-    elif advice != MemoryAdvice():
-        items.append("No known GPU has enough memory.")
-    if items:
-        yield Paragraph("\nWhat each change would do to memory:")
-        yield from (Paragraph(wrap_text(item, "- ")) for item in items)
-        yield Paragraph("")
+        yield f"a GPU with enough memory: {', '.join(advice.gpus[:_NUM_LISTED_GPUS])}"
+
+
+def _describe_limit(name: str, limit: SizeLimit) -> str:
+    if not limit.largest:
+        return f"no {name} is small enough by itself"
+    text = f"a {name} of {limit.largest:,} fits"
+    if limit.largest > limit.current:
+        text = f"the {name} can grow from {limit.current:,} to {limit.largest:,}"
+    elif limit.largest < limit.current:
+        text += f", instead of {limit.current:,}"
+    if limit.with_margin == limit.largest:
+        return text
+    return f"{text} ({limit.with_margin:,} with a safe margin)" if limit.with_margin else f"{text} (tight)"
 
 
 def _describe_fix(fix: MemoryFix) -> str:
     if fix.kind == "activation_checkpointing":
-        name = f"Activation checkpointing of each {fix.block}"
+        name = f"activation checkpointing of each {fix.block}"
     elif fix.kind == "chunked_loss":
-        assert fix.line is not None
-        name = f"The logits of {short_source_line(*fix.line)} and their loss in {fix.count} checkpointed chunks"
+        name = f"logits and loss in {fix.count} checkpointed chunks"
     elif fix.kind == "sharding":
-        name = f"Sharding over {fix.count:,} GPUs (fully_shard), with the same batch on each"
+        name = f"fully_shard over {fix.count:,} GPUs, with the same batch on each"
     else:
-        name = "These techniques together"
-    outcome = "fits" if fix.fits else "does not fit"
-    return f"{name}: saves {format_memory(max(0, fix.saving))}, and {outcome} with {format_memory(fix.required)}."
+        name = "these techniques together"
+    return f"{name}: {'fits in' if fix.fits else 'still needs'} {format_memory(fix.required)}"
 
 
 def memory_json(memory: MemoryVerdict, advice: MemoryAdvice) -> dict[str, Any]:

@@ -17,7 +17,6 @@ from geartrain.perf.trace.script_memory import (
     LoaderCoverage,
     MemoryTrace,
     PeakGpuMemory,
-    RankDifference,
     ScriptCoverage,
     short_source_line,
 )
@@ -68,7 +67,6 @@ class MemoryScope:
         steps: The number of optimizer steps that ran, including those after the timed ones.
         whole_script: Whether the script ran to its end, with nothing left out.
         script_end: Whether its end was reached, if only by leaving out iterations.
-        unchecked_callbacks: Whether a library's loop may call hooks that change later iterations, as by unfreezing.
         running_ranks, num_ranks: How many ranks ran, and how many the job has.
         iterations: The later iterations that were sampled by setting a loop's counter, such as "step = 500".
         loaders: For each data loader of training, the batches that need no more than those that ran.
@@ -83,7 +81,6 @@ class MemoryScope:
     steps: int
     whole_script: bool
     script_end: bool
-    unchecked_callbacks: bool
     running_ranks: int
     num_ranks: int
     iterations: tuple[str, ...]
@@ -260,10 +257,6 @@ def _projected_bytes(peak: PeakGpuMemory) -> int:
     projected = peak.coverage.evaluation_rise or 0
     if _growth_ends_with_epoch(peak):
         projected += _growth_rate(peak) * peak.coverage.skipped_steps
-    elif peak.coverage.last_growing_step is not None:
-        growth = _growth_rate(peak) * (peak.coverage.last_growing_step - peak.coverage.steps)
-        if rank_memory(0, peak).required + growth <= peak.limit:  # otherwise, `_growth` gives the step that fails
-            projected += growth
     return projected
 
 
@@ -273,8 +266,6 @@ def _growth(memory: RankMemory, peak: PeakGpuMemory) -> MemoryGrowth | None:
         return None
     last_step = peak.coverage.steps + math.floor((peak.limit - memory.required) / rate) + 1
     if last_step < 1:  # it would not fit without growing either
-        return None
-    if peak.coverage.last_growing_step is not None and peak.coverage.last_growing_step < last_step:
         return None
     return MemoryGrowth(memory.rank, rate, last_step, peak.kept.line)
 
@@ -295,10 +286,10 @@ def _excuse(peak: PeakGpuMemory) -> str:
     return ""
 
 
-def unchecked_rank_difference(record: RunRecord) -> RankDifference | None:
-    """Return why other ranks may need more memory, if one rank has stood for all."""
+def unchecked_rank_difference(record: RunRecord) -> str:
+    """Return why other ranks may need more memory, if one rank has stood for all, or else ""."""
     if len(record.equivalent_ranks) != 1 or record.world_size == 1 or not record.gpu_memory:
-        return None
+        return ""
     (peak,) = record.gpu_memory.values()
     return peak.coverage.rank_difference
 
@@ -315,15 +306,13 @@ def _scope(record: RunRecord) -> MemoryScope:
             doubts += _doubts(peak)
             limits += _limits(peak)
     if difference := unchecked_rank_difference(record):
-        doubts.append(difference.reason)
+        doubts.append(difference)
     if len(final) < len(coverages):
         limits.append("some ranks were measured only in the timed steps")
     for use in record.placeholder_uses:
         line = short_source_line(use.file, use.line)
         if use.effect == "empty":
             doubts.append(f"a placeholder selected no elements at {line}")
-        elif use.effect == "routing":
-            limits.append("routing is assumed to be balanced")
 
     # Often only one rank evaluates or saves.
     evaluations = {coverage.evaluation for coverage in final}
@@ -336,7 +325,6 @@ def _scope(record: RunRecord) -> MemoryScope:
         steps=min(coverage.steps for coverage in final),
         whole_script=all(coverage.reached_end for coverage in coverages),
         script_end=all(coverage.reached_end or coverage.ended_after_jump for coverage in final),
-        unchecked_callbacks=any(coverage.has_callbacks and not coverage.reached_end for coverage in final),
         running_ranks=len(record.equivalent_ranks) or record.world_size,
         num_ranks=record.world_size,
         iterations=tuple(text for _, text in final[0].assignments),
@@ -396,9 +384,6 @@ def _limits(peak: PeakGpuMemory) -> list[str]:
     limits = []
     if _growth_ends_with_epoch(peak) and (rate := _growth_rate(peak)):
         limits.append(f"memory grows by {format_memory(rate)} in each step until the end of an epoch")
-    elif coverage.last_growing_step is not None and (rate := _growth_rate(peak)):
-        end = coverage.last_growing_step
-        limits.append(f"memory grows by {format_memory(rate)} in each step until about step {end:,}")
     if coverage.selection and not coverage.reached_end:
         limits.append(f"the mask at {coverage.selection} may select more of a later batch")
     if coverage.caught_errors:

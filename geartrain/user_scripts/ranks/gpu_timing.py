@@ -15,7 +15,6 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from math import inf
 from typing import Any
 
@@ -57,6 +56,8 @@ _MAX_READ_BYTES = 4096
 """Blocking copies to the host up to this size are reported as reads of values."""
 _MATMUL_OPS = ("mm", "addmm", "bmm", "baddbmm", "mm.dtype")
 _SDPA_BACKEND = re.compile("_scaled_dot_product_(flash|efficient)_attention")
+_FUSED_ATTENTION = {"_supports_sdpa": "sdpa", "_supports_flex_attn": "flex_attention"}
+"""The attributes by which a model of Transformers declares the values of `attn_implementation` that it accepts."""
 _CONVOLUTION_OPS = ("convolution", "convolution_backward")
 
 
@@ -95,6 +96,7 @@ class SimulatedGpu:
         self._overlap = overlap
         self._host = host
         self.devices = devices
+        self.result_dtypes: set[torch.dtype | None] = set()
         self.streams = RecordedGpuTimeline(host, self._report_comm_stall)
         self._supports_tf32 = devices.capability >= (8, 0)
         self._tf32_costs: dict[OpCost, OpCost] = {}
@@ -129,9 +131,15 @@ class SimulatedGpu:
 
     def _on_first_use(self) -> None:
         self._cuda_pid = os.getpid()
-        self.memory_profile.model_calls.install(partial(count_padding, self._host))
+        self.memory_profile.model_calls.install(self._on_module_call)
         if self._mode is not None:
             self._mode.suspended = True
+
+    def _on_module_call(self, module: torch.nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
+        count_padding(self._host, module, args, kwargs)
+        if hasattr(type(module), "_supports_sdpa"):
+            supported = (name for flag, name in _FUSED_ATTENTION.items() if getattr(module, flag, False))
+            self._host.activity.fused_attention = next(supported, "")
 
     def on_op(self, op: Any, args: tuple[Any, ...], kwargs: dict[str, Any], result: Any) -> None:
         """Queue the estimated duration of an operator that has just run on the current simulated CUDA stream."""
@@ -160,6 +168,7 @@ class SimulatedGpu:
         else:
             op_cost = self._apply_attention_backend(self._apply_tf32_settings(op, op_cost))
             self.add_op_time(op_cost)
+            self.result_dtypes.add(getattr(result, "dtype", None))
             if "convolution_backward" in op_cost.name:
                 self._note_cudnn_settings()
             compiled = self.fusion.in_compiled_region()
@@ -309,13 +318,6 @@ class SimulatedGpu:
         self.streams.wait(until, cause=work_id)
         if blocks_host:
             self.streams.block_until(until)
-
-    def finish(self) -> str:
-        """Wait for the simulated GPU at program exit. Return a note saying which GPU was simulated, or "" if unused."""
-        if not self.report.gpu_used:
-            return ""
-        self.streams.synchronize()
-        return str(self.report)
 
 
 def _op_requires_host_sync(op: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:

@@ -13,7 +13,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -41,6 +41,8 @@ from geartrain.perf.compute.models import MissingDtypeWarningHandler
 from geartrain.perf.trace.script_events import TimeCategory
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.nested import guard_subprocesses
+from geartrain.user_scripts.failures.experiments import Experiment, RelevantExperiments, install_experiment, is_16_bit
+from geartrain.user_scripts.failures.involved import describe_involved, live_modules
 from geartrain.user_scripts.fake_cuda.driver import hide_mps
 from geartrain.user_scripts.fake_cuda.fallbacks.stand_ins import MissingPackageError, find_missing_package
 from geartrain.user_scripts.fake_cuda.fallbacks.usage import describe_missing_packages, describe_used_fallbacks
@@ -53,6 +55,7 @@ from geartrain.user_scripts.host_time.data_loaders import DataLoaderTiming
 from geartrain.user_scripts.host_time.garbage_collection import time_garbage_collection
 from geartrain.user_scripts.host_time.host import SimulatedHost
 from geartrain.user_scripts.host_time.thread_waits import record_thread_waits
+from geartrain.user_scripts.memory.error_handlers import may_catch_error
 from geartrain.user_scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.user_scripts.memory.lookahead import Lookahead
 from geartrain.user_scripts.ranks.context import RankSetup, set_current_rank_setup
@@ -72,6 +75,7 @@ from geartrain.user_scripts.rounds import count_model_products
 from geartrain.user_scripts.sandbox import rank_hooks
 from geartrain.user_scripts.sandbox.attempt import SandboxAttempt
 from geartrain.user_scripts.sandbox.session import Sandbox
+from geartrain.user_scripts.shapes_only.hub_weights import skip_weight_downloads
 from geartrain.user_scripts.shapes_only.placeholder_values import placeholder_uses
 from geartrain.user_scripts.shapes_only.script_hooks import ShapesOnlyCpuMode, install_shapes_only_hooks
 
@@ -101,6 +105,9 @@ class SimulatedScript:
         run_folder: A temporary folder that the ranks share, from `detect_nested_launch`. It is set before they start.
         sandbox: Confines the ranks. With None, their side effects are real.
         attempt: The sandbox's view for this start of the ranks.
+        relevant: If a failure is to be explained, collects the experiments that are worth a rerun.
+        experiment: The setting that this rerun changes.
+        is_silent: Whether to drop the script's output.
     """
 
     main: Launch
@@ -118,6 +125,9 @@ class SimulatedScript:
     run_folder: Path = Path()
     sandbox: Sandbox | None = None
     attempt: SandboxAttempt | None = None
+    relevant: RelevantExperiments | None = None
+    experiment: Experiment | None = None
+    is_silent: bool = False
 
 
 def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient, mode: OpTimingMode | None) -> None:
@@ -134,6 +144,8 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
         if gpu is not None:
             gpu.install(GpuMemoryProfile(client.shared.steps, setup.placement.device(rank)), client.shared.steps)
             gpu.report.memory.max_errors = program.max_memory_errors
+            if program.shapes_only:
+                gpu.report.memory.needs_error = may_catch_error
             program.main.set_rank_variables(program.environment[rank])  # installing has cleared CUDA_VISIBLE_DEVICES
         with ExitStack() as stack:
             stack.enter_context(redirect_groups_to_backend(BACKEND, RemoteStore(), rank, len(program.environment)))
@@ -141,6 +153,8 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
                 client.shared.shapes_only = True
                 install_shapes_only_hooks(None if gpu is None else gpu.report.kernel_wrappers)
                 stack.enter_context(ShapesOnlyCpuMode())
+                if program.attempt is not None:
+                    patch_on_import({"huggingface_hub.file_download": skip_weight_downloads})
                 if len(setup.running_ranks) < len(program.environment):
                     skip_store_barriers()
             if mode is not None:
@@ -154,6 +168,8 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
                     _time_periodic_work(client, gpu.memory_profile, program.steps)
             if mode is not None:  # after the lookahead's patches, so that the saves which it skips take their time
                 time_checkpoint_writes(client.shared.host, program.shapes_only)
+            if program.relevant is not None:
+                install_experiment(program.experiment, program.relevant)
             if program.observer is not None:
                 stack.enter_context(program.observer(client, lambda: _finish_rank(client, notes)))
             # Added last, so that the other listeners see the final step.
@@ -176,10 +192,32 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
         _flush_output()
         if client.shared.gpu is not None and _is_out_of_memory(error):
             client.send("report_out_of_memory", client.shared.gpu.report.memory.num_errors - 1)
+        else:
+            with suppress(Exception):  # the script's objects may be in any state
+                _inspect_failure(error, program, client)
         package = find_missing_package(error) if program.fake_cuda else None
         client.report_failure(error if package is None else MissingPackageError(package))
     finally:
         os._exit(1)
+
+
+def _inspect_failure(error: BaseException, program: SimulatedScript, client: SchedulerClient) -> None:
+    """Add notes on what `error` involves, and choose the experiments that apply only to an exception."""
+    gpu = client.shared.gpu
+    if gpu is not None and gpu.report.memory.was_exceeded:
+        error.add_note("  note:    a real GPU would have run out of memory before this point")
+    if program.relevant is None:
+        return
+    modules = live_modules()
+    has_16_bit_weights = any(is_16_bit(param.dtype) for module in modules for param in module.parameters(False))
+    if has_16_bit_weights or (gpu is not None and any(map(is_16_bit, gpu.result_dtypes))):
+        program.relevant.add(Experiment.FP32)
+    if gpu is None:
+        program.relevant.add(Experiment.GPUS)
+    if modules and len(program.environment) > 1:
+        program.relevant.add(Experiment.ONE_RANK)
+    for line in describe_involved(error, modules):
+        error.add_note(line)
 
 
 def _handle_refusal(
@@ -238,7 +276,6 @@ def _make_lookahead(
         shared.steps,
         shared.host,
         program.looks_ahead,
-        len(program.environment),
         absent_ranks,
         agree,
         lambda: _finish_rank(client, notes),
@@ -282,7 +319,7 @@ def _stop_at_step_limit(program: SimulatedScript, client: SchedulerClient, notes
 
     _flush_output()
     _report_memory(client, is_final=False)
-    client.send("close_log", _report_time(client, [*notes, f"Only the first {program.steps} steps are timed."]))
+    client.send("close_log", _report_time(client, notes))
     gpu.report.memory.max_errors = 0
     try:
         lookahead.start()
@@ -321,9 +358,10 @@ def _report_time(client: SchedulerClient, notes: Sequence[str]) -> list[str]:
     gpu = client.shared.gpu
     host = client.shared.host
     _report_activity(client)
-    with compute_accounting.uncharged():  # this wait is not the script's
-        gpu_notes = [] if gpu is None else [gpu.finish()]
-    return [*notes, *sorted(host.notes), describe_used_fallbacks(), describe_missing_packages(), *gpu_notes]
+    if gpu is not None and gpu.report.gpu_used:
+        with compute_accounting.uncharged():  # this wait is not the script's
+            gpu.streams.synchronize()
+    return [*notes, *sorted(host.notes), describe_used_fallbacks(), describe_missing_packages()]
 
 
 def _report_activity(client: SchedulerClient) -> None:
@@ -400,6 +438,9 @@ def _set_up_process(program: SimulatedScript, rank: int, client: SchedulerClient
     guard_subprocesses(program.run_folder, None if gpu is None else gpu.devices)
     if program.main.is_module:
         register_user_package(program.main.name)
+    if program.is_silent:  # for native code and subprocesses; the scheduler drops the rest
+        for descriptor in (1, 2):
+            os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
     prefix = f"[{rank}] " if len(program.environment) > 1 else ""
     streams: Any = sys
     streams.stdout, streams.stderr = (

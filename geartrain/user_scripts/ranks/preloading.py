@@ -8,9 +8,11 @@ import importlib
 from collections.abc import Sequence
 from pathlib import Path
 
+from geartrain.common.garbage_collection import collect_garbage_less_often
 from geartrain.common.torch_compat import SLOW_IMPORTS
 from geartrain.common.usercode.main_module import MainModule
 
+_GC_THRESHOLD = 2_000_000
 _MAX_SCANNED_FILES = 50
 """Maximum number of a program's files to scan for imports (heuristic)."""
 
@@ -26,7 +28,8 @@ def preload_torch_modules(main: MainModule) -> None:
     names.update(SLOW_IMPORTS)
     for name in sorted(names):
         if name.partition(".")[0] == "torch" and not name.startswith("torch.testing"):  # that one counts the GPUs
-            with contextlib.suppress(ImportError):  # the script's own import will report it
+            # The script's own import will report an error.
+            with contextlib.suppress(ImportError), collect_garbage_less_often(_GC_THRESHOLD):
                 importlib.import_module(name)
 
 

@@ -249,6 +249,9 @@ def run_script_in_forked_ranks(
             process.thread_socket: _start_proxy_threads(simulation, store, memory, results_region, detector, process)
             for process in processes
         }
+        if program.is_silent:
+            for state in proxy_states.values():
+                state.write_output = lambda stream, text: None
 
         def poll_external(seconds: float) -> bool:
             ready: list[Any] = wait(list(proxy_states), seconds)

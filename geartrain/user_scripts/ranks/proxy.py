@@ -20,6 +20,7 @@ from typing import Any
 from torch import Tensor
 
 from geartrain.common.errors import CollectiveMismatch, RankFailed, ScriptError
+from geartrain.common.os_features import IS_LINUX
 from geartrain.common.torch_compat import CollectiveBuffers, CollectiveCall, IdenticalMetaTensorList
 from geartrain.common.usercode.stack_frames import SourceLocation, format_source_location
 from geartrain.engines.simulated.desync_detector import CollectiveCallSite, CollectivePurpose, DesyncDetector
@@ -46,6 +47,10 @@ from geartrain.user_scripts.shapes_only.collectives import ENDLESS_SLEEP
 REQUEST_WAIT_SECONDS = 0.02
 """Wall-clock seconds to wait for a rank's next request before checking whether its thread is blocked (heuristic)."""
 
+_MIN_WAITS_ASLEEP = 10
+"""A thread that is asleep after this many waits in a row is polling, as with `queue.put(timeout=...)`."""
+_MAX_BACKGROUND_WAITS = 250
+"""After this many waits, the simulation goes on without a background thread, which may be spinning."""
 _MIN_POLLING_SLEEPS = 100
 _MIN_POLLING_SECONDS = 60.0
 _NCCL_BUFFER_BYTES = 4 << 20  # the default of NCCL_BUFFSIZE; a send that fits holds nothing back
@@ -202,6 +207,8 @@ class RankProxy:
         """
         own_fd = self._connection.fileno()
         sleep_marker = ""
+        num_waits = 0
+        waits_asleep = 0
         while True:
             wait = (
                 REQUEST_WAIT_SECONDS * 1000 if self._state.num_threads and not self._state.serialize_threads else None
@@ -214,7 +221,11 @@ class RankProxy:
                 continue
             previous_marker = sleep_marker
             sleep_marker = sleeping_thread_stats(self._native_id, self._state.pid)
-            if sleep_marker and sleep_marker == previous_marker:
+            num_waits += 1
+            waits_asleep = waits_asleep + 1 if sleep_marker and IS_LINUX else 0
+            is_blocked = bool(sleep_marker) and sleep_marker == previous_marker
+            may_spin = self._native_id != self._state.pid and num_waits >= _MAX_BACKGROUND_WAITS
+            if is_blocked or may_spin or waits_asleep >= _MIN_WAITS_ASLEEP:
                 self._simulation.scheduler.wait_for_external_event(self._connection.poll)
         try:
             return RankRequest(*pickle.loads(self._connection.recv_bytes()))

@@ -24,9 +24,11 @@ from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.nested import detect_nested_launch
+from geartrain.user_scripts.failures.experiments import RelevantExperiments
+from geartrain.user_scripts.failures.reruns import explain_by_reruns
 from geartrain.user_scripts.fake_cuda.fallbacks.stand_ins import MissingPackageError
-from geartrain.user_scripts.fake_cuda.unsupported import is_too_few_ranks_error
-from geartrain.user_scripts.ranks.error_advice import suggest_fix
+from geartrain.user_scripts.fake_cuda.unsupported import is_too_few_ranks_error, suggest_workaround
+from geartrain.user_scripts.memory.host_guard import shapes_only_advice
 from geartrain.user_scripts.ranks.main import ScriptObserver, SimulatedScript
 from geartrain.user_scripts.ranks.preloading import preload_torch_modules
 from geartrain.user_scripts.ranks.processes import run_script_in_forked_ranks
@@ -55,6 +57,7 @@ def simulate_script(
     observer: ScriptObserver | None = None,
     on_restart: Callable[[str], None] | None = None,
     sandbox: Sandbox | None = None,
+    explain: bool = False,
 ) -> RunRecord:
     """Run a script on `ranks` simulated devices of a cluster, with one process per rank.
 
@@ -80,6 +83,7 @@ def simulate_script(
         on_restart: Called with the reason, instead of printing it, before the script starts again: with the unused GPUs
             of a node hidden, or with a stand-in for a CUDA package that it needs.
         sandbox: Gives each attempt a fresh view. With None, side effects are real, and so there is no looking ahead.
+        explain: Whether to add to an error what it involves, and which changed setting cures it in a rerun.
 
     Raises:
         ScriptError: If the script cannot be simulated.
@@ -123,7 +127,7 @@ def simulate_script(
         observer=observer,
         sandbox=sandbox,
     )
-    simulate = partial(_simulate_guarded, cluster=cluster, compute=compute)
+    simulate = partial(_simulate_guarded, cluster=cluster, compute=compute, explain=explain)
     can_hide_gpus = nodes.count(0) < cluster.node(0)[0].devices_per_node
     while True:
         try:
@@ -158,10 +162,24 @@ def _collective_seconds(cluster: Cluster, world_size: int, kind: str, ranks: tup
     return routed.overhead_seconds + routed.transmission_seconds
 
 
-def _simulate_guarded(program: SimulatedScript, cluster: Cluster, compute: ComputeModel | None) -> RunRecord:
+def _describe_simulator_limit(error: BaseException) -> str:
+    """Return why an error would not occur on the real cluster, or "" if it is the script's own."""
+    if "DefaultCPUAllocator" in str(error):
+        return f"  this machine has too little memory for the script's tensors\n  change:  {shapes_only_advice()}"
+    return suggest_workaround(str(error))
+
+
+def _simulate_guarded(
+    program: SimulatedScript, cluster: Cluster, compute: ComputeModel | None, explain: bool
+) -> RunRecord:
     with detect_nested_launch(program.sandbox) as folder:
-        program = replace(program, run_folder=folder)
-        record = _simulate(program, cluster, compute)
+        program = replace(program, run_folder=folder, relevant=RelevantExperiments() if explain else None)
+        try:
+            record = _simulate(program, cluster, compute)
+        except RunError as error:
+            if not is_too_few_ranks_error(error):  # which a restart cures
+                explain_by_reruns(error, program, partial(_simulate, cluster=cluster, compute=compute))
+            raise
         length = max(map(find_round_length, record.logs), default=0)
         if not length:
             return record
@@ -177,7 +195,7 @@ def _simulate(program: SimulatedScript, cluster: Cluster, compute: ComputeModel 
     preload_torch_modules(program.main)
 
     def make_simulation() -> SimulationState:
-        explain = FailureExplainer(suggest_fix)
+        explain = FailureExplainer(_describe_simulator_limit)
         explain.simulation = SimulationState(Placement(cluster, len(program.environment)), explain, compute)
         explain.set_timeout(program.main.timeout)
         return explain.simulation

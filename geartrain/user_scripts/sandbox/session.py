@@ -79,6 +79,16 @@ class Sandbox:
                         error.args = (f"{error}\n  note:    {note}",)
                 raise
 
+    @contextmanager
+    def preserve_view(self) -> Iterator[None]:
+        """Discard the attempts made in this context, so that `keep_outputs` gets the files of the one before."""
+        preserved = self.spec.folder.rename(self.spec.folder.with_name("preserved"))
+        try:
+            yield
+        finally:
+            remove_tree(self.spec.folder)
+            preserved.rename(self.spec.folder)
+
     def inherit(self) -> Sandbox:
         """Return a sandbox whose attempts start with the files that the latest attempt has now."""
         layer = self.spec.folder.with_name("layer") / os.urandom(4).hex()

@@ -6,16 +6,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from typing import Any
 
-from geartrain.common.options import Option
-from geartrain.display.result import Paragraph
+from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.script_memory import PlaceholderEffect, short_source_line
 
-_MAX_LISTED_LINES = 3
 _EFFECT_SENTENCES: Mapping[PlaceholderEffect, str] = {
     "routing": "Routing is assumed to be balanced at {}.",
-    "branch": "A placeholder decided a condition at {}.",
-    "shape": "A placeholder decided a tensor's size at {}.",
+    "branch": "A condition depends on a made-up value at {}.",
+    "shape": "A tensor's size depends on made-up values at {}.",
     "empty": "A placeholder selected no elements at {}.",
     "mask": "The attention mask is unknown, and timed as causal, at {}.",
     "read": "Python read a placeholder, and may branch on it, at {}.",
@@ -26,27 +24,17 @@ _EFFECT_SENTENCES: Mapping[PlaceholderEffect, str] = {
 }
 
 
-def describe_shapes_only_assumptions(record: RunRecord) -> Iterator[Paragraph]:
-    """Yield the assumptions of a simulation whose large tensors have shapes but no data; nothing for other runs."""
-    if not record.equivalent_ranks:
-        return
-    sentences = ["Large tensors hold no data, so losses are placeholders."]
+def describe_placeholder_uses(record: RunRecord, details: bool) -> Iterator[str]:
+    """Yield a sentence for each way in which placeholders have mattered.
+
+    Only `details` lists reads and the conditions of libraries, since each trainer logs and tests its loss.
+    """
     for effect, sentence in _EFFECT_SENTENCES.items():
-        lines = [short_source_line(use.file, use.line) for use in record.placeholder_uses if use.effect == effect]
-        more = ""
-        if len(lines) > _MAX_LISTED_LINES:
-            more = f" and {len(lines) - _MAX_LISTED_LINES} more (see {Option('json')})"
-        if lines:
-            sentences.append(sentence.format(", ".join(lines[:_MAX_LISTED_LINES]) + more))
-    yield Paragraph(" ".join(sentences), label="Values")
-    running = len(record.equivalent_ranks)
-    total = record.world_size
-    if running < total:
-        yield Paragraph(
-            f"{running} of {total:,} ran, and the rest are assumed to do the same. This hides stragglers, "
-            f"uneven data and bugs on other ranks; {Option('share_ranks', False)} runs all.",
-            label="Ranks",
-        )
+        uses = [use for use in record.placeholder_uses if use.effect == effect]
+        if not details:
+            uses = [use for use in uses if effect != "read" and (effect != "branch" or is_user_file(use.file))][:1]
+        if uses and (effect != "pickle" or record.world_size > 1):
+            yield sentence.format(", ".join(short_source_line(use.file, use.line) for use in uses))
 
 
 def shapes_only_json(record: RunRecord) -> dict[str, Any] | None:

@@ -32,6 +32,13 @@ _SAFETENSORS_FLOAT_DTYPES = {
     "F8_E4M3": torch.float8_e4m3fn,
     "F8_E5M2": torch.float8_e5m2,
 }
+SAFETENSORS_DTYPES = {
+    **_SAFETENSORS_FLOAT_DTYPES,
+    **{f"I{bits}": getattr(torch, f"int{bits}") for bits in (8, 16, 32, 64)},
+    **{f"U{bits}": getattr(torch, f"uint{bits}") for bits in (8, 16, 32, 64)},
+    "BOOL": torch.bool,
+    "C64": torch.complex64,
+}
 
 _DISTRIBUTED_CHECKPOINT_FILE = ".metadata"
 _torch_save = torch.save  # before it is patched
@@ -202,12 +209,15 @@ class _SavedSlice:
         return list(self._tensor.shape)
 
     def get_dtype(self) -> str:
-        dtype = self._tensor.dtype
-        names = {known: name for name, known in _SAFETENSORS_FLOAT_DTYPES.items()} | {torch.bool: "BOOL"}
-        return names.get(dtype) or f"{'I' if dtype.is_signed else 'U'}{8 * dtype.itemsize}"
+        return next(name for name, dtype in SAFETENSORS_DTYPES.items() if dtype is self._tensor.dtype)
 
     def __getitem__(self, index: Any) -> Tensor:
         return self._tensor[index]
+
+
+def write_safetensors_placeholder(filename: Any, tensors: Mapping[str, Tensor], metadata: Any) -> None:
+    """Write a file that only this mode can open in place of a safetensors file."""
+    write_placeholder(filename, _serialize(_torch_save, (tensors, metadata))[0])
 
 
 def _patch_safe_open(module: Any) -> None:
@@ -232,7 +242,7 @@ def _patch_safetensors_torch(module: Any) -> None:
     def save_placeholder_or_file(tensors: Mapping[str, Tensor], filename: Any, metadata: Any = None) -> None:
         plain = {name: tensor.data for name, tensor in tensors.items() if type(tensor.data) is Tensor}
         if len(plain) < len(tensors) or any(map(storage.is_placeholder, tensors.values())):
-            write_placeholder(filename, _serialize(_torch_save, (plain, metadata))[0])
+            write_safetensors_placeholder(filename, plain, metadata)
         else:
             save_file(tensors, filename, metadata)
 

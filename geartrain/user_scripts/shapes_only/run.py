@@ -37,7 +37,7 @@ def run_shapes_only(
 ) -> RunRecord:
     """Call `run` until it has all the ranks that it needs. The record has logs only for the ranks that ran.
 
-    A script gets its out-of-memory errors, since it may catch them to choose a batch size. If one ends it, it starts
+    A script gets an out-of-memory error where it may catch it, as to choose a batch size. If one ends it, it starts
     again, and goes on past that allocation to show its whole need.
 
     Args:
@@ -88,15 +88,13 @@ def run_shapes_only(
 def _require_differing_ranks(record: RunRecord, symmetry: RankSymmetry) -> None:
     """Raise `MissingRankProcessError` if the rank that ran fits, and others that may need more can run too."""
     difference = unchecked_rank_difference(record)
-    if difference is None:
+    if not difference or symmetry.world_size > _MAX_RESTARTED_RANKS:
         return
     memory = judge_memory(record)
     if memory is None or memory.verdict == "does not fit":
         return
-    reason = difference.reason.capitalize()
-    required = symmetry.required_ranks.union(difference.ranks or range(symmetry.world_size))
-    if len(required) <= _MAX_RESTARTED_RANKS:
-        raise MissingRankProcessError(reason, replace(symmetry, required_ranks=required))
+    all_ranks = frozenset(range(symmetry.world_size))
+    raise MissingRankProcessError(difference.capitalize(), replace(symmetry, required_ranks=all_ranks))
 
 
 def _with_awaited_ranks(symmetry: RankSymmetry, error: RunError, is_first_guess: bool) -> RankSymmetry | None:

@@ -95,7 +95,7 @@ def test_two_models_of_equal_size_are_not_gradient_accumulation(wrapper):
 @pytest.mark.extended
 def test_summary_json_and_trace_agree_and_repeat():
     runs = [simulate_repeatably("storage") for _ in range(2)]
-    assert str(runs[0]).splitlines()[0].endswith(" ms per step, slowed most by sleeping on rank 1")
+    assert str(runs[0]).splitlines()[0].endswith(", slowed most by sleeping on rank 1")
     summary = json.loads(json.dumps(runs[0].as_json()))
     assert summary["straggler"]["rank"] == summary["slowest"]["rank"] == 1 and summary["measured_on_host"] == {}
     first, second = (run.trace(f"{index}.json").read_text() for index, run in enumerate(runs))

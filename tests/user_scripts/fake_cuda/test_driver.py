@@ -176,11 +176,9 @@ def test_profiling_calls_are_noops():
         torch.cuda.profiler.start()
         torch.cuda.empty_cache()
         torch.cuda.ipc_collect()
-        return str(rank.report)
+        return torch.cuda.memory_allocated()
 
-    assert with_fake_gpus(work).startswith(
-        "Simulated GPU: computing on the CPU, with the timing of NVIDIA A100-SXM4-80GB"
-    )
+    assert with_fake_gpus(work) == 0
 
 
 def test_default_tensor_type_can_be_a_cuda_type():

@@ -89,7 +89,7 @@ def test_layers_match_their_definitions(monkeypatch):
     def work(rank):
         from flash_attn.layers.rotary import RotaryEmbedding, apply_rotary_emb
         from flash_attn.ops.triton.layer_norm import rms_norm_fn
-        from xformers.ops import LowerTriangularMask, memory_efficient_attention
+        from xformers.ops import LowerTriangularMask, fmha, memory_efficient_attention
 
         qkv = torch.randn(2, 5, 3, 2, 4, requires_grad=True)
         q, k, v = qkv.unbind(2)
@@ -107,5 +107,8 @@ def test_layers_match_their_definitions(monkeypatch):
         scores = torch.einsum("bqhd,bkhd->bhqk", q, k) / 2 + torch.full((5, 5), -torch.inf).triu(1)
         attended = torch.einsum("bhqk,bkhd->bqhd", F.softmax(scores, -1), v)
         assert_close(memory_efficient_attention(q, k, v, LowerTriangularMask()), attended)
+        mask = fmha.BlockDiagonalMask.from_seqlens([5, 5]).make_causal()
+        row = memory_efficient_attention(*(x.reshape(1, 10, 2, 4).cuda() for x in (q, k, v)), mask)
+        assert_close(torch.cat(mask.split(row)).cpu(), attended)
 
     with_fake_gpus(work)

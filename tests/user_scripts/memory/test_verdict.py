@@ -275,23 +275,6 @@ def test_a_selection_by_placeholders_is_not_said_to_fit(simulate):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    ("history", "steps", "fits"),
-    [
-        ("collections.deque(maxlen=200)", 10**4, True),
-        ("collections.deque(maxlen=400)", 10**4, False),
-        ("[]", 200, True),
-    ],
-)
-def test_growth_ends_with_a_full_buffer_or_with_the_loop(simulate, monkeypatch, history, steps, fits):
-    monkeypatch.setattr(lookahead, "_MAX_GROWTH_STEPS", 16)
-    memory = simulate(f"history = {history}\nfor _ in range({steps}): history.append(train(tokens(256)))").memory
-    assert memory.fits is fits and memory.scope.steps < 200
-    if fits:
-        assert 50 * GIB < memory.required < 56 * GIB
-
-
-@pytest.mark.extended
 def test_the_largest_batch_of_a_list_counts(simulate):
     body = """batches = [(tokens(count), 0) for count in [8] * 40 + [90 * 1024, 8]]
 for batch, label in batches: train(batch)
@@ -425,7 +408,6 @@ torch.distributed.init_process_group("nccl")
 {SETUP}"""
 UNEQUAL_RANKS = {
     "data": "for batch in loader([8, 9, 10, 11, 90 * 1024 if rank == 1 else 12]): train(batch)",
-    "branch": "for _ in range(4): train(tokens(8))\nif rank == world_size - 1: model.eval()(tokens(90 * 1024).cuda())",
     "optimizer": """from torch.distributed.optim import ZeroRedundancyOptimizer
 frozen = torch.empty(2**32 + 1, device="cuda")
 weight = torch.empty(2**32, device="cuda", requires_grad=True)
@@ -440,8 +422,7 @@ while True:
 @pytest.mark.parametrize(
     ("cause", "rank", "running"),
     [
-        ("branch", 2, 2),
-        pytest.param("data", 1, 3, marks=pytest.mark.slow),
+        pytest.param("data", 1, 3, marks=pytest.mark.extended),
         pytest.param("optimizer", 1, 3, marks=pytest.mark.slow),
     ],
 )
@@ -451,10 +432,9 @@ def test_ranks_that_may_need_more_get_a_process(simulate, cause, rank, running):
     assert (memory.fits, memory.rank, memory.scope.running_ranks) == (False, rank, running)
 
 
-@pytest.mark.parametrize("body", [UNEQUAL_RANKS["data"], "while True: train(tokens(8).to('cuda:0'))"])
-def test_unequal_ranks_that_are_too_many_to_run_cast_doubt(simulate, monkeypatch, body):
+def test_unequal_ranks_that_are_too_many_to_run_cast_doubt(simulate, monkeypatch):
     monkeypatch.setattr(shapes_only_run, "_MAX_RESTARTED_RANKS", 2)
-    assert simulate(body, setup=RANK_SETUP, workers=3).memory.fits is None
+    assert simulate(UNEQUAL_RANKS["data"], setup=RANK_SETUP, workers=3).memory.fits is None
 
 
 def test_the_sum_over_two_gpus_of_a_rank_is_not_said_to_be_too_much(simulate):
@@ -546,13 +526,6 @@ with torch.no_grad():
     assert memory.fits is False and memory.scope.evaluation == "partial" and not memory.scope.whole_script
 
 
-@pytest.mark.parametrize(("steps", "fits"), [(200, True), (400, False)])
-def test_growth_ends_with_a_while_loop(simulate, monkeypatch, steps, fits):
-    monkeypatch.setattr(lookahead, "_MAX_GROWTH_STEPS", 8)
-    body = f"history = []\nstep = 0\nwhile step < {steps}: history.append(train(tokens(256))); step += 1"
-    assert simulate(body).memory.fits is fits
-
-
 @pytest.mark.parametrize(("ending", "fits"), [("kept.append(model)", None), ("kept.append(0)", True)])
 def test_folds_that_keep_their_models_cast_doubt(simulate, ending, fits):
     body = f"""kept = []
@@ -572,13 +545,12 @@ def test_the_shapes_of_batches_do_not_tell_what_a_mask_selects(simulate, index, 
 
 
 @pytest.mark.parametrize(
-    ("loop", "script_end", "callbacks"),
+    ("loop", "script_end"),
     [
-        ("for _ in range(1000): train(tokens(8))\nprint()", True, False),
-        ("def fit():\n    for _ in range(1000): train(tokens(8))\nfit()\nprint()", False, False),
-        ("collections.deque(map(train, [tokens(8)] * 1000), maxlen=0)", False, True),
+        ("for _ in range(1000): train(tokens(8))\nprint()", True),
+        ("def fit():\n    for _ in range(1000): train(tokens(8))\nfit()\nprint()", False),
     ],
 )
-def test_the_scope_tells_of_loops_that_cannot_be_steered(simulate, loop, script_end, callbacks):
+def test_the_scope_tells_of_loops_that_cannot_be_steered(simulate, loop, script_end):
     scope = simulate(loop).memory.scope
-    assert (scope.script_end, scope.unchecked_callbacks) == (script_end, callbacks)
+    assert scope.script_end is script_end

@@ -113,7 +113,7 @@ def test_memory_by_category(tmp_path):
     assert gib.items() >= {"parameters": 4, "gradients": 5, "optimizer": 8, "activations": 20}.items()
     assert run.memory.fits and run.memory.total == report["memory"]["allocated"] < run.memory.reserved
     assert report["shapes_only"]["equivalent_ranks"] == {"0": list(range(512))}
-    assert "1 of 512 ran" in " ".join(str(run).split())
+    assert (run.memory.scope.running_ranks, run.memory.scope.num_ranks) == (1, 512)
 
     with pytest.raises(ConfigurationError, match="no effect"):
         gt.simulate(script, share_ranks=False)

@@ -16,26 +16,37 @@ _STEP_COUNTER_UPDATE = OpCost("aten._foreach_add_.Scalar", 0.0, 0.0)
 
 def compile_model(step: StepOperators) -> StepOperators:
     """Return the step with all modules compiled, except a loss that the loop calls and RNNs, which Dynamo skips."""
+    models = _model_names(step)
 
     def is_inside(operator: Operator) -> bool:
-        return operator.phase != "optimizer" and _is_in_model(operator) and not is_in_rnn(operator)
+        return operator.phase != "optimizer" and operator.site.modules[:1] in models and not is_in_rnn(operator)
 
     return _compile(step, is_inside)
 
 
 def compile_outside_model(step: StepOperators) -> StepOperators:
     """Return the step with the other lines that backward differentiates compiled, such as the loss."""
+    models = _model_names(step)
     lines = {operator.site.loop_line for operator in step if operator.forward_position >= 0}
 
     def is_inside(operator: Operator) -> bool:
-        return operator.phase != "optimizer" and operator.site.loop_line in lines and not _is_in_model(operator)
+        return (
+            operator.phase != "optimizer"
+            and operator.site.loop_line in lines
+            and operator.site.modules[:1] not in models
+        )
 
     return _compile(step, is_inside)
 
 
-def _is_in_model(operator: Operator) -> bool:
-    modules = operator.site.modules
-    return bool(modules) and not modules[0].endswith("Loss")
+def _model_names(step: StepOperators) -> set[tuple[str, ...]]:
+    """Return the outermost modules that call others or read a weight, each as `site.modules[:1]`."""
+    names = set()
+    for operator in step:
+        modules = operator.site.modules
+        if len(modules) > 1 or (modules and any(tensor.is_weight for tensor in operator.inputs)):
+            names.add(modules[:1])
+    return names
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ def report_fallback(name: str) -> None:
 def describe_used_fallbacks() -> str:
     """Return a sentence that lists the replaced kernels, or "" if there were none."""
     names = ", ".join(sorted(_used_fallbacks, key=str.lower))
-    return f"PyTorch fallbacks replaced these fused kernels, so rounding may differ: {names}." if names else ""
+    return f"PyTorch operators replaced: {names}." if names else ""
 
 
 def report_missing_package(name: str) -> None:

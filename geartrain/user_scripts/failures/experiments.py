@@ -1,0 +1,105 @@
+"""The settings that a failed script is rerun with. They change PyTorch itself, and so apply under any framework."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import mmap
+from enum import Enum
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.overrides import TorchFunctionMode
+from torch.utils.checkpoint import CheckpointFunction, checkpoint
+
+from geartrain.common.options import Option
+
+
+class Experiment(Enum):
+    """One changed setting. They are tried in this order, the most specific first."""
+
+    NON_REENTRANT = "non-reentrant checkpointing"
+    UNUSED_PARAMETERS = "unused parameters allowed"
+    FP32 = "fp32"
+    GPUS = "simulated GPUs"
+    ONE_RANK = "one rank"
+
+    def describe_fix(self) -> str:
+        """Return how a user makes this change, or "" if it only narrows down the cause."""
+        fixes = {
+            Experiment.NON_REENTRANT: "pass use_reentrant=False to checkpoint (Transformers: in "
+            "gradient_checkpointing_kwargs)",
+            Experiment.UNUSED_PARAMETERS: "pass find_unused_parameters=True to DistributedDataParallel (Transformers: "
+            "ddp_find_unused_parameters)",
+            Experiment.GPUS: f"leave out {Option('fake_cuda', False)}",
+        }
+        return fixes.get(self, "")
+
+
+class RelevantExperiments:
+    """The experiments that would change something that a run has used. Ranks that are forked later share the set."""
+
+    def __init__(self) -> None:
+        self._flags = mmap.mmap(-1, len(Experiment))
+
+    def add(self, experiment: Experiment) -> None:
+        self._flags[list(Experiment).index(experiment)] = 1
+
+    def in_order(self) -> list[Experiment]:
+        return [experiment for index, experiment in enumerate(Experiment) if self._flags[index]]
+
+
+def install_experiment(experiment: Experiment | None, relevant: RelevantExperiments) -> None:
+    """In a rank's process, note which settings the script uses, and permanently change that of `experiment`."""
+    function_class: Any = CheckpointFunction
+    ddp_class: Any = DistributedDataParallel
+    apply_reentrant = function_class.apply
+    init_ddp = ddp_class.__init__
+
+    def apply_checkpoint(function: Any, preserve_rng_state: bool, *args: Any) -> Any:
+        relevant.add(Experiment.NON_REENTRANT)
+        if experiment is Experiment.NON_REENTRANT:
+            return checkpoint(function, *args, use_reentrant=False, preserve_rng_state=preserve_rng_state)
+        return apply_reentrant(function, preserve_rng_state, *args)
+
+    @functools.wraps(init_ddp)
+    def init_observed_ddp(*args: Any, **kwargs: Any) -> None:
+        call = inspect.signature(init_ddp).bind(*args, **kwargs)
+        if not call.arguments.get("find_unused_parameters"):
+            relevant.add(Experiment.UNUSED_PARAMETERS)
+        if experiment is Experiment.UNUSED_PARAMETERS:
+            call.arguments["find_unused_parameters"] = True
+        # A reducer that is built at this level names the parameters in its errors, instead of numbering them.
+        level = dist.get_debug_level()
+        dist.set_debug_level(dist.DebugLevel.INFO)
+        try:
+            init_ddp(*call.args, **call.kwargs)
+        finally:
+            dist.set_debug_level(level)
+
+    function_class.apply = staticmethod(apply_checkpoint)
+    ddp_class.__init__ = init_observed_ddp
+    if experiment is Experiment.FP32:
+        enable_autocast = torch.set_autocast_enabled
+        vars(torch)["set_autocast_enabled"] = lambda *args: enable_autocast(*args[:-1], False)
+        mode: Any = _Fp32Mode()
+        mode.__enter__()
+
+
+def is_16_bit(dtype: object) -> bool:
+    """Return whether `dtype` is fp16 or bf16."""
+    return dtype is torch.float16 or dtype is torch.bfloat16
+
+
+class _Fp32Mode(TorchFunctionMode):
+    """Gives fp32 to every call that asks for 16-bit floats."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is Tensor.half or func is Tensor.bfloat16:
+            func = Tensor.float
+        args = [torch.float32 if is_16_bit(value) else value for value in args]
+        kwargs = {name: torch.float32 if is_16_bit(value) else value for name, value in (kwargs or {}).items()}
+        return func(*args, **kwargs)

@@ -1,0 +1,64 @@
+"""Reruns a failed script with one setting changed at a time, until one cures it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from geartrain.common.errors import GeartrainError, RunError
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.user_scripts.failures.experiments import Experiment
+from geartrain.user_scripts.ranks.main import SimulatedScript
+
+_STEPS_AFTER_FAILURE = 2
+"""The step that failed, and one more, since DDP reports some mistakes only in the next forward pass."""
+
+
+def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[SimulatedScript], RunRecord]) -> None:
+    """Add to the message of `error`, which `run(program)` has raised, the results of the relevant experiments.
+
+    Nothing is rerun if the script's side effects are real.
+    """
+    sandbox = program.sandbox
+    if sandbox is None or sandbox.network or program.relevant is None or not isinstance(error.record, RunRecord):
+        return
+    if type(error) is RunError or "made no progress" in str(error):  # this machine's memory or the timeout ended it
+        return
+    steps = max((len(log.step_ends) for log in error.record.logs), default=0) + _STEPS_AFTER_FAILURE
+    unchanged = replace(program, steps=steps, looks_ahead=False, observer=None, is_silent=True)
+
+    def succeeds(variant: SimulatedScript) -> bool:
+        try:
+            with sandbox.preserve_view():
+                run(variant)
+        except GeartrainError:
+            return False
+        return True
+
+    lines = []
+    failed = []
+    for experiment in program.relevant.in_order():
+        if not succeeds(_with_experiment(unchanged, experiment, steps)):
+            failed.append(experiment.value)
+            continue
+        if program.observer is not None and succeeds(unchanged):
+            lines.append("  rerun:   without the recording of the check, the script gets past this point")
+            break
+        lines.append(f"  rerun:   with {experiment.value}, the script gets past this point")
+        if fix := experiment.describe_fix():
+            lines.append(f"  fix:     {fix}")
+        break
+    if failed:
+        lines.insert(0, f"  rerun:   it also fails with {', and with '.join(failed)}")
+    error.args = ("\n".join([error.args[0], *lines]), *error.args[1:])
+
+
+def _with_experiment(program: SimulatedScript, experiment: Experiment, steps: int) -> SimulatedScript:
+    if experiment is Experiment.GPUS:
+        return replace(program, fake_cuda=True)
+    if experiment is Experiment.ONE_RANK:
+        environment = {**program.environment[0], "CUDA_VISIBLE_DEVICES": "0"}
+        environment |= {name: "1" for name in environment if name.endswith("WORLD_SIZE")}
+        # One rank needs more steps to reach the same point of an epoch.
+        return replace(program, environment={0: environment}, steps=steps * len(program.environment))
+    return replace(program, experiment=experiment)

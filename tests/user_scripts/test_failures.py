@@ -1,0 +1,75 @@
+"""A failure is explained by the rerun that cures it."""
+
+import re
+
+import pytest
+
+import geartrain as gt
+from geartrain.common.errors import RunError
+from geartrain.user_scripts.failures.experiments import Experiment
+
+pytestmark = [pytest.mark.multi, pytest.mark.extended]
+SCRIPT = """import os, torch
+from torch.utils.checkpoint import checkpoint
+rank = int(os.environ["RANK"])
+torch.cuda.set_device(rank)
+torch.distributed.init_process_group("nccl")
+print("started")
+class Model(torch.nn.ModuleDict):
+    def forward(self, x):
+        return {forward}
+model = Model(dict(body=torch.nn.Linear(4, 4), head=torch.nn.Linear(4, 4))).cuda()
+model = {wrap}(model)
+optimizer = torch.optim.SGD(model.parameters())
+for step in range(20):
+    open(f"step{{step}}", "w").close()
+    loss = model(torch.ones(2, 4, device="cuda", requires_grad=True)).sum()
+    assert loss.isfinite()
+    loss.backward()
+    optimizer.step()
+"""
+DDP = "torch.nn.parallel.DistributedDataParallel"
+FSDP = "__import__('torch.distributed.fsdp').distributed.fsdp.fully_shard"
+TWICE = "checkpoint(self.body, checkpoint(self.body, self.head(x), use_reentrant=True), use_reentrant=True)"
+
+
+def explain(workdir, forward, wrap=DDP, **options):
+    """Return the experiments that cured the script, and the tensors that the error describes."""
+    (workdir / "train.py").write_text(SCRIPT.format(forward=forward, wrap=wrap))
+    with pytest.raises(RunError) as caught:
+        gt.simulate("train.py", gpu="h100", workers=2, repeatable=True, **options)
+    text = str(caught.value)
+    cures = [Experiment(name) for name in re.findall(r"rerun: +with (.*?),", text)]
+    return cures, dict(re.findall(r"tensor: +(\S+): (.*)", text))
+
+
+def test_unused_parameters_are_named_and_the_rerun_leaves_no_trace(workdir, capfd):
+    cures, tensors = explain(workdir, "self.body(x)", out="out")
+    assert cures == [Experiment.UNUSED_PARAMETERS] and set(tensors) == {"head.weight", "head.bias"}
+    assert capfd.readouterr().out.count("started") == 2
+    assert {file.name for file in (workdir / "out").iterdir()} == {"step0", "step1"}
+
+
+@pytest.mark.parametrize(
+    ("forward", "wrap", "cures"),
+    [
+        (TWICE, DDP, [Experiment.NON_REENTRANT]),
+        ("torch.autocast('cuda')(self.body.forward)(x * 1e6)", "", [Experiment.FP32]),
+        ("self.body(x.half())", "", [Experiment.FP32]),
+        ("self.body(x) if rank else self.head(self.body(x))", DDP, [Experiment.UNUSED_PARAMETERS]),
+        pytest.param("self.body(x)[2 * rank]", "", [Experiment.ONE_RANK], marks=pytest.mark.slow),
+    ],
+)
+def test_the_setting_that_cures_a_failure_is_found(workdir, forward, wrap, cures):
+    assert explain(workdir, forward, wrap)[0] == cures
+
+
+def test_a_late_failure_that_no_setting_cures_gets_no_fix(workdir):
+    cures, tensors = explain(workdir, "self.head(self.body(x.double() if step == 5 else x))")
+    assert not cures
+    assert tensors["body.weight"].startswith("float32") and tensors["input"].startswith("float64")
+
+
+def test_the_shard_state_is_given_and_real_side_effects_are_not_repeated(workdir):
+    cures, tensors = explain(workdir, "x", f"(lambda model: {FSDP}(model).body)", sandbox=False)
+    assert not cures and "Shard(dim=0)" in tensors["body.weight"]
