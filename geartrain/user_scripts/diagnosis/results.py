@@ -124,9 +124,10 @@ class StepDiagnosis:
         for cause in self.causes[:count]:
             share = cause.gain / (self.step_time or run_time)
             gain = f"{'up to ' if cause.upper_bound else ''}{format_time(cause.gain)} ({min(share, 0.99):.0%})"
+            verb = "save"
             if cause.after_first_fix:
-                gain += " after the first fix"
-            heading = f"save {gain} on {cause}" + (f", {cause.detail}" if cause.detail else "")
+                verb = "after the first fix, save"
+            heading = f"{verb} {gain} on {cause}" + (f", {cause.detail}" if cause.detail else "")
             yield Paragraph(wrap_text(f"{heading}: {cause.fix}", "- "))
             for line in cause.lines if count is None else cause.lines[:1]:
                 yield Paragraph(line.format_indented(4), "code")

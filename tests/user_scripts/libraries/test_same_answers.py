@@ -35,7 +35,8 @@ def test_all_frameworks_get_the_answers_of_the_plain_loop(answers):
         memory = answer["memory"]
         return {
             "step time": answer["step_time"],
-            "required": memory["required"],
+            # Only the Trainer uses a process group with one rank.
+            "required": memory["required"] - memory["overhead"].get("NCCL buffers", 0),
             "activations": memory["kinds"]["activations"],
             **{name: memory["advice"]["batch"][name] for name in ("current", "largest")},
             **{fix["kind"]: fix["saving"] for fix in memory["advice"]["fixes"]},
