@@ -9,7 +9,6 @@ from enum import Enum
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.overrides import TorchFunctionMode
@@ -54,6 +53,7 @@ class RelevantExperiments:
 
 def install_experiment(experiment: Experiment | None, relevant: RelevantExperiments) -> None:
     """In a rank's process, note which settings the script uses, and permanently change that of `experiment`."""
+    dist: Any = torch.distributed
     function_class: Any = CheckpointFunction
     ddp_class: Any = DistributedDataParallel
     apply_reentrant = function_class.apply
@@ -83,7 +83,7 @@ def install_experiment(experiment: Experiment | None, relevant: RelevantExperime
     function_class.apply = staticmethod(apply_checkpoint)
     ddp_class.__init__ = init_observed_ddp
     if experiment is Experiment.FP32:
-        enable_autocast = torch.set_autocast_enabled
+        enable_autocast: Any = torch.set_autocast_enabled
         vars(torch)["set_autocast_enabled"] = lambda *args: enable_autocast(*args[:-1], False)
         mode: Any = _Fp32Mode()
         mode.__enter__()

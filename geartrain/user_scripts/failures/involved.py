@@ -34,7 +34,7 @@ def describe_involved(error: BaseException, modules: Sequence[nn.Module]) -> lis
     # A name in the message may be relative to a submodule.
     suffixes = tuple(f".{word}" for word in re.findall(r"\w+(?:\.\w+)+", str(error)))
     tensors = {names[id(param)]: param for param in parameters if f".{names[id(param)]}".endswith(suffixes)}
-    lines = []
+    lines: list[str] = []
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__) if is_function_frame(frame)]
     for frame in reversed(frames):
         if tensors or lines:

@@ -25,13 +25,13 @@ from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.nested import detect_nested_launch
 from geartrain.user_scripts.failures.experiments import RelevantExperiments
-from geartrain.user_scripts.failures.reruns import explain_by_reruns
 from geartrain.user_scripts.fake_cuda.fallbacks.stand_ins import MissingPackageError
 from geartrain.user_scripts.fake_cuda.unsupported import is_too_few_ranks_error, suggest_workaround
 from geartrain.user_scripts.memory.host_guard import shapes_only_advice
 from geartrain.user_scripts.ranks.main import ScriptObserver, SimulatedScript
 from geartrain.user_scripts.ranks.preloading import preload_torch_modules
 from geartrain.user_scripts.ranks.processes import run_script_in_forked_ranks
+from geartrain.user_scripts.ranks.reruns import explain_by_reruns
 from geartrain.user_scripts.rounds import find_round_length
 from geartrain.user_scripts.sandbox.session import Sandbox
 from geartrain.user_scripts.shapes_only.run import DEFAULT_STEPS, run_shapes_only
