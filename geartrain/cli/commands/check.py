@@ -10,6 +10,7 @@ import typer
 
 import geartrain
 from geartrain.cli.flags import (
+    DetailsFlag,
     JsonFlag,
     ModuleFlag,
     NetworkFlag,
@@ -47,6 +48,9 @@ def check(
     ] = None,
     args: ScriptArguments = None,
     module: ModuleFlag = False,
+    shapes_only: Annotated[
+        bool, typer.Option("--shapes-only", help="Full size: run only a script's checks that need no values.")
+    ] = False,
     ignore: Annotated[
         list[str] | None,
         typer.Option(metavar="LIST", help="A script's findings to suppress: RULE or RULE:TENSOR, comma-separated."),
@@ -76,7 +80,7 @@ def check(
     ] = None,
     batch: Annotated[int | None, typer.Option(metavar="N", help="Global batch size. (default: 8 per worker)")] = None,
     steps: Annotated[
-        int | None, typer.Option(metavar="N", help="Steps per run. (default: up to 100 for a script, 6 for a task)")
+        int | None, typer.Option(metavar="N", help="Steps per run. (default: a script's whole job, 6 for a task)")
     ] = None,
     timeout: TimeoutFlag = None,
     seed: Annotated[int, typer.Option(metavar="N", help="Seed of the weights and the data.")] = 0,
@@ -84,18 +88,19 @@ def check(
         str | None,
         typer.Option(metavar="NAME", help="The simulated cluster. (default: dgx-h100 for a script, else ethernet-10g)"),
     ] = None,
+    details: DetailsFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Find silent errors in a torchrun script, or check that strategies train a task correctly.
 
-    Options go before SCRIPT. Exit code 1 if an error is found or a run fails, 2 if the request is invalid.
+    Options go before SCRIPT. Exit code 1 for an error or an incomplete check, 2 if the request is invalid.
     """
     options = drop_unset(workers=workers, steps=steps, seed=seed, cluster=cluster, timeout=timeout)
     report: geartrain.CheckReport | geartrain.ScriptCheckReport
     if script is None:
         reject_flags(
             context,
-            ["module", "ignore", "strict", "resume_args", "out", "network", "sandbox"],
+            ["module", "shapes_only", "details", "ignore", "strict", "resume_args", "out", "network", "sandbox"],
             "there is no script to check, as in: geartrain check train.py",
         )
         import_torch_with_gc_paused()
@@ -106,9 +111,11 @@ def check(
         import_torch_with_gc_paused()
         with output_to_stderr():  # the script's subprocesses must not corrupt the JSON
             options |= drop_unset(ignore=ignore, resume_args=resume_args, out=out, network=network, sandbox=sandbox)
-            report = geartrain.check_script(script, args or (), module=module, strict=strict, **options)
+            report = geartrain.check_script(
+                script, args or (), module=module, shapes_only=shapes_only, strict=strict, **options
+            )
         if os.environ.get("GITHUB_ACTIONS") == "true":
             for annotation in report.github_annotations():
                 print(annotation, file=sys.stderr)  # GitHub reads both streams, and stdout may hold JSON
-    print_result(report, as_json, details=False)
+    print_result(report, as_json, details)
     raise typer.Exit(0 if report else 1)

@@ -56,12 +56,12 @@ def spawn_without_gpus(target: Callable[..., object], *connections: Connection) 
         return ChildProcess("spawn", target, *connections)
 
 
-def call_in_forkable_process(function: Callable[[], T]) -> T:
+def call_in_forkable_process(function: Callable[[], T], new_interpreter: bool = False) -> T:
     """Call `function` in a process that can safely fork with PyTorch loaded: this one, or a new one without GPUs.
 
-    Output, errors and Ctrl-C are forwarded between the two processes.
+    Output, errors and Ctrl-C are forwarded between the two processes. `new_interpreter` rules out this one.
     """
-    if can_use_torch_after_fork():
+    if can_use_torch_after_fork() and not new_interpreter:
         return function()
     reader, writer = Pipe(duplex=False)
     with reader, writer:

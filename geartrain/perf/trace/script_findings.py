@@ -29,6 +29,7 @@ FindingRule = Literal[
     "no-reshuffle",
     "repeated-draws",
     "file-race",
+    "shared-disk",
     "partial-save",
     "loss-scale",
     "accumulation-mismatch",
@@ -55,7 +56,7 @@ class Finding:
         tensors: The affected parameters, tensors or files.
         modules: The modules that DDP or the optimizer misses, each as its class and the line that created it.
         location: File, line and function in the script, if known.
-        severity: "warning" if a correct script may do this on purpose.
+        severity: "warning" if the trained model may be right nevertheless.
     """
 
     rule: FindingRule

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,10 +15,11 @@ from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.display.progress import ProgressOption, make_progress
 from geartrain.engines.launch.watchdog.deadline import parse_timeout
 from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
+from geartrain.perf.cluster.gpu_servers import typical_cluster
+from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike
-from geartrain.user_scripts.check.blind_spots import describe_blind_spots
 from geartrain.user_scripts.check.checker import run_checks
 from geartrain.user_scripts.check.ignored_findings import parse_ignored_rules, partition_suppressed_findings
 from geartrain.user_scripts.check.recorded_run import ScriptRecording, record_script
@@ -28,7 +29,6 @@ from geartrain.user_scripts.check.runs import ScriptRuns
 from geartrain.user_scripts.check.verdict import judge_rules
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.request import LaunchRequest
-from geartrain.user_scripts.memory.host_guard import shapes_only_advice
 from geartrain.user_scripts.sandbox.session import Sandbox, open_sandbox
 
 _MAX_OUTPUT_LINES = 10
@@ -44,6 +44,7 @@ def check_script(
     workers: int | None = None,
     module: bool = False,
     steps: int | None = None,
+    shapes_only: bool = False,
     ignore: str | Iterable[str] = (),
     strict: bool = False,
     resume_args: str | Sequence[object] = (),
@@ -65,8 +66,9 @@ def check_script(
         workers: Number of ranks. With 1, only the checks that need no second rank run. Default: as many as the
             command starts, or 2 for a Python file or module, or 1 if that turns out not to be distributed.
         module: Treat `script` as a module name, like `python -m`.
-        steps: Number of optimizer steps to check. Default: up to 100 steps or a minute of CPU time per rank, with
-            long epochs cut short.
+        steps: Check this many optimizer steps, and nothing after them. Default: check up to 100 steps with long epochs
+            cut short, and then rehearse the whole job for up to a minute of CPU time per rank.
+        shapes_only: Give large tensors no data, and run only the checks that need no values, on a job of full size.
         ignore: Findings to suppress, each as "RULE" or "RULE:PATTERN" with a glob pattern for tensor or file names.
             A plain "RULE" also accepts that its check cannot run.
         strict: Also fail on warnings, and on checks that could not run.
@@ -83,6 +85,7 @@ def check_script(
 
     Raises:
         ConfigurationError: If an argument is invalid, the script is missing, or no sandbox works.
+        ScriptError: If the script runs `nn.DataParallel` on several GPUs.
 
     Example:
         >>> check_script("train.py", ["--epochs", 2], workers=4).findings  # doctest: +SKIP
@@ -98,29 +101,47 @@ def check_script(
     request = LaunchRequest(str(script), tuple(map(str, args)), module, workers, 2, visible, show_output=False)
     seconds = parse_timeout(timeout)
 
+    def record(
+        main: Launch, on: Cluster, ranks: int, options: RecordingOptions, view: Sandbox | None, more: tuple[str, ...]
+    ) -> ScriptRecording:
+        program = replace(main, arguments=(*main.arguments, *more), timeout=seconds)
+        description = f"{script} on {ranks} rank{'s' * (ranks > 1)}"
+        with make_progress(progress, 1) as reporter:
+            reporter.start(description)
+            run = record_script(program, on.without_faults(), seed, ranks, options, view)
+            reporter.done(description)
+        return run
+
     def check_launch(main: Launch, confinement: Sandbox | None) -> ScriptCheckReport:
-        main = replace(main, timeout=seconds)
-        # Only a command has an environment of its own, and then it says how many ranks to start.
-        may_use_one_rank = workers is None and main.environment is None
-        runs, notes = _start_runs(
-            main, str(script), may_use_one_rank, steps, more_args, seed, cluster, progress, confinement
-        )
+        per_host = main.ranks_per_node or visible.node(0)[0].devices_per_node
+        target = visible
+        if cluster is None and per_host < main.ranks:
+            target = typical_cluster("h100", main.ranks, gpus_per_node=per_host)
+        elif visible.name == LOCAL_CLUSTER_NAME:
+            per_host = main.ranks_per_node or main.ranks
+
+        def start(on: Cluster, ranks: int) -> ScriptRuns:
+            return ScriptRuns(partial(record, main, on), ranks, steps, more_args, confinement, per_host, shapes_only)
+
+        runs, notes = _start_runs(start, main, target, may_use_cpu=cluster is None)
         if confinement is not None:
             confinement.keep_outputs()
         outcomes = list(run_checks(runs))
         findings, suppressed = partition_suppressed_findings(
             (item for item in outcomes if isinstance(item, Finding)), ignored
         )
+        job_runs = [runs.main, *runs.rehearsals]
         return ScriptCheckReport(
             script=str(script),
             workers=runs.num_ranks,
             steps=runs.main.num_steps,
+            rehearsed_steps=max((run.steps_reached for run in runs.rehearsals), default=0),
+            unreached=runs.unreached(),
             checks=judge_rules(outcomes, findings, {item.rule for item in ignored if item.pattern == "*"}),
             findings=findings,
             suppressed=suppressed,
-            error=_describe_failure(runs.main),
+            error=_describe_failure(job_runs[-1]),
             notes=(*notes, *runs.notes(), *main.notes),
-            unchecked=tuple(describe_blind_spots(runs.main)),
             strict=strict,
             first_program_only=main.first_program_only,
         )
@@ -130,54 +151,25 @@ def check_script(
 
 
 def _start_runs(
-    main: Launch,
-    script: str,
-    may_use_one_rank: bool,
-    steps: int | None,
-    resume_args: tuple[str, ...],
-    seed: int,
-    cluster: ClusterLike | None,
-    progress: ProgressOption,
-    sandbox: Sandbox | None,
+    start: Callable[[Cluster, int], ScriptRuns], main: Launch, cluster: Cluster, may_use_cpu: bool
 ) -> tuple[ScriptRuns, list[str]]:
     """Record the main run on the ranks and devices that suit the script. Also return notes on that choice."""
-    workers = main.ranks
-
-    def record_run(
-        cluster: ClusterLike,
-        num_ranks: int,
-        options: RecordingOptions,
-        confinement: Sandbox | None,
-        more_args: tuple[str, ...],
-    ) -> ScriptRecording:
-        program = replace(main, arguments=(*main.arguments, *more_args))
-        resolved_cluster = arguments.resolve_cluster(cluster).without_faults()
-        description = f"{script} on {num_ranks} rank{'s' * (num_ranks > 1)}"
-        with make_progress(progress, 1) as reporter:
-            reporter.start(description)
-            run = record_script(program, resolved_cluster, seed, num_ranks, options, confinement)
-            reporter.done(description)
-        return run
-
-    record = partial(record_run, _DEFAULT_CLUSTER if cluster is None else cluster)
-    runs = ScriptRuns(record, workers, steps, resume_args, sandbox)
+    runs = start(cluster, main.ranks)
     notes = []
+    # Only a command has an environment of its own, and then it says how many ranks to start.
+    may_use_one_rank = not main.chose_ranks and main.environment is None
     if may_use_one_rank and not runs.main.is_distributed and (runs.main.num_steps or runs.main.error):
-        workers = 1
-        runs = ScriptRuns(record, workers, steps, resume_args, sandbox)
+        runs = start(cluster, 1)
     is_gpu_script = any(rank.exit and rank.exit.requested_nccl for rank in runs.main.ranks)
-    if cluster is None and runs.main.error and not (runs.main.num_steps or is_gpu_script):
+    if may_use_cpu and runs.main.error and not (runs.main.num_steps or is_gpu_script):
         # A CPU script may fail beside a GPU: `fully_shard`, for example, moves the model there.
-        on_cpu = ScriptRuns(partial(record_run, LOCAL_CLUSTER_NAME), workers, steps, resume_args, sandbox)
+        on_cpu = start(arguments.resolve_cluster(LOCAL_CLUSTER_NAME), runs.num_ranks)
         first_steps = on_cpu.main.step_on_each_rank(0)
-        if any(workers == 1 or step.first_payload is not None for step in first_steps):  # the ranks train together
+        if any(runs.num_ranks == 1 or step.first_payload is not None for step in first_steps):  # they train together
             notes.append(f"Checked without GPUs. With them: {runs.main.error.splitlines()[0]}")
             runs = on_cpu
-    if workers < main.ranks and runs.main.num_steps:
-        notes.append(
-            "The script joins no process group, so it was checked as one process. If it is meant for torchrun, "
-            f"pass {Option('workers', 2)}."
-        )
+    if runs.num_ranks < main.ranks and runs.main.num_steps:
+        notes.append(f"The script joins no process group. If it is meant for torchrun, pass {Option('workers', 2)}.")
     return runs, notes
 
 
@@ -194,10 +186,8 @@ def _describe_failure(run: ScriptRecording) -> str | None:
     """Return the run's error with the failed rank's last output, which may be the script's usage message."""
     if run.error is None:
         return None
-    # The simulator's advice for a full memory is of no use here, since a check needs the values of tensors.
-    error = run.error.replace(shapes_only_advice(), "give the script a smaller model or batch")
     for rank in run.ranks:
         if rank.exit and rank.exit.reason == "error" and rank.exit.output:
             lines = rank.exit.output.splitlines()[-_MAX_OUTPUT_LINES:]
-            return "\n  ".join([f"{error}\nLast output of rank {rank.rank}:", *lines])
-    return error
+            return "\n  ".join([f"{run.error}\nLast output of rank {rank.rank}:", *lines])
+    return run.error

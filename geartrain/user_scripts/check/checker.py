@@ -1,16 +1,17 @@
 """The table of checks, and the loop that runs them.
 
 To add a check, add its rules to `FindingRule` and a row to `CHECKS`. Its function yields a `Finding` for each
-violation, and `NotChecked` if the runs hold no evidence either way. A rule for which it yields neither has passed.
+violation, `Evidence` for what it examined, and `NotChecked` if it cannot decide. Without evidence, no rule passes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from geartrain.common.options import Option
-from geartrain.perf.trace.script_findings import Finding, FindingRule
+from geartrain.perf.trace.script_findings import FINDING_RULES, Finding, FindingRule
+from geartrain.user_scripts.check.observations import count_observations
 from geartrain.user_scripts.check.rules import (
     accumulation,
     collectives,
@@ -26,8 +27,13 @@ from geartrain.user_scripts.check.rules import (
 )
 from geartrain.user_scripts.check.rules.one_rank import OneRankComparison, check_loss_scaling
 from geartrain.user_scripts.check.rules.replica_groups import ReplicaGroups
-from geartrain.user_scripts.check.runs import DEFAULT_BOUNDS, ScriptRuns
-from geartrain.user_scripts.check.verdict import NotChecked, RuleOutcome
+from geartrain.user_scripts.check.runs import ScriptRuns
+from geartrain.user_scripts.check.verdict import Evidence, NotChecked, RuleOutcome
+
+_RULES_WITHOUT_VALUES = {
+    *("buffer-in-flight", "out-of-step", "file-race", "shared-disk", "duplicate-data", "no-reshuffle", "eval-mode"),
+    *("optimizer-settings", "replicas-differ", "not-updated", "stale-gradient", "discarded-gradient", "unused-weights"),
+}
 
 
 @dataclass(frozen=True)
@@ -47,9 +53,18 @@ class Check:
 
 def run_checks(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     """Yield the outcomes of all checks, including those that cannot run."""
-    for rank in runs.main.ranks:
-        yield from rank.records_of_type(Finding)
-    for check in CHECKS:
+    rules = _RULES_WITHOUT_VALUES if runs.main.options.shapes_only else set(FINDING_RULES)
+    others = tuple(rule for rule in FINDING_RULES if rule not in rules)
+    yield NotChecked(others, "the values of tensors are needed", "Also check a small model with its values.")
+    for outcome in _run_checks(runs, [check for check in CHECKS if not rules.isdisjoint(check.rules)]):
+        if not isinstance(outcome, Finding) or outcome.rule in rules:
+            yield outcome
+
+
+def _run_checks(runs: ScriptRuns, checks: list[Check]) -> Iterator[RuleOutcome]:
+    yield from runs.main.records_of_type(Finding)
+    yield from count_observations(runs.main)
+    for check in checks:
         if runs.main.error:
             # Findings up to the failure still count, but their absence proves nothing.
             yield NotChecked(check.rules, "the script failed")
@@ -61,29 +76,26 @@ def run_checks(runs: ScriptRuns) -> Iterator[RuleOutcome]:
             yield from check.run(runs)
 
 
-def _needs_second_rank(runs: ScriptRuns, rules: tuple[FindingRule, ...]) -> NotChecked:
+def _needs_second_rank(runs: ScriptRuns, rules: tuple[FindingRule, ...]) -> RuleOutcome:
     if not runs.main.is_distributed:
-        return NotChecked(rules, "the script is not distributed")
+        return Evidence(rules, 0, "other ranks")
     return NotChecked(rules, "there is no second rank to compare with", f"Pass {Option('workers', 2)}.")
 
 
 def _check_replicas(runs: ScriptRuns) -> Iterator[RuleOutcome]:
-    """Check the replicas, in a longer run if that is needed to tell local SGD from a missing all-reduce."""
     layout = ReplicaGroups(runs.main, runs.one_rank)
-    outcomes = list(parameters.check_replicas_in_sync(runs.main, layout))
-    may_run_longer = runs.may_run_longer and runs.main.stop_reason != "time limit"
-    if may_run_longer and parameters.not_synchronized_yet() in outcomes:
-        options = replace(DEFAULT_BOUNDS, max_steps=parameters.LONG_RUN_STEPS, shorten_epochs=False)
-        long_run = runs.record(runs.num_ranks, options)
-        outcomes = list(parameters.check_replicas_in_sync(long_run, ReplicaGroups(long_run, runs.one_rank)))
-    yield from outcomes
+    if runs.main.options.shapes_only:
+        yield from parameters.check_gradients_are_exchanged(runs.main, layout)
+    else:
+        yield from parameters.check_replicas_in_sync(runs.main, layout)
     yield from parameters.check_optimizer_settings(runs.main, layout)
 
 
-def _check_parameter_updates(runs: ScriptRuns) -> Iterator[RuleOutcome]:
-    if not runs.main.num_steps:
-        yield NotChecked(("not-updated",), "the script took no optimizer step", "Give it arguments that make it train.")
-    yield from parameters.check_parameter_updates(runs.main)
+def _check_coordination(runs: ScriptRuns) -> Iterator[RuleOutcome]:
+    for run in (runs.main, *runs.rehearsals):
+        yield from collectives.check_collectives(run)
+        yield from outputs.check_file_races(run, runs.ranks_per_host)
+        yield from outputs.check_files_across_hosts(run, run, runs.ranks_per_host)
 
 
 def _check_disjoint_data(runs: ScriptRuns) -> Iterator[RuleOutcome]:
@@ -111,10 +123,10 @@ def _check_metrics(runs: ScriptRuns) -> Iterator[RuleOutcome]:
 
 CHECKS = (
     Check(("buffer-in-flight",), lambda runs: (), needs_steps=False),  # the ranks report these themselves
-    Check(("out-of-step",), lambda runs: collectives.check_collectives(runs.main), needs_steps=False, needs_peers=True),
+    Check(("out-of-step", "file-race", "shared-disk"), _check_coordination, needs_steps=False, needs_peers=True),
     Check(("optimizer-settings", "replicas-differ"), _check_replicas, needs_peers=True),
     Check(("optimizer-settings",), lambda runs: schedule.check_schedules(runs.main)),
-    Check(("not-updated",), _check_parameter_updates, needs_steps=False),
+    Check(("not-updated",), lambda runs: parameters.check_parameter_updates(runs.main), needs_steps=False),
     Check(
         ("stale-gradient", "discarded-gradient", "eval-mode", "loss-inputs", "non-finite"),
         lambda runs: training_loop.check_training_loop(runs.main),
@@ -127,7 +139,6 @@ CHECKS = (
     Check(("duplicate-data",), _check_disjoint_data),
     Check(("missing-data", "inputs-differ"), _check_data_is_used),
     Check(("no-reshuffle",), lambda runs: data_loading.check_reshuffling(runs.main)),
-    Check(("file-race",), lambda runs: outputs.check_file_races(runs.main), needs_steps=False, needs_peers=True),
     Check(("loss-scale",), check_loss_scaling),
     Check(("accumulation-mismatch",), accumulation.check_accumulation),
     Check(replay.COMPARISON_RULES, replay.check_gradients, needs_peers=True),

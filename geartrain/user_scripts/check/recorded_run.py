@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tempfile
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -11,21 +12,24 @@ from pathlib import Path
 from typing import TypeVar
 
 from geartrain.common.errors import RunError, ScriptError
-from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.signals import SignalReceived, raise_on_signals
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.script_findings import Finding
+from geartrain.user_scripts.check.recording.checkpoint_observer import CheckpointAccess
 from geartrain.user_scripts.check.recording.recorder import RecordingOptions, record_training
 from geartrain.user_scripts.check.recording.records import (
     ActivationExchange,
     LoaderEpochRecord,
     ParameterRecord,
     ParameterSnapshot,
+    Progress,
     RankExit,
     ScriptStep,
     read_records,
 )
+from geartrain.user_scripts.command.launch import Launch
+from geartrain.user_scripts.fake_cuda.unsupported import DataParallelError
 from geartrain.user_scripts.ranks.run import HID_GPUS_REASON, simulate_script
 from geartrain.user_scripts.sandbox.session import Sandbox
 
@@ -161,6 +165,25 @@ class ScriptRecording:
         """The distinct communication operations that carry activations. Pure data parallelism has none."""
         return {exchange for rank in self.ranks for step in rank.steps for exchange in step.exchanges}
 
+    @property
+    def steps_reached(self) -> int:
+        """The number of steps, whether they were recorded or rehearsed."""
+        return max((progress.steps for progress in self.records_of_type(Progress)), default=self.num_steps)
+
+    @property
+    def has_evaluated(self) -> bool:
+        """Whether a model was evaluated after a step."""
+        rehearsed = any(progress.has_evaluated for progress in self.records_of_type(Progress))
+        return rehearsed or any(step.eval_scalars for rank in self.ranks for step in rank.steps_and_tail[1:])
+
+    def records_of_type(self, record_type: type[RecordT]) -> list[RecordT]:
+        """Return the records of one type, rank by rank."""
+        return [record for rank in self.ranks for record in rank.records_of_type(record_type)]
+
+    def checkpoints(self, kind: str) -> list[CheckpointAccess]:
+        """Return each "save" or each "load" of all ranks."""
+        return [access for access in self.records_of_type(CheckpointAccess) if access.kind == kind]
+
     def private_parameters(self) -> set[str]:
         """Return the parameters that one rank trains in extra steps, beside the model that it shares with others."""
         owners = Counter(name for rank in self.ranks for name in rank.parameters)
@@ -185,16 +208,18 @@ class ScriptRecording:
 
 
 def record_script(
-    main: MainModule, cluster: Cluster, seed: int, num_ranks: int, options: RecordingOptions, sandbox: Sandbox | None
+    main: Launch, cluster: Cluster, seed: int, num_ranks: int, options: RecordingOptions, sandbox: Sandbox | None
 ) -> ScriptRecording:
     """Simulate a script with recording, in a fresh view of `sandbox`.
 
     Termination raises `KeyboardInterrupt`.
     """
     main.check()
-    seed += options.seed_offset
+    if options.is_restart:
+        seed += 1
+        main = replace(main, new_interpreter="PYTHONHASHSEED" not in (main.environment or {}))
     error: str | None = None
-    hid_gpus = False
+    restarts: list[str] = []
     with (
         tempfile.TemporaryDirectory(
             prefix="geartrain-check-", dir=None if sandbox is None else sandbox.reports
@@ -202,13 +227,6 @@ def record_script(
         raise_on_signals(),
     ):
         observer = partial(record_training, options, Path(folder))
-
-        def discard_first_attempt(reason: str) -> None:
-            nonlocal hid_gpus
-            hid_gpus = hid_gpus or reason == HID_GPUS_REASON
-            for records_file in Path(folder).iterdir():
-                records_file.unlink()
-
         try:
             record: object = simulate_script(
                 main,
@@ -217,12 +235,17 @@ def record_script(
                 num_ranks,
                 seed=seed,
                 observer=observer,
-                on_restart=discard_first_attempt,
+                on_restart=restarts.append,
+                steps=sys.maxsize if options.shapes_only else None,  # the recorder ends the run
+                shapes_only=options.shapes_only,
+                share_ranks=not options.shapes_only,
                 sandbox=sandbox,
             )
         except RunError as failure:
             record = failure.record
             error = f"{type(failure).__name__}: {failure}"
+        except DataParallelError:
+            raise
         except ScriptError as failure:  # such as a wait for input
             record = None
             error = f"{type(failure).__name__}: {failure}"
@@ -234,6 +257,7 @@ def record_script(
     exits = [rank.exit for rank in ranks if rank.exit]
     if any(end.stopped for end in exits) and all(end.reason != "error" for end in exits):
         error = None  # the other ranks were left waiting for the one that stopped
+    hid_gpus = HID_GPUS_REASON in restarts
     if not isinstance(record, RunRecord):
         return ScriptRecording(ranks, options, [], error, hid_gpus)
     return ScriptRecording(ranks, options, record.findings, error, hid_gpus, tuple(record.refusals))

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import textwrap
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
 from geartrain.common.errors import UnknownNameError
-from geartrain.common.options import Option
-from geartrain.common.terminal_text import wrap_text
+from geartrain.common.options import Option, Placeholder
+from geartrain.common.terminal_text import TERMINAL_WIDTH, expand_plural_markers, wrap_text
 from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.display.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.engines.simulated.state import format_ranks
@@ -18,6 +19,8 @@ from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 from geartrain.user_scripts.check.verdict import CheckResult
 
 _MAX_LISTED_NAMES = 3
+_MAIN_COMPARISONS = ("gradient-mismatch", "resume-mismatch")
+"""If these are blocked, "No errors" says much less."""
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)
@@ -26,14 +29,15 @@ class ScriptCheckReport(Result):
 
     Attributes:
         steps: Number of optimizer steps that were checked.
-        checks: For each `rule`, its `status`: "passed", "failed", "not run" or "ignored". A check that could not run
-            has the reason in `detail`, and what would enable it in `remedy`.
+        rehearsed_steps: Number of steps of a further run that looked only for crashes, hangs and conflicts over files.
+        unreached: Which of "an evaluation", "a save" and "the end" no run came to in time.
+        checks: For each `rule`, its `status` ("passed", "failed", "skipped" or "ignored") and its number of
+            `observations`. A skipped check has the reason in `detail`, and what would enable it in `remedy`.
         findings: Errors and warnings, each with `rule`, `severity`, `message`, `ranks`, `step`, `tensors`, `location`
             and `fix`.
         suppressed: Findings that `ignore` or a comment suppressed.
         error: The error and the script's last output, if it failed.
-        notes: The bounds and changes that were applied to the script.
-        unchecked: What the script can get wrong although its checks pass.
+        notes: The ways in which the checked job differs from the real one.
         strict: Whether warnings and checks that could not run count against the script.
         first_program_only: Whether `script` is a shell script, which was stopped at its first training program.
     """
@@ -46,7 +50,8 @@ class ScriptCheckReport(Result):
     suppressed: tuple[Finding, ...]
     error: str | None
     notes: tuple[str, ...]
-    unchecked: tuple[str, ...] = ()
+    rehearsed_steps: int = 0
+    unreached: tuple[str, ...] = ()
     strict: bool = False
     first_program_only: bool = False
 
@@ -57,17 +62,17 @@ class ScriptCheckReport(Result):
 
     @property
     def warnings(self) -> tuple[Finding, ...]:
-        """The findings that a correct script may have on purpose."""
+        """The findings in spite of which the trained model may be right."""
         return tuple(finding for finding in self.findings if finding.severity == "warning")
 
     @property
     def status(self) -> Literal["passed", "failed", "incomplete", "crashed"]:
-        """The overall result. "incomplete" means that a strict check could not run, "crashed" an exception or hang."""
+        """The verdict, which the text, the JSON and the exit code only render. A hang counts as "crashed"."""
         if self.error:
             return "crashed"
         if self.errors or (self.strict and self.warnings):
             return "failed"
-        if self.strict and self._checks_with_status("not run"):
+        if self._describe_gap():
             return "incomplete"
         return "passed"
 
@@ -82,51 +87,49 @@ class ScriptCheckReport(Result):
         raise UnknownNameError("rule", rule, [result.rule for result in self.checks])
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
-        yield Paragraph(wrap_text(self._headline()), "bold")
-        if not self.error and not self.errors:
-            for text in self.unchecked:
-                yield Paragraph(text, label="Unchecked")
-        if not self.error:
-            yield from self._display_checks()
         for finding in self.findings:
-            yield from _display_finding(finding)
+            yield from _display_finding(finding, details)
         if self.error:
-            yield Paragraph(f"\n{self.error}" if self.findings else self.error, "red")
-        if self.notes:
-            yield Paragraph("\n" + "\n".join(map(wrap_text, self.notes)))
+            yield Paragraph(f"{self.error}\n", "red")
+        yield Paragraph(self._summary(), "bold")
+        for result in self.checks:
+            if details or (result.is_blocked and result.rule in _MAIN_COMPARISONS and not (self.errors or self.error)):
+                text = f"{result.rule}: {result.detail}. {result.remedy}" if result.detail else result.rule
+                yield Paragraph(text, label=result.status.capitalize())
+        yield from map(Paragraph, self.notes)
 
-    def _checks_with_status(self, status: str) -> list[CheckResult]:
-        return [result for result in self.checks if result.status == status]
-
-    def _headline(self) -> str:
-        extent = f"{self.workers} rank(s), {self.steps} step(s)"
-        if self.suppressed:
-            extent += f", {len(self.suppressed)} suppressed"
-        if self.error:
-            return f"{self.script} crashed ({extent})"
-        found = f"{len(self.errors)} error(s)" if self.errors else "No errors"
-        if self.warnings:
-            found += f", {len(self.warnings)} warning(s)"
-        ran = len(self._checks_with_status("passed")) + len(self._checks_with_status("failed"))
-        subject = f"the first training program of {self.script}" if self.first_program_only else self.script
-        headline = f"{found} in {subject}; {ran} of {len(self.checks)} checks ran ({extent})"
+    def _describe_gap(self) -> str:
+        """Return why the absence of errors would not be a pass, or ""."""
         if not self.steps:
-            return f"No training step was seen, so training was not checked. {headline}"
-        if self.status == "incomplete":
-            return f"Incomplete: {Option('strict', True)} needs every check to run. {headline}"
-        return headline
+            return "no training step was seen"
+        if self.unreached:
+            remedy = f"Shorten the job, or pass {Option('steps', Placeholder('N'))} to check only its start"
+            return f"the check did not reach {' or '.join(self.unreached)} in time. {remedy}"
+        if self.strict and any(result.is_blocked for result in self.checks):
+            return f"a check was blocked, which {Option('strict', True)} does not accept"
+        return ""
 
-    def _display_checks(self) -> Iterator[Paragraph]:
-        """List the checks by status, with one line for those that have the same explanation."""
-        for status in ("failed", "not run", "passed", "ignored"):
-            rules_by_text: dict[tuple[str, str], list[str]] = {}
-            for result in self._checks_with_status(status):
-                text = f": {result.detail}. {result.remedy}".rstrip() if result.detail else ""
-                has_only_warnings = status == "failed" and all(error.rule != result.rule for error in self.errors)
-                label = "Warning" if has_only_warnings else status.capitalize()
-                rules_by_text.setdefault((label, text), []).append(result.rule)
-            for (label, text), rules in rules_by_text.items():
-                yield Paragraph(", ".join(rules) + text, label=label)
+    def _summary(self) -> str:
+        subject = f"the first training program of {self.script}" if self.first_program_only else "the script"
+        if self.status == "crashed":
+            steps = self.rehearsed_steps or self.steps
+            return f"Crashed: {subject} failed or hung after {steps} step(s) on {self.workers} rank(s)."
+        statuses = [result.status for result in self.checks]
+        counts = {
+            "warning(s)": len(self.warnings),
+            "ignored": len(self.suppressed),
+            "passed": statuses.count("passed"),
+            "skipped": statuses.count("skipped"),
+        }
+        parts = [f"{len(self.errors)} error(s)" if self.errors else "No errors"]
+        parts += [f"{count} {name}" for name, count in counts.items() if count]
+        text = f"{', '.join(parts)} in {self.steps} step(s) on {self.workers} rank(s)"
+        if self.first_program_only:
+            text += f" of {subject}"
+        text += f" ({Option('details', True)} says why)."
+        if self.status == "incomplete":
+            return f"Incomplete: {self._describe_gap()}.\nSo far: {text[0].lower()}{text[1:]}"
+        return text
 
     def github_annotations(self) -> list[str]:
         """Return the lines that make GitHub Actions show each finding at its place in the code."""
@@ -153,7 +156,8 @@ class ScriptCheckReport(Result):
             "findings": self.records(),
             "suppressed": [finding.as_json() for finding in self.suppressed],
             "error": self.error,
-            "unchecked": list(self.unchecked),
+            "rehearsed_steps": self.rehearsed_steps,
+            "unreached": list(self.unreached),
             "notes": list(self.notes),
         }
 
@@ -161,7 +165,7 @@ class ScriptCheckReport(Result):
         return {"check.json": json.dumps(self.as_json(), indent=2).encode(), "check.csv": as_csv(self.records())}
 
     def to_html(self) -> str:
-        return render_result_page(f"Check of {self.script}", self.display_items())
+        return render_result_page(f"Check of {self.script}", self.display_items(details=True))
 
 
 def _github_annotation(severity: str, title: str, text: str, location: SourceLocation | None) -> str:
@@ -187,13 +191,16 @@ def _list_first(names: tuple[str, ...]) -> str:
     return ", ".join(listed) + (f" and {len(rest)} more" if rest else "")
 
 
-def _display_finding(finding: Finding) -> Iterator[Paragraph]:
-    color = "red" if finding.severity == "error" else "yellow"
-    yield Paragraph("\n" + wrap_text(f"{finding.severity} {finding.rule}: {finding.message}"), color)
-    position = filter(None, (format_ranks(finding.ranks), f"step {finding.step}", _list_first(finding.tensors)))
-    yield Paragraph("; ".join(position), label="  Where")
-    if finding.modules:
-        yield Paragraph(_list_first(finding.modules), label="  Module")
+def _display_finding(finding: Finding, details: bool) -> Iterator[Paragraph]:
+    place = f"{format_file_and_line(finding.location)}: " if finding.location else ""
+    title = expand_plural_markers(f"{place}{finding.severity} {finding.rule}: {finding.message}")
+    title = textwrap.fill(title, TERMINAL_WIDTH, break_long_words=False, break_on_hyphens=False)
+    yield Paragraph(title, "red" if finding.severity == "error" else "yellow")
     if finding.location:
-        yield Paragraph(f"{format_file_and_line(finding.location)}: {finding.source_line}", label="  Line")
-    yield Paragraph(finding.fix, label="  Fix")
+        yield Paragraph(f"{finding.location[1]:>5} | {finding.source_line}"[:TERMINAL_WIDTH], "code")
+    subjects = [_list_first(names) for names in (finding.tensors, finding.modules) if names]
+    if details:
+        subjects += [format_ranks(finding.ranks), f"step {finding.step}"]
+    if subjects:
+        yield Paragraph(wrap_text("; ".join(subjects), "   in:   "))
+    yield Paragraph(wrap_text(finding.fix, "   help: ") + "\n")

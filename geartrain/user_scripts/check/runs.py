@@ -9,11 +9,12 @@ from functools import cached_property
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option, Placeholder
 from geartrain.user_scripts.check.recorded_run import ScriptRecording
-from geartrain.user_scripts.check.recording.data_loader_observer import SHORT_EPOCH_BATCHES
 from geartrain.user_scripts.check.recording.recorder import RecordingOptions
 from geartrain.user_scripts.sandbox.session import Sandbox
 
 DEFAULT_BOUNDS = RecordingOptions(max_steps=100, max_cpu_seconds=60.0, shorten_epochs=True)
+REHEARSAL_CPU_SECONDS = 30.0
+"""The CPU time for which each rank of a rehearsal may train."""
 _COMPARISON_STEPS = 10
 """Length of the run on one rank, unless the samples of a whole run can be counted."""
 MORE_STEPS = Option("steps", Placeholder("N"))
@@ -30,10 +31,10 @@ class ScriptRuns:
         steps: Run up to this many steps of the unchanged script, instead of applying `DEFAULT_BOUNDS`.
         resume_args: Further arguments with which the script resumes from its checkpoint.
         sandbox: Confines the runs. With None, their side effects are real.
+        ranks_per_host: How many consecutive ranks share a host.
 
     Attributes:
         main: The run on the requested ranks.
-        may_run_longer: Whether the user left the number of steps open.
         one_rank_error: Why the latest run on one rank did not train.
     """
 
@@ -44,16 +45,19 @@ class ScriptRuns:
         steps: int | None,
         resume_args: tuple[str, ...],
         sandbox: Sandbox | None,
+        ranks_per_host: int,
+        shapes_only: bool,
     ) -> None:
         self._sandbox = sandbox
         self._record = record
         self.resume_args = resume_args
         self.num_ranks = num_ranks
-        self.may_run_longer = steps is None
+        self.ranks_per_host = ranks_per_host
+        self._checks_whole_job = steps is None
         self.one_rank_error = "the script failed"
         self._private_parameters: set[str] = set()
         bounds = DEFAULT_BOUNDS if steps is None else RecordingOptions(max_steps=steps)
-        options = replace(bounds, record_values=True, finds_races=True)
+        options = replace(bounds, record_values=not shapes_only, finds_races=True, shapes_only=shapes_only)
         if sandbox is None:  # short epochs would take the script to its saving and publishing code
             options = replace(options, shorten_epochs=False)
         self.main = self.record(num_ranks, options)
@@ -67,7 +71,7 @@ class ScriptRuns:
     @cached_property
     def one_rank(self) -> ScriptRecording | None:
         """The unchanged script on one rank, or None if it does not train there."""
-        if self.main.error or not self.main.num_steps:
+        if self.main.error or not self.main.num_steps or self.main.options.shapes_only:
             return None
         if self.num_ranks == 1:
             return self.main
@@ -75,7 +79,37 @@ class ScriptRuns:
         if self.main.ran_to_completion:
             # If the ranks shard their data twice, one rank takes more than `num_ranks` times their steps.
             steps = 2 * self.main.num_steps * self.num_ranks + 1
-        return self.record_on_one_rank(replace(self.main.options, max_steps=steps))
+        options = replace(self.main.options, max_steps=steps)
+        if run := self.record_on_one_rank(options):
+            return run
+        run = self.record_on_one_rank(replace(options, forces_one_process=True))
+        # Such a factor may be the world size, which the script still takes for what it was.
+        return None if run is None or _scales_by(run, self.num_ranks) else run
+
+    @cached_property
+    def rehearsals(self) -> list[ScriptRecording]:
+        """Runs of the whole job, if the main run left a part out. Without a sandbox, its end would be real."""
+        main = self.main
+        is_cut = main.has_truncated_epoch or not _reached_end(main)
+        if main.error or not (is_cut and main.num_steps and self._checks_whole_job) or self._sandbox is None:
+            return []
+        options = replace(main.options, is_rehearsal=True, record_values=False, max_cpu_seconds=REHEARSAL_CPU_SECONDS)
+        whole = self.record(self.num_ranks, replace(options, shorten_epochs=False))
+        if whole.error or _reached_end(whole) or _reached_end(main) or not main.has_truncated_epoch:
+            return [whole]
+        return [whole, self.record(self.num_ranks, options)]
+
+    def unreached(self) -> tuple[str, ...]:
+        """Return the parts of the job that no run has come to. Only an uncut run shows that a job lacks one."""
+        runs = [self.main, *self.rehearsals]
+        if not self._checks_whole_job or any(_reached_end(run) and not run.has_truncated_epoch for run in runs):
+            return ()
+        reached = {
+            "an evaluation": any(run.has_evaluated for run in runs),
+            "a save": any(save.step for run in runs for save in run.checkpoints("save")),
+            "the end": any(map(_reached_end, runs)),
+        }
+        return tuple(part for part in reached if not reached[part])
 
     def record(self, num_ranks: int, options: RecordingOptions) -> ScriptRecording:
         """Run the script in a fresh view of the files."""
@@ -84,7 +118,7 @@ class ScriptRuns:
     def record_on_one_rank(self, options: RecordingOptions) -> ScriptRecording | None:
         """Run the script on one rank. Return None, and set `one_rank_error`, if it takes no step."""
         try:
-            run = self.record(1, options)
+            run = self.record(1, replace(options, is_reference=self.num_ranks > 1))
         except ConfigurationError as rejection:
             error: str | None = str(rejection)
         else:
@@ -96,18 +130,18 @@ class ScriptRuns:
         return None
 
     def record_interrupted(
-        self, stop_step: int, resumed_steps: int, seed_offset: int = 0
+        self, main: ScriptRecording, stop_step: int, resumed_steps: int
     ) -> tuple[ScriptRecording, ScriptRecording]:
-        """Return a run that is stopped after `stop_step` steps, and a second one that finds the files of the first."""
-        options = replace(self.main.options, record_values=False)
+        """Return a run like `main` that is stopped after `stop_step` steps, and a new one that finds its files."""
+        options = replace(main.options, record_values=False)
         stopped = self._record(self.num_ranks, replace(options, max_steps=stop_step), self._sandbox, ())
-        options = replace(options, max_steps=resumed_steps, seed_offset=seed_offset)
+        options = replace(options, max_steps=resumed_steps, is_restart=True)
         inherited = None if self._sandbox is None else self._sandbox.inherit()
         resumed = self._record(self.num_ranks, options, inherited, self.resume_args)
         return stopped, resumed.without_parameters(self._private_parameters)
 
     def notes(self) -> list[str]:
-        """Return the bounds and changes that were applied to the main run."""
+        """Return the ways in which the checked job differs from the real one."""
         notes = list(self.main.refusals)
         if self._sandbox is None:
             notes.append("There was no sandbox, so each run of the script found the files of the earlier ones.")
@@ -115,10 +149,18 @@ class ScriptRuns:
             notes.append(f"Only one rank trains {', '.join(names)}; those steps were not checked.")
         if self.main.hid_gpus:
             notes.append("The script uses all GPUs of a node, so it was run with one visible GPU per rank.")
-        if self.main.has_truncated_epoch:
-            notes.append(f"Long epochs were cut to {SHORT_EPOCH_BATCHES} batches; {MORE_STEPS} keeps them whole.")
         if self.main.stop_reason == "CUDA graph":
-            notes.append("The script was stopped at its first CUDA graph; turn graphs off to check more of it.")
-        elif self.main.stop_reason in ("step limit", "time limit"):
-            notes.append(f"The script was stopped at the {self.main.stop_reason}; {MORE_STEPS} checks more of it.")
+            notes.append("Only the steps before the first CUDA graph were checked; turn graphs off to check more.")
         return notes
+
+
+def _reached_end(run: ScriptRecording) -> bool:
+    return not run.error and run.stop_reason in (None, "refused request")
+
+
+def _scales_by(run: ScriptRecording, number: int) -> bool:
+    """Return whether the first step multiplies or divides its loss or its gradients by a multiple of `number`."""
+    step = run.ranks[0].steps[0]
+    on_losses = [scaling for backward in step.backward_passes for term in backward.terms for scaling in term.scalings]
+    constants = [s.factor for s in (*on_losses, *step.gradient_scalings) if s.kind in ("multiply", "divide")]
+    return any(round(max(factor, 1 / factor), 6) % number == 0 for factor in constants if factor)

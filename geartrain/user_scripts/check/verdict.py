@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -26,10 +27,11 @@ class NotChecked:
 
 @dataclass(frozen=True)
 class Evidence:
-    """Says how far rules were checked, as a clause such as "4 steps match one rank"."""
+    """Says how many things of a kind, such as "step(s) equal to one rank", rules have examined."""
 
     rules: tuple[FindingRule, ...]
-    scope: str
+    count: int
+    unit: str
 
 
 RuleOutcome = Finding | NotChecked | Evidence
@@ -41,15 +43,19 @@ class CheckResult:
 
     Attributes:
         status: "failed" if the rule has an error or a warning, and "ignored" if the user suppressed those, or accepted
-            that the check could not run.
-        detail: Why the check could not run, or else how far it went. May be empty.
-        remedy: What would enable a check that could not run.
+            that the check is blocked. "skipped" if it is blocked or has no observations.
+        observations: The number of things that it examined.
+        detail: What blocked the check, or else what it examined.
+        remedy: What would enable a blocked check.
+        is_blocked: Whether it could not be decided, as opposed to having nothing to look at.
     """
 
     rule: FindingRule
-    status: Literal["passed", "failed", "not run", "ignored"]
-    detail: str = ""
+    status: Literal["passed", "failed", "skipped", "ignored"]
+    observations: int
+    detail: str
     remedy: str = ""
+    is_blocked: bool = False
 
 
 def judge_rules(
@@ -65,16 +71,20 @@ def judge_rules(
     results = []
     for rule in FINDING_RULES:
         obstacles = [item for item in outcomes if isinstance(item, NotChecked) and rule in item.rules]
-        scopes = [item.scope for item in outcomes if isinstance(item, Evidence) and rule in item.rules]
+        counts: Counter[str] = Counter()
+        for item in outcomes:
+            if isinstance(item, Evidence) and rule in item.rules:
+                counts[item.unit] += item.count
         was_violated = any(isinstance(item, Finding) and item.rule == rule for item in outcomes)
-        scope = expand_plural_markers("; ".join(dict.fromkeys(scopes)))
+        count = counts.total()
+        detail = expand_plural_markers(", ".join(f"{number} {unit}" for unit, number in counts.items()))
         if any(finding.rule == rule for finding in findings):
-            result = CheckResult(rule, "failed", scope)
+            result = CheckResult(rule, "failed", count, detail)
         elif was_violated or (obstacles and rule in ignored_rules):
-            result = CheckResult(rule, "ignored")
+            result = CheckResult(rule, "ignored", count, detail)
         elif obstacles:
-            result = CheckResult(rule, "not run", obstacles[0].reason, obstacles[0].remedy)
+            result = CheckResult(rule, "skipped", count, obstacles[0].reason, obstacles[0].remedy, is_blocked=True)
         else:
-            result = CheckResult(rule, "passed", scope)
+            result = CheckResult(rule, "passed" if count else "skipped", count, detail)
         results.append(result)
     return tuple(results)

@@ -34,6 +34,8 @@ class Launch(MainModule):
         first_program_only: Whether a shell script was stopped at this program, and so may have others that train.
         stand_ins: The missing CUDA packages that the program has turned out to need. Later runs start with them.
         timeout: Seconds of real time in which no rank computes or communicates, after which the simulation fails.
+        chose_ranks: Whether the user gave the number of ranks, and so of GPUs.
+        new_interpreter: Whether the ranks must not inherit the hash seed and the modules of this process.
     """
 
     ranks: int
@@ -45,6 +47,8 @@ class Launch(MainModule):
     first_program_only: bool = False
     stand_ins: list[str] = field(default_factory=list, compare=False)
     timeout: float = DEFAULT_TIMEOUT
+    chose_ranks: bool = True
+    new_interpreter: bool = False
 
     def check(self) -> None:
         """Raise `ScriptError` if the script does not compile. That of a command may exist only in its sandbox."""

@@ -77,7 +77,8 @@ class LaunchRequest:
         if script is not None:
             ranks = self.workers or self.default_workers
             with suppress(NestedLaunchError):  # then the script is a launcher, and runs once, as a command
-                return simulate(Launch(script.name, script.arguments, script.is_module, ranks=ranks), sandbox)
+                launch = Launch(script.name, script.arguments, script.is_module, ranks=ranks)
+                return simulate(replace(launch, chose_ranks=self.workers is not None), sandbox)
         with self._start_command(self.words(), sandbox) as launch:
             return simulate(launch, None if sandbox is None else sandbox.inherit())
 
@@ -151,6 +152,7 @@ class LaunchRequest:
             main.arguments,
             main.is_module,
             ranks=ranks,
+            chose_ranks=self.workers is not None,
             ranks_per_node=int(local_size) if local_size else None,
             is_distributed="ranks" in report or ranks > 1,
             environment=environment,

@@ -5,12 +5,15 @@ from __future__ import annotations
 import ast
 import contextlib
 import functools
+import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
 
 from geartrain.common.errors import ScriptError
+from geartrain.common.options import Option
+from geartrain.common.usercode.stack_frames import innermost_model_location, is_user_file
 from geartrain.user_scripts.fake_cuda import pinned_memory, unsupported
 from geartrain.user_scripts.fake_cuda.backend import BACKEND_NAME, kernel_registrar
 from geartrain.user_scripts.fake_cuda.fallbacks.usage import report_fallback
@@ -21,9 +24,12 @@ def reject_multi_gpu_data_parallel() -> None:
     core: Any = torch._C
 
     def raise_unsupported(*args: Any) -> None:
-        action = "spreads a model over several GPUs of one process"
-        suggestion = "use DistributedDataParallel, a rank for each GPU"
-        raise unsupported.TooManyGpusError(unsupported.unsupported_message(action, suggestion))
+        action = "spreads a model over several GPUs of one process, as nn.DataParallel does"
+        suggestion = f"use DistributedDataParallel, or pass {Option('workers', 1)} if the job has one GPU"
+        message = unsupported.unsupported_message(action, suggestion)
+        if is_user_file(innermost_model_location(sys._getframe())[0]):
+            raise unsupported.DataParallelError(message)
+        raise unsupported.TooManyGpusError(message)  # a trainer does this only because it sees idle GPUs
 
     def scatter(tensor: torch.Tensor, devices: list[int], *chunking: Any) -> list[torch.Tensor]:
         if len(devices) > 1:

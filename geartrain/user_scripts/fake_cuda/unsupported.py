@@ -24,6 +24,10 @@ class TooManyGpusError(ScriptError):
     """Raised when a script uses every GPU of its node, but fewer ranks are simulated there."""
 
 
+class DataParallelError(TooManyGpusError):
+    """Raised when a script's own code runs `nn.DataParallel` on several GPUs."""
+
+
 def is_too_few_ranks_error(error: Exception) -> bool:
     """Return whether a script failed because it, FSDP's hybrid sharding or Lightning needs a rank per visible GPU."""
     pattern = r"'group_size' \(\d+\) must not exceed the world size|You set `devices=\d+` and `num_nodes"

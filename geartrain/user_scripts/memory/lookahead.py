@@ -20,10 +20,9 @@ import re
 import signal
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Any, NoReturn
-
-import torch
 
 from geartrain.common.usercode.stack_frames import user_frames, user_traceback
 from geartrain.perf.capture import compute_accounting
@@ -35,6 +34,7 @@ from geartrain.user_scripts.memory.gpu_tracker import GpuMemoryProfile
 from geartrain.user_scripts.memory.loaders import BatchScanner, compare_remaining_batches
 from geartrain.user_scripts.memory.loops import LoopSkipper, innermost_items, running_generator
 from geartrain.user_scripts.memory.verdict import growth_per_step, num_rises
+from geartrain.user_scripts.saves import Save, observe_saves
 
 _OPERATOR_BUDGET = 20_000
 """GPU operators for waiting on something that may never come, and again for an evaluation: a few CPU seconds each."""
@@ -105,14 +105,9 @@ class Lookahead:
         self._loaders.install()
         self._loaders.on_epoch_end = self._end_evaluation
         self._profile.input_listeners.append(self._on_model_input)
-        torch.save = torch.serialization.save = self._observe_save(torch.save, "f")
-        patches: dict[str, Callable[[Any], None]] = {
-            "safetensors.torch": self._patch_safetensors,
-            "torch.distributed.checkpoint": self._patch_distributed_checkpoint,
-        }
+        observe_saves(self._on_save)
         if self.enabled:
-            patches["transformers.trainer_callback"] = self._patch_trainer
-        patch_on_import(patches)
+            patch_on_import({"transformers.trainer_callback": self._patch_trainer})
 
     def coverage(self) -> ScriptCoverage:
         """Return the parts of the script that have run so far."""
@@ -305,28 +300,13 @@ class Lookahead:
             self._in_evaluation = False
             self._coverage = replace(self._coverage, evaluation="partial" if self._evaluation_was_cut else "complete")
 
-    def _observe_save(self, save: Callable[..., Any], target_name: str) -> Callable[..., Any]:
-        @functools.wraps(save)
-        def observed_save(*args: Any, **kwargs: Any) -> Any:
-            target = args[1] if len(args) > 1 else kwargs.get(target_name)
-            if isinstance(target, io.BytesIO):  # pickling a tensor saves it to memory
-                return save(*args, **kwargs)
-            if self._steps.completed_steps:
-                self._coverage = replace(self._coverage, saved=True)
-            if not self.is_running:
-                return save(*args, **kwargs)
-            # The script has collected what it saves, and writing that takes no GPU memory.
-            with compute_accounting.uncharged():
-                return save(*args, **kwargs)
-
-        return observed_save
-
-    def _patch_safetensors(self, module: Any) -> None:
-        module.save_file = self._observe_save(module.save_file, "filename")
-
-    def _patch_distributed_checkpoint(self, module: Any) -> None:
-        module.save = self._observe_save(module.save, "checkpoint_id")
-        module.async_save = self._observe_save(module.async_save, "checkpoint_id")
+    def _on_save(self, save: Save) -> AbstractContextManager[object] | None:
+        if isinstance(save.target, io.BytesIO):
+            return None
+        if self._steps.completed_steps:
+            self._coverage = replace(self._coverage, saved=True)
+        # The script has collected what it saves, and writing that takes no GPU memory.
+        return compute_accounting.uncharged() if self.is_running else None
 
     def _patch_trainer(self, module: Any) -> None:
         """Make the `Trainer` of Transformers evaluate, save and stop, after a jump."""

@@ -26,7 +26,7 @@ from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.nested import detect_nested_launch
 from geartrain.user_scripts.failures.experiments import RelevantExperiments
 from geartrain.user_scripts.fake_cuda.fallbacks.stand_ins import MissingPackageError
-from geartrain.user_scripts.fake_cuda.unsupported import is_too_few_ranks_error, suggest_workaround
+from geartrain.user_scripts.fake_cuda.unsupported import DataParallelError, is_too_few_ranks_error, suggest_workaround
 from geartrain.user_scripts.memory.host_guard import shapes_only_advice
 from geartrain.user_scripts.ranks.main import ScriptObserver, SimulatedScript
 from geartrain.user_scripts.ranks.preloading import preload_torch_modules
@@ -131,13 +131,15 @@ def simulate_script(
     can_hide_gpus = nodes.count(0) < cluster.node(0)[0].devices_per_node
     while True:
         try:
-            return call_in_forkable_process(partial(simulate, program))
+            return call_in_forkable_process(partial(simulate, program), main.new_interpreter)
         except MissingPackageError as error:
             if str(error) in main.stand_ins:  # the script has changed the variable that lists them
                 raise ScriptError(f"the script needs {error}, but does not accept its stand-in") from None
             main.stand_ins.append(str(error))
             reason = f"The script needs {error}, which is not installed. Restarting it with a stand-in."
         except GeartrainError as error:
+            if isinstance(error, DataParallelError) and not (ranks == 1 and main.chose_ranks):
+                raise
             if not (can_hide_gpus and is_too_few_ranks_error(error)):
                 raise
             can_hide_gpus = False

@@ -21,6 +21,7 @@ from geartrain.user_scripts.check.recording.tensor_dependencies import TensorDep
 from geartrain.user_scripts.check.recording.tensor_summary import tensor_norm
 from geartrain.user_scripts.fake_cuda.sanitizer import StreamSanitizer
 from geartrain.user_scripts.sandbox.rank_hooks import real_path
+from geartrain.user_scripts.saves import Save, observe_saves
 
 _CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp", ".tar", ".pkl")
 
@@ -38,7 +39,7 @@ class CheckpointAccess:
 
 @dataclass(frozen=True)
 class SavedTensors:
-    """The norms of the floating-point tensors in one call of `torch.save`, by their keys and size."""
+    """The norms of the floating-point tensors in one save, by their keys and size."""
 
     step: int
     location: SourceLocation | None
@@ -64,27 +65,28 @@ class CheckpointObserver:
         self._latest_by_line: dict[SourceLocation | None, Optimizer] = {}
 
     def install(self, sanitizer: StreamSanitizer) -> None:
-        """Observe `torch.save` and `torch.load`, whose files may have any name."""
-        save = torch.save
+        """Observe saves and `torch.load`, whose files may have any name."""
         load = torch.load
 
-        @replaces(torch, "save")
-        def record_and_save(obj: Any, *args: Any, **kwargs: Any) -> None:
-            for _, tensor in named_tensors([obj]):  # saving reads them without an operator
+        def record_save(save: Save) -> None:
+            if save.kind != "tensors":
+                return
+            for _, tensor in named_tensors([save.state]):  # saving reads them without an operator
                 sanitizer.on_host_access(tensor, is_write=False)
             norms = {}
-            for key, tensor in named_tensors(obj):
+            for key, tensor in named_tensors(save.state):
                 if tensor.is_floating_point() and tensor.numel() > 1:
                     norms[key, tensor.numel()] = tensor_norm(tensor)
             if norms:
-                self._record_access("save", args[0] if args else kwargs.get("f"))
+                self._record_access("save", save.target)
                 self._writer.write(SavedTensors(self._tracker.step.index, current_script_location(), norms))
-            save(obj, *args, **kwargs)
+
+        observe_saves(record_save)
 
         @replaces(torch, "load")
         def load_and_record(*args: Any, **kwargs: Any) -> Any:
             loaded = load(*args, **kwargs)
-            if isinstance(loaded, Mapping):
+            if isinstance(loaded, Mapping | list | tuple | nn.Module):
                 self._record_access("load", args[0] if args else kwargs.get("f"))
             return loaded
 

@@ -28,6 +28,7 @@ from geartrain.user_scripts.check.recording.tensor_dependencies import (
     GRADIENT,
     LOSSY,
     MODEL,
+    REDUCED,
     TensorDependencyTracker,
 )
 from geartrain.user_scripts.check.recording.tensor_summary import hash_tensors
@@ -82,7 +83,7 @@ class CommunicationObserver:
         """Record an operation among `ranks` that reads `inputs` and will write `outputs`."""
         tracker = self._tracker
         location = current_script_location()
-        tracker.comm_count += 1
+        tracker.step.num_comms += 1
         self._record_deferred_collective(kind, inputs)
         tracker.step.joined |= is_called_from_file(sys._getframe(), "algorithms", "join.py") and not self._forward.depth
         bits = tracker.combined_dependency_mask(inputs) | tracker.functional_input_bits
@@ -92,6 +93,8 @@ class CommunicationObserver:
             tracker.step.eval_reduced |= follows_evaluation or not tracker.step.backward_location
         if inputs and len(ranks) > 1:
             bits |= self._record_sent_tensors(kind, ranks, inputs, bits, location, reduction not in (None, "sum"))
+        if bits & GRADIENT:
+            bits |= REDUCED
         for state in map(tracker.storage_state_of, outputs):
             state.bits = (state.bits | bits) & ~BATCH_STATISTICS
             state.last_comm = tracker.comm_count

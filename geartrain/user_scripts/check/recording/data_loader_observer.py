@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import heapq
+import multiprocessing
 import weakref
 from collections import deque
 from collections.abc import Callable, Sized
@@ -103,6 +104,7 @@ class LoaderObserver:
         sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
         step = self._tracker.step.index
         is_shuffled = isinstance(sampler, DistributedSampler) and sampler.shuffle and sampler.num_replicas > 1
+        start_method = (loader.multiprocessing_context or multiprocessing).get_start_method(allow_none=True)
         self._current[iterator] = LoaderEpochRecord(
             location=current_script_location(),
             dataset_id=id(loader.dataset),
@@ -114,6 +116,7 @@ class LoaderObserver:
             created_at=self._created_at.get(loader),
             sampler_created_at=self._created_at.get(sampler) if is_shuffled else None,
             subset=self._describe_subset(loader.dataset),
+            spawns_workers=loader.num_workers > 0 and start_method not in (None, "fork"),
             num_dropped=_count_dropped_samples(loader, sampler),
         )
         self._unwritten.append(self._current[iterator])
@@ -167,7 +170,7 @@ class LoaderObserver:
         epoch_record.num_batches += 1
         if epoch_record.num_workers > 1 and len(epoch_record.batch_hashes) < _NUM_RECORDED:
             epoch_record.batch_hashes.append(hash_tensors(find_tensors(batch)))
-        return self._tape.pass_batch(batch)
+        return self._tape.pass_batch(batch, epoch_record.batch_size)
 
     def _fetch_batch(self, fetcher: Any, fetch: Callable[[], Any]) -> Any:
         # The workers of an iterable dataset may share a seed on purpose, to shuffle alike before they shard.

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 import threading
-from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Any, Literal
 
-import torch
 import torch.distributed as dist
 
 from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.user_scripts.check.recording.checkpoint_observer import CheckpointObserver
-from geartrain.user_scripts.check.recording.records import FileAccess, RecordWriter, SourceFile, current_script_location
+from geartrain.user_scripts.check.recording.records import FileAccess, RecordWriter, current_script_location
 from geartrain.user_scripts.check.recording.tensor_dependencies import TensorDependencyTracker
-from geartrain.user_scripts.fake_cuda.import_hooks import patch_on_import
 from geartrain.user_scripts.sandbox.outputs import cache_folders
 from geartrain.user_scripts.sandbox.rank_hooks import real_path
 from geartrain.user_scripts.sandbox.view import is_inside, is_kernel_path
+from geartrain.user_scripts.saves import Save, observe_saves
 
 _AUDIT_EVENTS = frozenset(("open", "os.rename", "fcntl.flock"))
 _SERIALIZERS = ("torch.serialization", "torch.jit", "safetensors", "numpy", "pandas", "PIL")
@@ -40,30 +38,29 @@ class FileObserver:
         self._writer = writer
         self._caches = [real_path(folder) for folder in cache_folders(os.getcwd())]
         self._busy_threads: set[int] = set()
+        self._truncated: list[str] = []
         self._lock_count = 0
         self._joined_group = False
 
     def install(self) -> None:
         """Observe this process and its forks for the rest of their lives."""
         sys.addaudithook(self._handle_audit_event)
-        jit: Any = torch.jit
-        exporters = (jit.ScriptModule, jit.RecursiveScriptModule, jit.ScriptFunction, torch.export)
-        for owner in (torch, torch.serialization, *exporters):
-            _watch_writer(owner, "save", self._observe_native_write)
-        patch_on_import(
-            {"safetensors.torch": lambda module: _watch_writer(module, "save_file", self._observe_native_write)}
-        )
+        observe_saves(self._on_save)
 
-    def _observe_native_write(self, file: Any) -> None:
-        if path := _resolve_path(file):
+    def before_communication(self) -> None:
+        """Record which of the files that the rank has opened for writing are still empty."""
+        while self._truncated:
+            path = self._truncated.pop()
+            with suppress(OSError):
+                if not os.path.getsize(path):
+                    self._record_access(path, "emptied")
+
+    def _on_save(self, save: Save) -> None:
+        """Record a write in native code, which raises no audit event."""
+        if save.kind in ("tensors", "program") and (path := _resolve_path(save.target)):
             self._record_access(path, "write")
-            self._checkpoints.record_file(path, is_write=True)
 
     def _handle_audit_event(self, event: str, args: tuple[Any, ...]) -> None:
-        if event == "exec":
-            file = getattr(args[0], "co_filename", "")
-            if file.endswith(".py") and is_user_file(file):
-                self._writer.write(SourceFile(os.path.abspath(file)))
         if event not in _AUDIT_EVENTS or threading.get_ident() in self._busy_threads:
             return
         self._busy_threads.add(threading.get_ident())
@@ -84,27 +81,18 @@ class FileObserver:
             self._checkpoints.record_file(os.fsdecode(file), bool(writes))
         if not by_script or not (path := _resolve_path(file)) or os.path.isdir(path):
             return
-        if flags & os.O_TRUNC or not writes:
-            self._record_access(path, "write" if writes else "read")
+        if not writes:
+            self._record_access(path, "read")
+        elif flags & os.O_TRUNC:
+            self._record_access(path, "write")
+            self._truncated.append(path)
 
-    def _record_access(self, path: str, kind: Literal["read", "write", "rename"]) -> None:
+    def _record_access(self, path: str, kind: Literal["read", "write", "rename", "emptied"]) -> None:
         path = real_path(path)
         if not (is_kernel_path(path) or is_inside(path, self._caches) or path.endswith(".lock")):
             self._joined_group |= dist.is_initialized() or self._tracker.comm_count > 0
             sync_count = self._tracker.comm_count + self._lock_count + self._joined_group
             self._writer.write(FileAccess(path, kind, sync_count, self._tracker.step.index, current_script_location()))
-
-
-def _watch_writer(owner: Any, name: str, before_write: Callable[[Any], None]) -> None:
-    """Patch a function that writes to its second argument in native code, which raises no audit event."""
-    write = getattr(owner, name)
-
-    @functools.wraps(write)
-    def watched_write(*args: Any, **kwargs: Any) -> Any:
-        before_write(args[1] if len(args) > 1 else kwargs.get("f", kwargs.get("filename")))
-        return write(*args, **kwargs)
-
-    setattr(owner, name, watched_write)
 
 
 def _resolve_path(file: Any, follow_symlink: bool = True) -> str:

@@ -11,7 +11,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR, LRScheduler, MultiplicativeLR, ReduceLROnPlateau
 
 from geartrain.common.torch_compat import current_graph_task_id
@@ -274,17 +273,6 @@ class GradientPathObserver:
         if in_forward:
             return in_forward[-1]
         return own[0] if own else current_script_location()
-
-
-def set_initial_loss_scale(scale: float) -> None:
-    """Make each `GradScaler` start at `scale`."""
-    original_init = GradScaler.__init__
-
-    @replaces(GradScaler, "__init__")
-    def init_with_scale(*args: Any, **kwargs: Any) -> None:
-        call = inspect.signature(original_init).bind(*args, **kwargs)
-        call.arguments["init_scale"] = scale
-        original_init(*call.args, **call.kwargs)
 
 
 def _default_reduction(operation: str) -> int | None:

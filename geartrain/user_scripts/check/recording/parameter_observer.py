@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
+import numpy as np
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
@@ -23,8 +24,13 @@ from geartrain.user_scripts.check.recording.records import (
     ScriptStep,
     current_script_location,
 )
-from geartrain.user_scripts.check.recording.tensor_dependencies import GRADIENT, MODEL, TensorDependencyTracker
-from geartrain.user_scripts.check.recording.tensor_summary import TensorSketcher, local_shard_to_numpy, scalar_value
+from geartrain.user_scripts.check.recording.tensor_dependencies import GRADIENT, MODEL, REDUCED, TensorDependencyTracker
+from geartrain.user_scripts.check.recording.tensor_summary import (
+    TensorSketcher,
+    has_made_up_values,
+    local_shard_to_numpy,
+    scalar_value,
+)
 
 _WRAPPER_ATTRIBUTES = frozenset(
     ("module", "_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "_forward_module", "_original_module")
@@ -177,6 +183,7 @@ class ParameterObserver:
                     self.num_trained += 1
                     self._tracker.storage_state_of(tracked.tensor).is_trained = True
                     state = self._tracker.storage_state_of(gradient)
+                    snapshot.local_gradient = state.bits & (GRADIENT | REDUCED) == GRADIENT
                     snapshot.stale_gradient = state.gradient_use == "stale"
                     snapshot.leftover_gradient = state.gradient_use == "leftover"
                     self._tracker.mark_used_by_gradients(state.bits)
@@ -212,7 +219,7 @@ class ParameterObserver:
     def _track_parameter(
         self, name: str, tensor: Tensor, layer: nn.Module | None, ddp: DistributedDataParallel | None
     ) -> _TrackedParameter | None:
-        initial = local_shard_to_numpy(tensor)
+        initial = np.ones(1) if has_made_up_values(tensor) else local_shard_to_numpy(tensor)
         if initial is None:
             return None
         if name in self._names:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -15,3 +16,14 @@ def replaces(owner: object, name: str) -> Callable[[Callable[..., Any]], Callabl
         return function
 
     return install
+
+
+def override_argument(owner: object, name: str, parameter: str, value: object) -> None:
+    """Make every call of `owner.name` use `value` for `parameter`."""
+    original = getattr(owner, name)
+
+    @replaces(owner, name)
+    def call_with_value(*args: Any, **kwargs: Any) -> Any:
+        call = inspect.signature(original).bind(*args, **kwargs)
+        call.arguments[parameter] = value
+        return original(*call.args, **call.kwargs)

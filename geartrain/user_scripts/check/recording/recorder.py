@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
 from geartrain.common.errors import StrategyError
@@ -27,13 +31,15 @@ from geartrain.user_scripts.check.recording.dispatch_mode import TensorDependenc
 from geartrain.user_scripts.check.recording.faults import FaultReporter
 from geartrain.user_scripts.check.recording.file_access import FileObserver
 from geartrain.user_scripts.check.recording.forward_observer import ForwardObserver
-from geartrain.user_scripts.check.recording.gradient_path import GradientPathObserver, set_initial_loss_scale
+from geartrain.user_scripts.check.recording.gradient_path import GradientPathObserver
+from geartrain.user_scripts.check.recording.one_process import accept_device_lists, force_one_process
 from geartrain.user_scripts.check.recording.operands import OperandObserver
 from geartrain.user_scripts.check.recording.parameter_observer import ParameterObserver
-from geartrain.user_scripts.check.recording.patches import replaces
+from geartrain.user_scripts.check.recording.patches import override_argument, replaces
 from geartrain.user_scripts.check.recording.records import (
     EvalOutputRecord,
     EvaluationProbe,
+    Progress,
     RankExit,
     RankExitReason,
     RecordWriter,
@@ -48,11 +54,14 @@ from geartrain.user_scripts.check.recording.tensor_dependencies import GRADIENT,
 from geartrain.user_scripts.check.recording.tensor_summary import local_shard_to_numpy, scalar_value
 from geartrain.user_scripts.fake_cuda.compiler import force_eager_compile
 from geartrain.user_scripts.fake_cuda.graphs.capture import graph_state
+from geartrain.user_scripts.fake_cuda.patches import call_before_backward
 from geartrain.user_scripts.ranks.scheduler_client import SchedulerClient
 from geartrain.user_scripts.sandbox.rank_hooks import refused_address
 
 _MIN_STEPS_BEFORE_TIME_LIMIT = 3
 _NUM_KEPT_WRITES = 40
+_WALL_SECONDS_PER_CPU_SECOND = 10
+"""Bounds a rehearsal whose ranks mostly wait, as for the workers of a loader."""
 _RANK_VARIABLES = ("RANK", "WORLD_SIZE")
 
 
@@ -70,7 +79,11 @@ class RecordingOptions:
         probe: Changes the output for one evaluation sample.
         replaced_half: Makes loaders fill the first (0) or second (1) half of each batch with the other half's samples.
         loss_scale: Replaces the initial scale of each `GradScaler`.
-        seed_offset: Changes the numbers of the global generators, unless the script seeds them itself.
+        is_restart: Start a new interpreter, whose generators and hashes differ unless the script seeds them.
+        is_rehearsal: Record only files and progress, which is several times faster, and ignore `max_steps`.
+        is_reference: Run on one rank, although the script may list more devices.
+        forces_one_process: Also overrule the world size that it gives to PyTorch.
+        shapes_only: Give large tensors no data.
     """
 
     max_steps: int
@@ -82,7 +95,11 @@ class RecordingOptions:
     probe: EvaluationProbe | None = None
     replaced_half: int | None = None
     loss_scale: float | None = None
-    seed_offset: int = 0
+    is_restart: bool = False
+    is_rehearsal: bool = False
+    is_reference: bool = False
+    forces_one_process: bool = False
+    shapes_only: bool = False
 
 
 @contextmanager
@@ -93,7 +110,11 @@ def record_training(
     os.environ["WANDB_MODE"] = "disabled"
     force_eager_compile()  # fused kernels would hide the data flow
     if options.loss_scale is not None:
-        set_initial_loss_scale(options.loss_scale)
+        override_argument(GradScaler, "__init__", "init_scale", options.loss_scale)
+    if options.is_reference:
+        accept_device_lists()
+    if options.forces_one_process:
+        force_one_process()
     recorder = TrainingRecorder(options, RecordWriter(folder, client.sim_thread.rank), client, stop)
     try:
         with recorder.install():
@@ -128,10 +149,14 @@ class TrainingRecorder:
         self._forward = ForwardObserver(tracker, options.probe if is_probed else None)
         self._parameters = ParameterObserver(tracker, self._forward, writer, options.record_values)
         self._comm = CommunicationObserver(tracker, self._forward, self._parameters, writer, reporter)
-        self._tape = ValueTape(tracker, writer, options.record_values, options.replay)
+        plan = options.replay
+        if plan is not None and plan.copies:
+            plan = replace(plan, ranks=[plan.ranks[client.sim_thread.rank % len(plan.ranks)]])
+        self._tape = ValueTape(tracker, writer, options.record_values, plan)
         self._gradient_path = GradientPathObserver(tracker, reporter)
         self._operands = OperandObserver(tracker, self._parameters, reporter)
         self._checkpoints = CheckpointObserver(tracker, writer, reporter)
+        self._files = FileObserver(tracker, writer, self._checkpoints)
         self._model_state = StateObserver(tracker, self._forward, self._parameters, writer, reporter)
         self._loaders = LoaderObserver(
             tracker, writer, reporter, self._tape, options.shorten_epochs, options.replaced_half
@@ -149,8 +174,55 @@ class TrainingRecorder:
         self._comm_count_at_update = 0
         self._deadline = float("inf")
 
-    def install(self) -> TensorDependencyMode:
-        """Install all hooks, and return the dispatch mode under which the script must run."""
+    def install(self) -> AbstractContextManager[object]:
+        """Install the hooks, and return the context in which the script must run."""
+        self._checkpoints.install(self._comm.sanitizer)
+        self._files.install()
+        self._shared.on_comm_launch = self._on_communication
+        for stream in (sys.stdout, sys.stderr):
+            vars(stream)["write"] = self._capture_printed_text
+        if self._options.is_rehearsal:
+            self._observe_progress()
+            return nullcontext()
+        return self._observe_training()
+
+    def _on_communication(self, *launch: Any) -> None:
+        self._files.before_communication()
+        self._tracker.comm_count += 1
+        if not self._options.is_rehearsal:
+            self._comm.record_launch(*launch)
+
+    def _observe_progress(self) -> None:
+        def on_step_end(steps: int, end_time: float) -> None:
+            start_timers()
+            self._tracker.reset_for_next_step()
+            self._writer.write(Progress(steps, has_evaluated=False))
+
+        def on_forward(module: nn.Module, args: Any) -> None:
+            # A teacher runs like this too, but is frozen.
+            is_trainable = not module.training and any(tensor.requires_grad for tensor in module.parameters(False))
+            if is_trainable and self._tracker.step.index and not torch.is_grad_enabled():
+                handle.remove()
+                self._writer.write(Progress(self._tracker.step.index, has_evaluated=True))
+
+        def on_timer(*_: object) -> None:
+            self.finish("time limit")
+            os._exit(0)  # the signal may have interrupted a request to the scheduler
+
+        @cache
+        def start_timers() -> None:
+            signal.setitimer(signal.ITIMER_PROF, self._options.max_cpu_seconds)
+            signal.setitimer(signal.ITIMER_REAL, _WALL_SECONDS_PER_CPU_SECOND * self._options.max_cpu_seconds)
+
+        signal.signal(signal.SIGPROF, on_timer)
+        signal.signal(signal.SIGALRM, on_timer)
+        call_before_backward(start_timers)
+        handle = register_module_forward_pre_hook(on_forward)
+        self._shared.steps.on_step_end.append(on_step_end)
+        if self._options.shorten_epochs:
+            self._loaders.install()
+
+    def _observe_training(self) -> TensorDependencyMode:
         mode = TensorDependencyMode(
             self._tracker,
             self._forward,
@@ -173,7 +245,6 @@ class TrainingRecorder:
         self._comm.install()
         self._tape.install()
         self._gradient_path.install()
-        self._checkpoints.install(self._comm.sanitizer)
         self._model_state.install()
         observe_data_attribute(nn.Parameter)
         DATA_OBSERVER.set(self)
@@ -183,8 +254,6 @@ class TrainingRecorder:
         observe_shuffles(self._tracker, self._writer)
         self._observe_zero_grad(Optimizer, lambda optimizer: _flatten_param_groups(optimizer.param_groups))
         self._observe_zero_grad(nn.Module, nn.Module.parameters)
-        FileObserver(self._tracker, self._writer, self._checkpoints).install()
-        self._shared.on_comm_launch = self._comm.record_launch
         if self._shared.gpu is not None and self._options.finds_races:
             self._shared.gpu.attach_sanitizer(self._comm.sanitizer)
         self._shared.steps.before_update.append(lambda optimizer: setattr(self, "_entered_optimizer", optimizer))
@@ -192,8 +261,6 @@ class TrainingRecorder:
             lambda optimizer: self._finish_weight_update(_flatten_param_groups(optimizer.param_groups))
         )
         register_optimizer_step_pre_hook(self._before_optimizer_step)
-        for stream in (sys.stdout, sys.stderr):
-            vars(stream)["write"] = self._capture_printed_text
         return mode
 
     def finish(self, reason: RankExitReason, error_location: SourceLocation | None = None) -> None:

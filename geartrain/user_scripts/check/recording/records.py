@@ -80,6 +80,7 @@ class ParameterSnapshot:
         distorts_clipping: Whether its gradients of earlier steps have counted towards a clipped norm.
         settings: Hyperparameters of its parameter group, or None if no optimizer stepped it.
         gradient: The gradient that the optimizer used.
+        local_gradient: Whether that gradient was computed without the gradients of any other rank.
         stale_gradient: Whether that gradient still contained the previous step's.
         leftover_gradient: Whether it contained one of an earlier step, which did not update this parameter.
     """
@@ -92,6 +93,7 @@ class ParameterSnapshot:
     distorts_clipping: bool
     settings: dict[str, object] | None = None
     gradient: TensorSummary | None = None
+    local_gradient: bool = False
     stale_gradient: bool = False
     leftover_gradient: bool = False
 
@@ -301,6 +303,7 @@ class ScriptStep:
         eval_scalars: Scalars computed from evaluation outputs, by operator and line.
         eval_reduced: Whether the ranks combined values after a forward pass that had no backward pass yet.
         eval_is_random: Whether an evaluation used random numbers or batch statistics.
+        num_comms, num_loads, num_ties: How often the rank communicated, loaded weights into a module, and tied two.
     """
 
     index: int
@@ -337,6 +340,9 @@ class ScriptStep:
     eval_scalars: dict[object, list[float]] = field(default_factory=dict)
     eval_reduced: bool = False
     eval_is_random: bool = False
+    num_comms: int = 0
+    num_loads: int = 0
+    num_ties: int = 0
     printed: list[EvalOutputRecord] = field(default_factory=list)
 
     def add_gradient_scaling(self, scaling: Scaling) -> None:
@@ -396,6 +402,7 @@ class LoaderEpochRecord:
         sampler_seed: The seed of a shuffling `DistributedSampler`.
         created_at, sampler_created_at: The lines that constructed the loader and its `DistributedSampler`.
         subset: The dataset, if it is a `Subset`.
+        spawns_workers: Whether its workers are new interpreters, which lack the hooks of the recorder.
         num_dropped: Samples that the sampler or the loader leaves out because of `drop_last`.
         shortened: Whether the recorder or the sandbox ended the pass early.
     """
@@ -410,6 +417,7 @@ class LoaderEpochRecord:
     created_at: SourceLocation | None
     sampler_created_at: SourceLocation | None
     subset: SubsetRecord | None
+    spawns_workers: bool
     num_dropped: int
     batch_size: int = 0
     num_batches: int = 0
@@ -444,10 +452,11 @@ class ShuffleRecord:
 
 
 @dataclass(frozen=True)
-class SourceFile:
-    """The script, or a module of the user's that it has imported."""
+class Progress:
+    """How far a rehearsal has come."""
 
-    path: str
+    steps: int
+    has_evaluated: bool
 
 
 @dataclass(frozen=True)
@@ -455,7 +464,7 @@ class FileAccess:
     """An access to a file. `sync_count` is the number of times that the rank had synchronized with others."""
 
     path: str
-    kind: Literal["read", "write", "rename"]
+    kind: Literal["read", "write", "rename", "emptied"]
     sync_count: int
     step: int
     location: SourceLocation | None
@@ -502,7 +511,8 @@ class RecordWriter:
     """Appends records to a rank's file without buffering, so that they survive a failed run."""
 
     def __init__(self, folder: Path, rank: int) -> None:
-        self._descriptor = os.open(folder / f"rank-{rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        # The simulator may start the script again, and then only the last attempt counts.
+        self._descriptor = os.open(folder / f"rank-{rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_TRUNC, 0o600)
 
     def write(self, record: object) -> None:
         """Append one record. Forked loader workers may call this too."""

@@ -8,9 +8,12 @@ of tokens, then follows by itself. A value is identified by the call stack, not 
 from __future__ import annotations
 
 import functools
+import pickle
+import random
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
@@ -58,7 +61,7 @@ class StepValues:
 
 @dataclass(frozen=True)
 class ReplayPlan:
-    """What a run on one rank is fed.
+    """What a replay is fed.
 
     Attributes:
         ranks: The values of each rank that trains on its own samples, or of each micro-batch of `merged_step`.
@@ -67,6 +70,7 @@ class ReplayPlan:
         split_batch_norm: Whether batch norm must see the recorded micro-batches one at a time.
         weights: The copies or shards of the initial weights by name, if one rank would draw others.
         merged_step: An accumulated step whose last micro-batch is fed all of them, and alone makes the gradients.
+        copies: Whether nothing is merged, and each rank instead repeats the work of one of the recorded `ranks`.
     """
 
     ranks: list[dict[ValuePosition, Arrays]]
@@ -75,6 +79,7 @@ class ReplayPlan:
     split_batch_norm: bool
     weights: dict[str, Arrays]
     merged_step: int | None = None
+    copies: bool = False
 
     @functools.cached_property
     def recurring_sites(self) -> set[object]:
@@ -206,8 +211,14 @@ class ValueTape:
         self._tracker.storage_state_of(replayed).bits = REPLAYED
         return replayed
 
-    def pass_batch(self, batch: Any) -> Any:
-        """Record a loader's batch, and return it or its replacement."""
+    def pass_batch(self, batch: Any, size: int) -> Any:
+        """Record a loader's batch of `size` samples, and return it or its replacement."""
+        if self._plan is not None and self._plan.copies:
+            copies = self._plan.values_at(self._next_position(f"batch of {size}"))
+            return batch if copies is None else _unpickle_batch(copies[0][0])
+        if self._records and not self._tracker.step.index and torch.is_grad_enabled():
+            with suppress(Exception):  # a batch may hold any object
+                self._store_arrays(self._next_position(f"batch of {size}"), "batch", [_pickle_batch(batch)])
         tensors = [tensor for tensor in find_tensors(batch) if tensor.dim()]
         if not self.is_active or len({len(tensor) for tensor in tensors}) != 1:
             return batch
@@ -297,9 +308,33 @@ class ValueTape:
         arrays = [array.copy() for array in map(local_shard_to_numpy, tensors) if array is not None]
         if len(arrays) < len(tensors) or any(tensor.is_complex() for tensor in tensors):
             return False
+        return self._store_arrays(position, kind, arrays)
+
+    def _store_arrays(self, position: ValuePosition, kind: ValueKind, arrays: Arrays) -> bool:
+        if self._pending_bytes > _MAX_STEP_BYTES:
+            return False
         self._pending[position] = kind, arrays
         self._pending_bytes += sum(array.nbytes for array in arrays)
         return True
+
+
+def _pickle_batch(batch: object) -> NDArray[Any]:
+    """Return the bytes of a batch of any type, and of the random states with which the script goes on."""
+    with without_dispatch_modes():
+        gpu_state = torch.cuda.get_rng_state() if torch.cuda.is_available() else None
+        states = random.getstate(), np.random.get_state(), torch.get_rng_state(), gpu_state
+        return np.frombuffer(pickle.dumps((batch, states)), np.uint8)
+
+
+def _unpickle_batch(content: NDArray[Any]) -> Any:
+    with without_dispatch_modes():
+        batch, (python_state, numpy_state, cpu_state, gpu_state) = pickle.loads(content.tobytes())
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+        torch.set_rng_state(cpu_state)
+        if gpu_state is not None:
+            torch.cuda.set_rng_state(gpu_state)
+    return batch
 
 
 def _are_equal(parts: Arrays) -> bool:

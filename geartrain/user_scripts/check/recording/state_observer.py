@@ -32,6 +32,7 @@ from geartrain.user_scripts.check.recording.tensor_dependencies import (
 )
 from geartrain.user_scripts.check.recording.tensor_summary import TensorSketcher, local_shard_to_numpy, tensor_norm
 from geartrain.user_scripts.fake_cuda.import_hooks import patch_on_import
+from geartrain.user_scripts.saves import Save, observe_saves
 
 _ALLOCATING_OPS = frozenset(("empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided"))
 _COPYING_OPS = frozenset(("_to_copy", "clone", "copy_"))
@@ -169,18 +170,13 @@ class StateObserver:
             return keys
 
         self._observe_state_dict()
-        self._observe_save(torch, "save")
+        observe_saves(self._on_save)
         self._observe_ddp()
-        patch_on_import(
-            {
-                "safetensors.torch": lambda module: self._observe_save(module, "save_file"),
-                "transformers.modeling_utils": lambda module: self._observe_from_pretrained(module.PreTrainedModel),
-            }
-        )
+        patch_on_import({"transformers.modeling_utils": self._observe_from_pretrained})
 
-    def _observe_from_pretrained(self, model_class: Any) -> None:
+    def _observe_from_pretrained(self, module: Any) -> None:
         """Follow Transformers' loads, which do not go through `load_state_dict`."""
-        from_pretrained = model_class.from_pretrained.__func__
+        from_pretrained = module.PreTrainedModel.from_pretrained.__func__
 
         @functools.wraps(from_pretrained)
         def load_and_record(cls: Any, *args: Any, output_loading_info: bool = False, **kwargs: Any) -> Any:
@@ -192,7 +188,7 @@ class StateObserver:
             self._record_load(model, (names - set(missing)) | set(unexpected), missing, unexpected)
             return loaded if output_loading_info else model
 
-        model_class.from_pretrained = classmethod(cast(Any, load_and_record))
+        module.PreTrainedModel.from_pretrained = classmethod(cast(Any, load_and_record))
 
     def _observe_state_dict(self) -> None:
         state_dict: Callable[..., Any] = nn.Module.state_dict
@@ -257,16 +253,10 @@ class StateObserver:
 
         return restore
 
-    def _observe_save(self, module: Any, name: str) -> None:
-        save = getattr(module, name)
-
-        @replaces(module, name)
-        def record_and_save(*args: Any, **kwargs: Any) -> Any:
-            if self._tracker.step.index:
-                saved = args[0] if args else kwargs.get("obj", kwargs.get("tensors"))
-                self._record_use("saved", dict(named_tensors(saved)))
-                self._check_kept_state_dict(saved, first_step=1)  # one from the setup is meant to follow the model
-            return save(*args, **kwargs)
+    def _on_save(self, save: Save) -> None:
+        if save.kind == "tensors" and self._tracker.step.index:
+            self._record_use("saved", dict(named_tensors(save.state)))
+            self._check_kept_state_dict(save.state, first_step=1)  # one from the setup is meant to follow the model
 
     # --- operators ---
 
@@ -358,6 +348,7 @@ class StateObserver:
         slot = (weakref.ref(layer), name)
         first = self._slot_of_parameter.setdefault(parameter, slot)
         if first[0]() is not layer and all(tie.slots != (first, slot) for tie in self._ties):
+            self._tracker.step.num_ties += 1
             self._ties.append(_Tie((first, slot), current_script_location()))
 
     def _is_broken(self, tie: _Tie) -> bool:
@@ -395,6 +386,7 @@ class StateObserver:
                 if other is not None and self._forward.root_module_of(other) is root:
                     earlier.unmatched = []
                     earlier.overwritten = set()
+        self._tracker.step.num_loads += 1
         self._loads.append(_Load(weakref.ref(module), current_script_location(), loaded, unmatched))
         for tie in filter(self._is_broken, self._ties):
             tie.location = current_script_location()

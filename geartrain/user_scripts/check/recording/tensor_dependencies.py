@@ -17,7 +17,8 @@ from geartrain.common.torch_compat.introspection import has_plain_storage, raw_s
 from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.user_scripts.check.recording.records import LossTerm, ScriptStep
 
-MODEL, DATA, EVALUATION, GRADIENT, LOSSY, BATCH_STATISTICS, REPLAYED, _FIRST_SOURCE = (1 << bit for bit in range(8))
+MODEL, DATA, EVALUATION, GRADIENT, LOSSY, BATCH_STATISTICS, REPLAYED, REDUCED = (1 << bit for bit in range(8))
+_FIRST_SOURCE = REDUCED << 1
 ACTIVATION = MODEL | DATA
 
 

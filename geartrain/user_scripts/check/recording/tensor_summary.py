@@ -20,6 +20,7 @@ from torch import Tensor
 from geartrain.common.torch_compat import disable_subclass_torch_function, without_dispatch_modes
 from geartrain.common.torch_compat.introspection import has_plain_storage, raw_storage, unwrap_local_tensor
 from geartrain.user_scripts.fake_cuda import as_cpu_view
+from geartrain.user_scripts.shapes_only.storage import is_placeholder
 
 _BUCKET_BITS = 6
 """One bit selects the sign. With the resulting 32 dimensions, distances have a standard error of 13%."""
@@ -65,6 +66,8 @@ class TensorSketcher:
 
     def summarize(self, tensor: Tensor | None) -> TensorSummary | None:
         """Return the summary of `tensor`, or None if it has no data or another size than the parameter."""
+        if tensor is not None and has_made_up_values(tensor):
+            return TensorSummary(np.zeros(1 << (_BUCKET_BITS - 1)), 1.0)
         array = None if tensor is None else local_shard_to_numpy(tensor)
         if array is None or array.size != self._buckets.size:
             return None
@@ -74,15 +77,21 @@ class TensorSketcher:
             return TensorSummary(sums[::2] - sums[1::2], _norm(values))
 
 
+def has_made_up_values(tensor: Tensor) -> bool:
+    """Return whether this rank's part of `tensor` is a placeholder of a shapes-only run."""
+    local = unwrap_local_tensor(tensor)
+    return has_plain_storage(local) and is_placeholder(local)
+
+
 def local_shard_to_numpy(tensor: Tensor) -> NDArray[Any] | None:
-    """Return this rank's values of `tensor` without side effects, or None if it is empty or its memory is freed."""
+    """Return this rank's values of `tensor` without side effects, or None if it is empty, freed or a placeholder."""
     with without_dispatch_modes(), disable_subclass_torch_function(), torch.no_grad():
         tensor = unwrap_local_tensor(tensor)
         if tensor.is_sparse:
             tensor = as_cpu_view(tensor).to_dense()
         if not has_plain_storage(tensor) or tensor.is_quantized or not tensor.numel():
             return None
-        if not raw_storage(tensor).nbytes():
+        if not raw_storage(tensor).nbytes() or is_placeholder(tensor):
             return None
         tensor = as_cpu_view(tensor).detach()
         if tensor.is_complex():

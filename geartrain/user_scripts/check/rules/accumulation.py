@@ -31,7 +31,7 @@ def check_accumulation(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     # On one rank, no factor can be meant for the ranks. A script with a fixed global batch may only accumulate there.
     on_one_rank = _accumulated_steps(runs.one_rank) if runs.one_rank else []
     if not steps and not on_one_rank:
-        yield Evidence(_RULES, "no step accumulates micro-batches")
+        yield Evidence(_RULES, 0, "accumulated steps")
         return
     weighted = on_one_rank or steps
     steps = steps or on_one_rank
@@ -44,16 +44,11 @@ def check_accumulation(runs: ScriptRuns) -> Iterator[RuleOutcome]:
             reason = f"the factors were checked, but not a step on the merged batch: {comparison.obstacle}"
             yield NotChecked(_RULES, reason, comparison.remedy)
         elif comparison.cause is None:
-            yield Evidence(_RULES, "the gradients point the same way as on the merged batch")
+            yield Evidence(_RULES, 1, "step compared with its merged batch")
     if _mean_terms(weighted[0]):
         causes.append(_find_wrong_weight(weighted[0]))
     elif not weighted[0].backward_passes[-1].terms:
         yield NotChecked(_RULES, "the backward pass does not start from a loss whose reduction is known")
-    else:
-        yield Evidence(_RULES, "the loss is not a micro-batch's mean, so any divisor was accepted")
-    usual = len(steps[0].backward_passes)
-    if len({len(step.backward_passes) for step in runs.main.ranks[0].steps}) > 1:
-        yield Evidence(_RULES, f"only steps of {usual} micro-batches were checked")
     for cause in filter(None, causes):
         yield Finding(
             rule="accumulation-mismatch",

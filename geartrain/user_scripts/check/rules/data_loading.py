@@ -13,7 +13,7 @@ from geartrain.perf.trace.script_findings import Finding
 from geartrain.user_scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.user_scripts.check.recording.records import LoaderEpochRecord, ScriptStep, ShuffleRecord
 from geartrain.user_scripts.check.rules.replica_groups import find_pipeline_stages
-from geartrain.user_scripts.check.verdict import NotChecked, RuleOutcome
+from geartrain.user_scripts.check.verdict import Evidence, NotChecked, RuleOutcome
 
 _MIN_SHARED_SAMPLES = 10
 """Two ranks that sample with replacement share this many before either repeats one with probability 2**-10."""
@@ -35,11 +35,15 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
         reason = "every step uses the same batch" if batches else "no batch was seen entering a model"
         yield NotChecked(("duplicate-data",), reason, "Train a module on at least two batches.")
         return
+    if run.options.shapes_only and run.activation_exchanges:
+        yield NotChecked(("duplicate-data",), "only values tell model-parallel ranks from replicas")
+        return
     stages = find_pipeline_stages(run)
     pairs = [(a, b) for a, b in combinations(run.ranks, 2) if stages[a.rank] == stages[b.rank]]
     for first, second in pairs:
         steps = list(zip(first.steps[: run.num_steps_on_all_ranks], second.steps, strict=False))
         steps = [(a, b) for a, b in steps if a.train_inputs and b.train_inputs]
+        yield Evidence(("duplicate-data",), len(steps), "pair(s) of batches")
         repeated = [b for a, b in steps if _ranks_duplicate_computation(a, b)]
         shared = _find_shared_samples(steps)
         finding = partial(_model_input_finding_factory, second, ranks=(first.rank, second.rank))
@@ -106,7 +110,6 @@ def _check_samplers(run: ScriptRecording) -> Iterator[Finding]:
                 fix="Pass the same seed and epoch to the sampler on all ranks.",
                 ranks=(firsts[0][0], rank),
                 step=epoch.first_step,
-                tensors=("sample indices",),
                 location=epoch.sampler_created_at or epoch.location,
             )
         subset = epoch.subset
@@ -120,7 +123,6 @@ def _check_samplers(run: ScriptRecording) -> Iterator[Finding]:
                 fix="Split with a generator that has the same seed on all ranks.",
                 ranks=(firsts[0][0], rank),
                 step=epoch.first_step,
-                tensors=("sample indices",),
                 location=subset.location or epoch.created_at,
             )
 
@@ -169,42 +171,35 @@ def _check_loader_workers(rank: RankRecording) -> Iterator[Finding]:
                 message="The workers of a DataLoader yield the same batches.",
                 fix="Shard or seed the dataset by torch.utils.data.get_worker_info().",
                 step=epoch.first_step,
-                tensors=("loader batch",),
                 location=epoch.created_at or epoch.location,
             )
 
 
-def check_data_is_reused(run: ScriptRecording) -> Iterator[NotChecked]:
-    """Say if no rank could have seen a stored sample change twice. The ranks report that themselves."""
+def check_data_is_reused(run: ScriptRecording) -> Iterator[Evidence]:
+    """Count the chances to see a stored sample change twice. The ranks report that themselves."""
     for rank in run.ranks:
         datasets = [epoch.dataset_id for epoch in rank.training_epochs]
         samples = [sample for step in rank.steps for sample in step.train_samples]
-        if len(set(datasets)) < len(datasets) or len(set(samples)) < len(samples):
-            return
-    yield NotChecked(("changed-data",), "no sample was seen twice", "Train for two epochs.")
+        yield Evidence(("changed-data",), len(datasets) - len(set(datasets)), "later epoch(s)")
+        yield Evidence(("changed-data",), len(samples) - len(set(samples)), "repeated sample(s)")
 
 
 def check_reshuffling(run: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield a finding for each rank that shuffles its data into the same order in every epoch."""
-    saw_two_shuffles = False
     for rank in run.ranks:
         yield from _check_cached_epoch(rank)
-        for repeated, step, location in (*_find_dataloader_shuffles(rank), *_find_manual_shuffles(rank)):
-            saw_two_shuffles = True
+        shuffles = [*_find_dataloader_shuffles(rank), *_find_manual_shuffles(rank)]
+        yield Evidence(("no-reshuffle",), len(shuffles), "pair(s) of shuffled epochs")
+        for repeated, step, location in shuffles:
             if repeated:
                 yield Finding(
                     rule="no-reshuffle",
-                    message="The data is shuffled into the same order in every epoch.",
-                    fix="Call sampler.set_epoch(epoch) before each epoch, or add the epoch to the shuffle's seed.",
+                    message="Every epoch has the same order.",
+                    fix="Call sampler.set_epoch(epoch) in each epoch, or seed by the epoch.",
                     ranks=(rank.rank,),
                     step=step,
-                    tensors=("sample indices",),
                     location=location,
                 )
-    if not saw_two_shuffles:
-        yield NotChecked(
-            ("no-reshuffle",), "the run had no second shuffled epoch", "Shuffle, and train for two epochs."
-        )
 
 
 def _is_shuffled(epoch: LoaderEpochRecord) -> bool:
@@ -262,6 +257,7 @@ def check_data_against_one_rank(run: ScriptRecording, reference: ScriptRecording
     count_samples = _count_trained_samples if run.ran_to_completion else _count_samples_per_epoch
     used = count_samples(run)
     expected = count_samples(reference)
+    yield Evidence(("missing-data",), used, "sample(s)")
     if not (readers and used and expected):
         yield NotChecked(("missing-data",), "the length of an epoch is unknown", "Give it so little data that it ends.")
     elif used <= _MAX_COVERAGE * expected or (used < expected and _drops_samples_in_every_step(run, reference)):

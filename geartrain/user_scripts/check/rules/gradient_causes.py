@@ -70,15 +70,15 @@ def find_wrong_factor(step: ScriptStep, expected: ScriptStep, factor: float) -> 
     collective = _manual_collective(step)
     is_divided = any(ratio < 1 - _SAME_FACTOR for ratio in ratios.values())
     if factor > 1 and collective and collective.kind == "sum" and not is_divided:
-        fix = "Divide the result by the number of ranks, or reduce with ReduceOp.AVG."
-        return Cause("This collective sums them over the ranks, and nothing divides the sum.", fix, collective.location)
+        fix = "Divide by the number of ranks, or pass op=dist.ReduceOp.AVG."
+        return Cause("Nothing divides this sum over the ranks.", fix, collective.location)
     if suspects:
         line = suspects[0]
         text = (
             f"This line scales them by {actual_factors.get(line, 1.0):.3g}, "
-            f"but by {expected_factors.get(line, 1.0):.3g} on one rank."
+            f"but by {expected_factors.get(line, 1.0):.3g} on fewer ranks."
         )
-        return Cause(text, "Remove the factor: the gradients are already averaged over the ranks.", line)
+        return Cause(text, "Remove or undo the factor: the gradients are already averaged over the ranks.", line)
     if factor < 1 and step.exchanges:
         return find_exchange(step, "")
     normalizer = next((s for term in _loss_terms(step) for s in term.scalings if s.kind == "normalize"), None)
@@ -110,6 +110,16 @@ def sums_over_samples(step: ScriptStep) -> bool:
     """Return whether the loss may be a sum, which grows with the batch."""
     terms = _loss_terms(step)
     return not terms or not all(term.is_mean for term in terms)
+
+
+def find_undivided_sum(step: ScriptStep) -> LossTerm | None:
+    """Return a term of the loss that is no mean, and that nothing divides by a count or a multiple of the batch."""
+    rows = len(step.train_inputs[0].samples) if step.train_inputs else 1
+    for term in _loss_terms(step):
+        divisions = [s for s in term.scalings if s.kind == "normalize" or round(1 / (s.factor or 1), 6) % rows == 0]
+        if not term.is_mean and not divisions:
+            return term
+    return None
 
 
 def find_exchange(step: ScriptStep, module: str) -> Cause:

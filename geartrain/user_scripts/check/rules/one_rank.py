@@ -11,7 +11,7 @@ from functools import reduce
 
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.user_scripts.check.recorded_run import ScriptRecording
-from geartrain.user_scripts.check.recording.records import ParameterSnapshot
+from geartrain.user_scripts.check.recording.records import ParameterSnapshot, ScriptStep
 from geartrain.user_scripts.check.recording.tensor_summary import TensorSummary
 from geartrain.user_scripts.check.rules import gradient_causes
 from geartrain.user_scripts.check.rules.gradient_causes import Cause
@@ -41,6 +41,7 @@ _MAX_ERROR_BESIDE_FACTOR = 0.75
 _LOSS_SCALES = (2.0**6, 2.0**10)
 """Two scales at which float16 gradients seldom overflow or vanish."""
 OTHER_WEIGHTS = "one rank starts from other weights"
+OTHER_STEPS = "the replicas take different steps"
 _OTHER_BATCH = "one rank gets another global batch"
 _OTHER_DRAWS = "one rank draws other random numbers"
 _REMEDIES = {
@@ -114,8 +115,7 @@ class OneRankComparison:
                 return replace(result, obstacle=outcome, remedy=_REMEDIES.get(outcome, ""))
             result = replace(result, gradient_steps=result.gradient_steps + bool(gradients))
             error = self._weight_update_error(step)
-            is_scaled = bool(self._find_mismatched_gradients(gradients, 1.0))
-            if is_scaled or not self._have_same_hyperparameters(step):
+            if not self._have_same_hyperparameters(step):
                 if error > self._tolerance:
                     finding = self._check_lr_decays_too_fast(step)
                     return replace(result, finding=finding, obstacle="one rank has another learning rate or batch size")
@@ -147,7 +147,21 @@ class OneRankComparison:
         rescaled = [(name, actual.scaled(1 / factor), other) for name, actual, other in gradients]
         return self._reason_for_any_difference(step) or _relative_error(rescaled)
 
+    def compare_scale(self) -> OneRankComparisonResult:
+        """Compare the first gradients of a run whose ranks repeat those of the reference. Only a factor counts."""
+        if self.compare_direction(0):
+            return OneRankComparisonResult()
+        outcome = self._compare_gradients(0, self._gradients(0))
+        if not isinstance(outcome, Finding):
+            return OneRankComparisonResult(gradient_steps=0 if outcome else 1)
+        if gradient_causes.find_undivided_sum(self._run.step_on_each_rank(0)[0]):
+            outcome = replace(outcome, severity="warning")  # a sum over the global batch does grow with the ranks
+        return OneRankComparisonResult(finding=outcome)
+
     def _reason_runs_are_incomparable(self, step: int) -> str:
+        next_step = min(step + 1, self._run.num_steps_on_all_ranks - 1)
+        if any(_replicas_differ(replicas, next_step) for match in self._matches for replicas in match.shards):
+            return OTHER_STEPS
         batch = self._run.global_batch_hashes(step)
         if not batch and not step:  # later steps may reuse a forward pass, as a GAN's generator step does
             return "no batch was seen entering a model"
@@ -155,9 +169,6 @@ class OneRankComparison:
         is_same = len(batch) == len(expected) if self._is_padded(step) else batch == expected
         if not is_same or self._sampler_pads_batch(step):
             return _OTHER_BATCH
-        next_step = min(step + 1, self._run.num_steps_on_all_ranks - 1)
-        if any(_replicas_differ(replicas, next_step) for match in self._matches for replicas in match.shards):
-            return "the replicas take different steps"
         drift = _relative_error(self._weight_changes(0, step))
         if drift > _MAX_DRIFT * self._tolerance and _relative_error(self._weights(step)) > 1e-6:
             return "the weights have moved apart"
@@ -197,17 +208,15 @@ class OneRankComparison:
         if has_wrong_factor and (is_uniform or _relative_error(rescaled) < _MAX_ERROR_BESIDE_FACTOR):
             cause = gradient_causes.find_wrong_factor(steps[0], expected, unclipped)
             cause = cause or gradient_causes.find_scaled_activation(steps[0], expected, len(steps))
-            # A loss that is summed over the batch grows with the replay's larger batch.
-            is_sum = not cause and self._has_larger_batch and gradient_causes.sums_over_samples(expected)
-            is_intended = is_sum or (wrong and self._is_factor_compensated(step, factor)) or not (wrong or cause)
-            if is_intended and is_uniform:
-                return ""
             is_rank_count = any(math.isclose(f, len(steps), rel_tol=0.25) for f in (unclipped, 1 / unclipped))
-            if not is_intended and (is_uniform or (cause and is_rank_count and not steps[0].exchanges)):
-                fix = "Average the gradients exactly once over ranks and micro-batches."
-                cause = cause or Cause("No factor in the script makes up for that.", fix, steps[0].backward_location)
+            if is_uniform or (cause and is_rank_count and not steps[0].exchanges):
+                cause = cause or self._describe_unexplained_factor(steps[0], unclipped)
+                if cause is None:
+                    return "the loss is divided by a number that may stand for the batch size"
+                if self._is_factor_compensated(step, factor):
+                    cause = replace(cause, text=f"{cause.text} The learning rate makes up for it.", severity="warning")
                 difference = f"are {'' if is_uniform else 'about '}{unclipped:.3g} times"
-                return self._gradient_finding(step, wrong or gradients, difference, cause)
+                return self._gradient_finding(step, [], difference, cause)
         cause_or_obstacle = self._explain_difference(step)
         if isinstance(cause_or_obstacle, str):
             return cause_or_obstacle
@@ -239,17 +248,21 @@ class OneRankComparison:
             return "each rank weights its loss with other numbers"
         return gradient_causes.describe_split_dependence(steps[0], module)
 
+    def _describe_unexplained_factor(self, step: ScriptStep, factor: float) -> Cause | None:
+        """Return None if the factor may come from the replay, which feeds more samples than the script expects."""
+        term = gradient_causes.find_undivided_sum(step)
+        if factor < 1 and term and self._has_larger_batch:
+            text = "The loss is a sum over the batch, but the ranks' gradients are averaged."
+            return Cause(text, "Take the mean, or multiply the loss by the number of ranks.", term.location, "warning")
+        if factor < 1 and self._has_larger_batch and gradient_causes.sums_over_samples(step):
+            return None
+        return Cause("", "Average the gradients exactly once over ranks and micro-batches.", step.backward_location)
+
     def _is_factor_compensated(self, step: int, factor: float) -> bool:
-        """Return whether the optimizer makes up for gradients that are `factor` times those of one rank."""
-        if self._have_same_hyperparameters(step):
-            settings = [state.settings for state in self._reference.ranks[0].steps[step].parameters.values()]
-            if all(str(group["optimizer"]).startswith("torch.optim") for group in settings if group):
-                return False
+        """Return whether another learning rate gives the update of one rank from `factor` times its gradients."""
         rate = _largest_learning_rate(self._run, step)
         expected_rate = _largest_learning_rate(self._reference, step)
-        if rate and math.isclose(rate * factor, expected_rate, rel_tol=0.25):
-            return True
-        return self._weight_update_error(step) <= _UPDATE_TOLERANCE
+        return rate != expected_rate and math.isclose(rate * factor, expected_rate, rel_tol=0.25)
 
     def _find_mismatched_gradients(self, gradients: SummaryPairs, factor: float) -> SummaryPairs:
         floor = _NOISE_FLOOR * self._largest_gradient
@@ -261,13 +274,13 @@ class OneRankComparison:
 
     def _reason_for_any_difference(self, step: int) -> str:
         """Return why the distributed run is not meant to take the step of one rank, or ""."""
-        findings = [finding for rank in self._run.ranks for finding in rank.records_of_type(Finding)]
+        findings = self._run.records_of_type(Finding)
         if any(finding.rule == "uninitialized" and finding.severity == "error" for finding in findings):
             return "training reads uninitialized memory"
         if any(recorded.compressed for recorded in self._run.step_on_each_rank(step)):
             return "the gradients are compressed"
         if any(_uses_local_sgd(replicas, step) for match in self._matches for replicas in match.shards):
-            return "the replicas take different steps"
+            return OTHER_STEPS
         return ""
 
     def _split_dependence(self, step: int) -> str:
@@ -290,9 +303,11 @@ class OneRankComparison:
         return not all(draws <= recorded.random_draws for recorded in steps)
 
     def _gradient_finding(self, step: int, wrong: SummaryPairs, difference: str, cause: Cause) -> Finding:
+        size = len(self._reference.ranks)
+        reference = "one rank" if size == 1 else f"{size} ranks when {2 * size} train on the same data"
         return Finding(
             rule="gradient-mismatch",
-            message=f"The gradients {difference} those of one rank with the same weights and batch. {cause.text}",
+            message=f"The gradients {difference} those of {reference}. {cause.text}".strip(),
             fix=cause.fix,
             ranks=tuple(range(len(self._run.ranks))),
             step=step,

@@ -10,8 +10,9 @@ from functools import partial
 
 from geartrain.perf.trace.script_findings import Finding, format_file_and_line, shorten_path
 from geartrain.user_scripts.check.recorded_run import ScriptRecording
+from geartrain.user_scripts.check.recording.checkpoint_observer import CheckpointAccess
 from geartrain.user_scripts.check.recording.records import EvalOutputRecord, FileAccess, ScriptStep
-from geartrain.user_scripts.check.verdict import NotChecked, RuleOutcome
+from geartrain.user_scripts.check.verdict import Evidence, RuleOutcome
 
 _DECIMAL_NUMBER = re.compile(r"(?<![\w.])-?\d+\.\d+(?![\w.])")
 _MIN_METRIC_DIGITS = 3
@@ -19,22 +20,29 @@ _METRIC_TOLERANCE = 0.02
 _MAX_CANDIDATES_PER_LINE = 4
 
 
-def check_file_races(run: ScriptRecording) -> Iterator[Finding]:
+def check_file_races(run: ScriptRecording, ranks_per_host: int) -> Iterator[RuleOutcome]:
     """Yield a finding for each file that several ranks write, or that one reads while another may be writing it."""
     by_path: dict[str, list[tuple[int, FileAccess]]] = defaultdict(list)
     for rank in run.ranks:
         for access in rank.records_of_type(FileAccess):
             by_path[access.path].append((rank.rank, access))
+    yield Evidence(("file-race",), len(by_path), "file(s)")
     for path, accesses in by_path.items():
         finding = partial(Finding, rule="file-race", tensors=(shorten_path(path),))
+        emptied = {(rank, access.sync_count) for rank, access in accesses if access.kind == "emptied"}
+        accesses = [(rank, access) for rank, access in accesses if (rank, access.sync_count) not in emptied]
         writes = [(rank, access) for rank, access in accesses if access.kind != "read"]
         if len(writers := {rank for rank, _ in writes}) > 1:
+            share_a_host = len({rank // ranks_per_host for rank in writers}) < len(writers)
+            # A file of the setup that nothing reads, such as a copy of the options, holds no work.
+            holds_work = any(access.step or access.kind == "read" for _, access in accesses)
             yield finding(
                 message="Several ranks write the same file, so it may be corrupt and keeps at most one rank's data.",
                 fix="Write it on rank 0 only, put the rank in its name, or use torch.distributed.checkpoint.",
                 ranks=tuple(sorted(writers)),
                 step=writes[0][1].step,
                 location=writes[0][1].location,
+                severity="error" if share_a_host and holds_work else "warning",
             )
             continue
         unordered = {write.sync_count: write for _, write in writes if write.kind == "write"}
@@ -50,6 +58,37 @@ def check_file_races(run: ScriptRecording) -> Iterator[Finding]:
                 )
 
 
+def check_files_across_hosts(
+    writing: ScriptRecording, reading: ScriptRecording, ranks_per_host: int
+) -> Iterator[RuleOutcome]:
+    """Yield a warning for each file that a host reads, and that only other hosts wrote in this or an earlier run."""
+    hosts_by_path = defaultdict(set)
+    for rank, access in (*_file_accesses(writing), *_file_accesses(reading)):
+        if access.kind not in ("read", "load"):
+            hosts_by_path[access.path].add(rank // ranks_per_host)
+    num_files = len(hosts_by_path) if len(reading.ranks) > ranks_per_host else 0
+    yield Evidence(("shared-disk",), num_files, "file(s) of a job on several hosts")
+    for rank, access in _file_accesses(reading):
+        hosts = hosts_by_path[access.path]
+        if access.path and hosts and rank // ranks_per_host not in hosts:
+            yield Finding(
+                rule="shared-disk",
+                message=f"Host {rank // ranks_per_host} reads a file that only host {min(hosts)} wrote.",
+                fix="Keep it on a disk that all hosts share, or read it where it was written and broadcast it.",
+                ranks=(rank,),
+                step=access.step,
+                tensors=(shorten_path(access.path),),
+                location=access.location,
+                severity="warning",
+            )
+
+
+def _file_accesses(run: ScriptRecording) -> Iterator[tuple[int, FileAccess | CheckpointAccess]]:
+    for rank in run.ranks:
+        yield from ((rank.rank, access) for access in rank.records_of_type(FileAccess))
+        yield from ((rank.rank, access) for access in rank.records_of_type(CheckpointAccess))
+
+
 def check_printed_metrics(
     run: ScriptRecording, reference: ScriptRecording | None, equal_steps: int
 ) -> Iterator[RuleOutcome]:
@@ -57,8 +96,9 @@ def check_printed_metrics(
 
     The weights are known to match `reference` for `equal_steps` steps.
     """
-    if not any(step.printed for rank in run.ranks for step in rank.steps_and_tail):
-        yield NotChecked(("wrong-metric",), "the run printed no evaluation result", "Evaluate, and print a metric.")
+    all_steps = [step for rank in run.ranks for step in rank.steps_and_tail]
+    num_metrics = sum(len(find_printed_metrics(text, step)) for step in all_steps for text in step.printed)
+    yield Evidence(("wrong-metric",), num_metrics, "printed metric(s)")
     one_rank = reference.ranks[0].steps_and_tail if reference else []
     for index in range(run.num_steps + 1):
         steps = {rank.rank: rank.steps_and_tail[index] for rank in run.ranks if index < len(rank.steps_and_tail)}
@@ -94,7 +134,6 @@ def _check_metric_is_reduced(
                 fix="All-reduce the metric's sum and count before reporting it.",
                 ranks=(rank,),
                 step=step.index,
-                tensors=("evaluation metric",),
                 location=text.location,
             )
 
@@ -119,7 +158,6 @@ def _check_metric_matches_one_rank(
                     fix="All-reduce the metric's sum and count, leave out the sampler's padding, and divide once.",
                     ranks=(rank,),
                     step=step.index,
-                    tensors=("evaluation metric",),
                     location=expected_text.location,
                 )
 

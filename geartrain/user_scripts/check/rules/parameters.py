@@ -5,37 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 
-from geartrain.common.options import Option
 from geartrain.perf.trace.script_findings import Finding, format_file_and_line
 from geartrain.user_scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.user_scripts.check.recording.records import ParameterRecord
 from geartrain.user_scripts.check.rules.replica_groups import LocalParameter, ReplicaGroups, have_equal_gradients
-from geartrain.user_scripts.check.verdict import NotChecked, RuleOutcome
+from geartrain.user_scripts.check.verdict import Evidence, RuleOutcome
 
 _DRIFT_TOLERANCE = 1e-3
 """Share of their total update by which replicas may differ, since ranks may add in different orders."""
 _WEIGHT_ROUNDING = 1e-6
 _MIN_BACKWARD_PASSES_WITHOUT_STEP = 4
 _MIN_STEPS_FOR_PATTERN = 3
-_MAX_SYNC_PERIOD = 512
-LONG_RUN_STEPS = _MAX_SYNC_PERIOD + 8
-"""Steps after which replicas are expected to have synchronized. DiLoCo's published period is 500."""
-
-
-def not_synchronized_yet() -> NotChecked:
-    """Return the outcome for replicas that may still average their models after the recorded steps."""
-    return NotChecked(
-        ("replicas-differ",),
-        "the ranks had exchanged neither gradients nor weights when the run stopped",
-        f"That is a bug unless they average their models later: raise {Option('steps')} to find out.",
-    )
 
 
 def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[RuleOutcome]:
-    """Yield a finding for each pair of replicas that diverges, unless it does so on purpose, as in local SGD."""
+    """Yield a finding for each pair of replicas that diverges. Only the user can say that this is meant."""
     pairs = list(layout.replica_pairs())
-    if not pairs:
-        yield NotChecked(("replicas-differ",), "no parameter is recognizably replicated on several ranks")
+    yield Evidence(("replicas-differ",), len(pairs), "pair(s) of replicas")
     for first, second in pairs:
         steps = sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_steps_on_all_ranks)))
         step = next((step for step in steps if not _have_equal_weights(first, second, step)), None)
@@ -44,23 +30,23 @@ def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Itera
         if step is None:
             continue
         synced = have_equal_gradients(first, second, max(step - 1, steps[0]))
-        last = min(max(first.snapshots), max(second.snapshots))
-        received = [any(state.exchanged for i, state in p.snapshots.items() if i >= step) for p in (first, second)]
-        has_optimizer = [p.snapshots[steps[0]].settings is not None for p in (first, second)]
-        reconverged = any(_have_equal_weights(first, second, later) for later in (*steps, last) if later > step)
-        if any(received):  # if one of two training replicas only sends, the other's work is lost
-            averaged = all(received) or not all(has_optimizer)
-        else:  # the weights may travel through files or pickles
-            averaged = reconverged and not first.record.synced_by_ddp
-        if averaged and not (synced and has_optimizer[0]):
-            yield from _check_weights_averaged_not_summed(first, len(run.ranks))
-            yield NotChecked(("replicas-differ",), "the ranks train locally and exchange weights, as in local SGD")
-        elif synced and _find_different_setting(first, second, step - 1):
-            continue  # `check_optimizer_settings` names the cause
-        elif not (synced or run.ran_to_completion or first.record.synced_by_ddp or run.num_steps > _MAX_SYNC_PERIOD):
-            yield not_synchronized_yet()
-        else:
+        yield from _check_weights_averaged_not_summed(first, len(run.ranks))
+        if not (synced and _find_different_setting(first, second, step - 1)):  # which has a rule of its own
             yield _describe_divergence(first, second, step, step == steps[0], synced)
+
+
+def check_gradients_are_exchanged(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[RuleOutcome]:
+    """Without values, yield a finding for each parameter whose update depends on no other rank."""
+    for first, *others in layout.namesakes.values():
+        if not others or (run.activation_exchanges and not first.record.synced_by_ddp):
+            continue  # these may be shards or experts
+        steps = [step for step, state in first.snapshots.items() if state.gradient and step + 1 in first.snapshots]
+        yield Evidence(("replicas-differ",), len(steps), "gradient(s) followed to a collective")
+        for step in steps:
+            is_local = first.snapshots[step].local_gradient and not first.snapshots[step + 1].exchanged
+            if is_local and step < run.num_steps_on_all_ranks:
+                yield _describe_divergence(others[0], first, step + 1, from_start=False, synced=False)
+                break
 
 
 def _find_different_setting(first: LocalParameter, second: LocalParameter, step: int) -> str:
@@ -115,8 +101,8 @@ def _describe_divergence(
             "Call the DDP wrapper and not its .module, run the last micro-batch outside no_sync(), and wrap the model "
             "after adding or unfreezing layers. Scale, clip and skip steps equally on all ranks."
             if first.record.synced_by_ddp
-            else "All-reduce these gradients over all ranks that hold the parameter, and scale, clip and skip steps "
-            "equally on them. Tensor-parallel ranks also need the same inputs and dropout masks."
+            else "Wrap the model in DistributedDataParallel, or all-reduce these gradients and treat them alike on all "
+            "ranks. For local SGD, add `# geartrain: ignore[replicas-differ]` to this line."
         )
         location = second.record.bypass_location or cause.backward_location or location
     is_unmanaged = first.record.replica_key is None and not first.record.sharded

@@ -3,43 +3,77 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 
+from geartrain.common.errors import ConfigurationError
 from geartrain.perf.trace.script_findings import FindingRule
 from geartrain.user_scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.user_scripts.check.recording.records import DETAILED_STEPS, InitialWeights
-from geartrain.user_scripts.check.recording.replay import Arrays, ReplayPlan, StepValues
-from geartrain.user_scripts.check.rules.one_rank import OTHER_WEIGHTS, OneRankComparison, OneRankComparisonResult
+from geartrain.user_scripts.check.recording.replay import Arrays, ReplayPlan, StepValues, ValuePosition
+from geartrain.user_scripts.check.rules.one_rank import (
+    OTHER_STEPS,
+    OTHER_WEIGHTS,
+    OneRankComparison,
+    OneRankComparisonResult,
+)
 from geartrain.user_scripts.check.runs import ScriptRuns
 from geartrain.user_scripts.check.verdict import Evidence, NotChecked, RuleOutcome
 
 COMPARISON_RULES: tuple[FindingRule, ...] = ("gradient-mismatch", "update-mismatch")
+_MAX_DOUBLED_RANKS = 8
 
 
 def check_gradients(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     """Yield the first difference between the distributed run and one rank, or how far they are equal."""
+    unit = "step(s) equal to one rank"
     if runs.one_rank is None:
-        yield NotChecked(COMPARISON_RULES, runs.one_rank_error, "Let it run with a world size of 1.")
-        return
-    result = OneRankComparison(runs.main, runs.one_rank).compare_steps()
-    how = ""
-    has_error = result.finding is not None and result.finding.severity == "error"
-    if not (has_error or result.gradient_steps):
-        replayed = _compare_with_replay(runs, runs.one_rank, result)
-        if replayed.finding or replayed.gradient_steps or not result.finding:
-            result = replayed
-            how = " on the replayed batches"
+        result = OneRankComparisonResult(obstacle=runs.one_rank_error, remedy="Let it run with a world size of 1.")
+    else:
+        result = OneRankComparison(runs.main, runs.one_rank).compare_steps()
+        if _is_open(result):
+            replayed = _compare_with_replay(runs, runs.one_rank, result)
+            if replayed.finding or replayed.gradient_steps or not result.finding:
+                result = replayed
+    if _is_open(result) and result.obstacle != OTHER_WEIGHTS and not runs.main.error:
+        copied = _compare_with_copies(runs, runs.one_rank or runs.main)
+        result = replace(result, finding=copied.finding or result.finding, gradient_steps=copied.gradient_steps)
+        unit = "step with the same batch on more ranks, which tests only the gradients' scale"
     if result.finding:
         yield result.finding
     counts = result.gradient_steps, result.update_steps
     for rule, steps in zip(COMPARISON_RULES, counts, strict=True):
         if steps:
-            yield Evidence((rule,), f"equal to one rank{how} for {steps} step(s)")
+            yield Evidence((rule,), steps, unit)
         elif not result.finding or result.finding.rule != rule:
             reason = result.obstacle
             if result.finding:
                 reason = f"the {result.finding.rule.removesuffix('-mismatch')}s already differ"
             yield NotChecked((rule,), reason or "the run had only one step to compare", result.remedy)
+
+
+def _is_open(result: OneRankComparisonResult) -> bool:
+    has_error = result.finding is not None and result.finding.severity == "error"
+    return not (has_error or result.gradient_steps or result.obstacle == OTHER_STEPS)
+
+
+def _compare_with_copies(runs: ScriptRuns, base: ScriptRecording) -> OneRankComparisonResult:
+    """Give more ranks the batches of `base`. The mean of equal gradients is that gradient, whatever the loss is."""
+    num_ranks = 2 * runs.num_ranks if base is runs.main else runs.num_ranks
+    is_pipeline = any(exchange.kind == "send" for exchange in runs.main.activation_exchanges)
+    if is_pipeline or num_ranks > max(runs.num_ranks, _MAX_DOUBLED_RANKS):
+        return OneRankComparisonResult()
+    values = [_recorded_values(rank) for rank in base.ranks]
+    plan = ReplayPlan(values, num_merged=1, batch_sizes=frozenset(), split_batch_norm=False, weights={}, copies=True)
+    with suppress(ConfigurationError):  # the cluster may have no further devices
+        copies = runs.record(num_ranks, replace(runs.main.options, max_steps=1, record_values=False, replay=plan))
+        if copies.num_steps:
+            return OneRankComparison(copies, base).compare_scale()
+    return OneRankComparisonResult()
+
+
+def _recorded_values(rank: RankRecording) -> dict[ValuePosition, Arrays]:
+    return {key: arrays for record in rank.records_of_type(StepValues) for key, arrays in record.values.items()}
 
 
 def _compare_with_replay(
@@ -71,13 +105,9 @@ def _plan_replay(run: ScriptRecording, one_rank: ScriptRecording, needs_weights:
     weights = _initial_weights(run) if needs_weights else {}
     if remainder or (needs_weights and not weights):
         return None
-    values = [
-        {position: arrays for record in rank.records_of_type(StepValues) for position, arrays in record.values.items()}
-        for rank in readers.values()
-    ]
     inputs = [batch for rank in readers.values() for step in rank.steps[:DETAILED_STEPS] for batch in step.train_inputs]
     return ReplayPlan(
-        ranks=values,
+        ranks=[_recorded_values(rank) for rank in readers.values()],
         num_merged=num_merged,
         batch_sizes=frozenset(batch.shape[0] for batch in inputs),
         split_batch_norm=not run.activation_exchanges,  # otherwise it may be synchronized

@@ -16,7 +16,7 @@ from geartrain.perf.trace.script_findings import Finding, FindingRule, format_fi
 from geartrain.user_scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.user_scripts.check.recording.checkpoint_observer import CheckpointAccess, OptimizerState, SavedTensors
 from geartrain.user_scripts.check.recording.records import ScriptStep, SubsetRecord
-from geartrain.user_scripts.check.rules.loop_start import find_loop_start
+from geartrain.user_scripts.check.rules.outputs import check_files_across_hosts
 from geartrain.user_scripts.check.runs import MORE_STEPS, ScriptRuns
 from geartrain.user_scripts.check.verdict import Evidence, NotChecked, RuleOutcome
 
@@ -28,19 +28,16 @@ _MIN_RESUMED_STEPS = 3
 _MAX_RESUMED_STEPS = 40
 _TOLERANCE = 1e-6
 _NUMBER = re.compile(r"\d+")
-_LOADING_CODE = re.compile(r"\bload(_state\w*|_checkpoint|_file|_model)?\(|resume|ckpt_path")
 
 
 def check_resuming(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     """Yield the ways in which a run that resumes from the script's own checkpoint differs from the main run."""
-    main = runs.main
-    saves = {access.step: access for access in _accesses(main, "save") if 0 < access.step < main.num_steps_on_all_ranks}
+    main = _run_past_first_save(runs)
+    saves = {save.step: save for save in main.checkpoints("save") if 0 < save.step < main.num_steps_on_all_ranks}
     if not saves or main.error:
-        remedy = f"Make it save earlier, or raise {MORE_STEPS}." if main.stop_reason else "Save during training."
-        yield NotChecked(_RULES, "the script saved no checkpoint between two steps", remedy)
-        return
-    if not runs.resume_args and not _may_load(main):
-        yield NotChecked(_RULES, "the script does not seem to load a checkpoint", f"If it can, pass {_RESUME_ARGS}.")
+        yield Evidence(_RULES, 0, "checkpoints between two steps")
+        if runs.resume_args or main is not runs.main:
+            yield NotChecked(_RULES, "no checkpoint was saved between two checked steps", "Make it save earlier.")
         return
     named_steps = _steps_of_named_checkpoints(main, runs.resume_args) & saves.keys()
     save = saves[_choose_interruption(main, sorted(named_steps or saves))]
@@ -49,53 +46,41 @@ def check_resuming(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     if main.ran_to_completion:
         lengths.append(main.num_steps - save.step + 1)  # one more shows whether it ends in time
     num_steps = max([_MIN_RESUMED_STEPS, *(length for length in lengths if length <= _MAX_RESUMED_STEPS)])
-    stopped, resumed = runs.record_interrupted(save.step, num_steps)
+    stopped, resumed = runs.record_interrupted(main, save.step, num_steps)
     comparison = _ResumeComparison(main, stopped, resumed, save)
     yield from comparison.compare()
-    if comparison.has_loaded:
-        yield from _check_split(runs, resumed, save.step)
-        if not named_steps:
-            yield from _check_latest_is_found(runs, resumed, saves, save.step)
+    yield from check_files_across_hosts(stopped, resumed, runs.ranks_per_host)
+    if comparison.has_loaded and not named_steps:
+        yield from _check_latest_is_found(runs, resumed, saves, save.step)
+
+
+def _run_past_first_save(runs: ScriptRuns) -> ScriptRecording:
+    """Return the main run, or a longer one if only a rehearsal has come to a checkpoint within training."""
+    for run in (runs.main, *runs.rehearsals):
+        steps = [save.step for save in run.checkpoints("save") if 0 < save.step < run.steps_reached]
+        if run.error or (steps and run is runs.main):
+            break
+        if steps:
+            options = replace(runs.main.options, record_values=False, shorten_epochs=run.options.shorten_epochs)
+            return runs.record(runs.num_ranks, replace(options, max_steps=min(steps) + _MIN_RESUMED_STEPS))
+    return runs.main
 
 
 def _check_latest_is_found(
     runs: ScriptRuns, resumed: ScriptRecording, saves: Mapping[int, CheckpointAccess], checked_step: int
 ) -> Iterator[RuleOutcome]:
     """Restart once more where the latest checkpoint is not the last one by name, as with 12 after 8."""
-    patterns = {_NUMBER.sub("0", load.path) for load in _accesses(resumed, "load") if not load.step}
+    patterns = {_NUMBER.sub("0", load.path) for load in resumed.checkpoints("load") if not load.step}
     paths: dict[int, str] = {}
-    for save in _accesses(runs.main, "save"):
+    for save in runs.main.checkpoints("save"):
         if save.path and _NUMBER.sub("0", save.path) in patterns:
             paths[save.step] = max(save.path, paths.get(save.step, ""))
-    if len(set(paths.values())) < 2:
-        return
     steps = [step for step in paths if any(other < step and paths[other] > paths[step] for other in paths)]
     first = min(saves.keys() & steps, default=None)
-    if first is None:
-        yield Evidence(_RULES, "not whether it finds the latest checkpoint once the numbers gain a digit")
-    elif checked_step not in steps:
-        stopped, restarted = runs.record_interrupted(first, 1)
+    if first is not None and checked_step not in steps:
+        stopped, restarted = runs.record_interrupted(runs.main, first, 1)
         if finding := _ResumeComparison(runs.main, stopped, restarted, saves[first]).find_older_checkpoint():
             yield finding
-
-
-def _check_split(runs: ScriptRuns, resumed: ScriptRecording, step: int) -> Iterator[Finding]:
-    """Report an unseeded split. A real restart draws other numbers, but the compared runs share their seed."""
-    split = _training_split(runs.main)
-    restored = _training_split(resumed)
-    if split is None or restored is None or split.indices != restored.indices:
-        return
-    _, reseeded = runs.record_interrupted(step, _MIN_RESUMED_STEPS, seed_offset=1)
-    other = _training_split(reseeded)
-    if other is not None and other.indices != split.indices:
-        yield Finding(
-            rule="resume-mismatch",
-            message="A restarted run splits the dataset anew, so trained and held-out samples change places.",
-            fix="Split with a seeded generator, or keep the indices in the checkpoint.",
-            ranks=(0,),
-            step=step,
-            location=split.location,
-        )
 
 
 def _training_split(run: ScriptRecording) -> SubsetRecord | None:
@@ -104,30 +89,18 @@ def _training_split(run: ScriptRecording) -> SubsetRecord | None:
     return subsets.pop() if len(subsets) == 1 else None
 
 
-def _accesses(run: ScriptRecording, kind: str) -> list[CheckpointAccess]:
-    return [access for rank in run.ranks for access in rank.records_of_type(CheckpointAccess) if access.kind == kind]
-
-
 def _steps_of_named_checkpoints(run: ScriptRecording, arguments: tuple[str, ...]) -> set[int]:
     """Return the steps after which the script saves to a file or folder that is among `arguments`."""
     paths = [
         os.path.realpath(text) for argument in arguments for text in (argument, argument.partition("=")[2]) if text
     ]
-    return {save.step for save in _accesses(run, "save") if any(map(Path(save.path).is_relative_to, paths))}
+    return {save.step for save in run.checkpoints("save") if any(map(Path(save.path).is_relative_to, paths))}
 
 
 def _steps_until_settings_change(run: ScriptRecording, start: int) -> int:
     """Return the steps from `start` to the next learning rate, or 0. The current one comes with the optimizer."""
     settings = [[state.settings for state in step.parameters.values()] for step in run.ranks[0].steps[start:]]
     return next((count for count, other in enumerate(settings, 1) if other != settings[0]), 0)
-
-
-def _may_load(run: ScriptRecording) -> bool:
-    """Return whether the files that train or save have code that loads. That spares other scripts two runs."""
-    locations = [access.location for access in _accesses(run, "save")]
-    locations += [step.location for step in run.step_on_each_rank(0)]
-    files = {Path(location[0]) for location in locations if location}
-    return any(not file.is_file() or _LOADING_CODE.search(file.read_text(errors="replace")) for file in files)
 
 
 def _choose_interruption(run: ScriptRecording, steps: list[int]) -> int:
@@ -164,8 +137,8 @@ class _ResumeComparison:
         self._save = save
         self._start = save.step
         # Pretrained weights and cached data are not checkpoints of this training.
-        in_setup = {access.path for kind in ("load", "save") for access in _accesses(main, kind) if not access.step}
-        loads = [access for access in _accesses(resumed, "load") if access.path and not access.step]
+        in_setup = {access.path for kind in ("load", "save") for access in main.checkpoints(kind) if not access.step}
+        loads = [access for access in resumed.checkpoints("load") if access.path and not access.step]
         new_loads = [access for access in loads if access.path not in in_setup]
         self.has_loaded = bool(new_loads)
         self._load_location = next((access.location for access in new_loads or loads), save.location)
@@ -179,10 +152,25 @@ class _ResumeComparison:
             if first_weights and not _different_keys(_weight_norms(step), first_weights)
         ]
 
+    def _has_trained_weights(self) -> bool:
+        """Return whether the restart begins with a result of training. Native code may have read it unobserved."""
+        norms = [set(_weight_norms(step).items()) for step in self._main.ranks[0].steps]
+        trained = set().union(*norms[1:]).difference(*norms[:1])
+        return any(not trained.isdisjoint(_weight_norms(step).items()) for step in self._resumed.ranks[0].steps[:1])
+
+    def _find_new_split(self) -> Finding | None:
+        split = _training_split(self._main)
+        other = _training_split(self._resumed)
+        if split is None or other is None or other.indices <= split.indices:
+            return None
+        text = "It splits the dataset anew, so trained and held-out samples change places."
+        fix = "Split with a seeded generator, or keep the indices in the checkpoint."
+        return self._finding(text, fix, location=split.location)
+
     def find_older_checkpoint(self) -> Finding | None:
         """Return a finding if the script resumes from another of its checkpoints than the latest."""
         matching = self._matching_steps()
-        saved = {access.step for access in _accesses(self._stopped, "save") if access.step}
+        saved = {access.step for access in self._stopped.checkpoints("save") if access.step}
         if self._start in matching or self._start not in saved or saved.isdisjoint(matching):
             return None
         text = f"The script resumes from its checkpoint of step {matching[0]}, although a later one exists."
@@ -192,14 +180,14 @@ class _ResumeComparison:
         """Yield the findings, or why there is nothing to compare."""
         if self._stopped.error or not self._is_deterministic():
             yield NotChecked(_RULES, "two uninterrupted runs already differ", "Seed every generator.")
-        elif all(access.step != self._start for access in _accesses(self._stopped, "save")):
+        elif all(access.step != self._start for access in self._stopped.checkpoints("save")):
             reason = "the script could not be stopped between its checkpoint and its next step"
             yield NotChecked(_RULES, reason, "Evaluate under torch.no_grad(), and end each epoch with a step.")
         elif self._resumed.error:
             yield self._describe_failure()
         elif not self._resumed.num_steps:
             yield NotChecked(_RULES, "the restarted script took no step", f"Pass {_RESUME_ARGS}.")
-        elif not self.has_loaded and 0 in self._matching_steps():
+        elif not (self.has_loaded or self._has_trained_weights()):
             checkpoint = shorten_path(self._save.path) if self._save.path else "its checkpoint"
             remedy = f"Pass the arguments that make it resume from {checkpoint} as {_RESUME_ARGS}."
             yield NotChecked(_RULES, f"restarted after step {self._start}, the script loaded no checkpoint", remedy)
@@ -211,7 +199,7 @@ class _ResumeComparison:
                 reason = "weights and optimizer state were compared, but not what follows a shortened epoch"
                 yield NotChecked(_RULES, reason, f"Pass {MORE_STEPS}.")
             else:
-                yield Evidence(_RULES, f"restarted after step {self._start}, for {self._num_compared_steps()} step(s)")
+                yield Evidence(_RULES, self._num_compared_steps(), f"step(s) after a restart at step {self._start}")
             yield from self._compare_loss_scale()
 
     def _compare_loss_scale(self) -> Iterator[RuleOutcome]:
@@ -220,10 +208,8 @@ class _ResumeComparison:
         for step, expected in zip(self._resumed.ranks[0].steps[:1], steps[self._start :], strict=False):
             if step.loss_scale is None or expected.loss_scale is None:
                 return
-            if _is_close(step.loss_scale, expected.loss_scale):
-                if expected.loss_scale == steps[0].loss_scale:
-                    yield Evidence(_RULES, "not whether the GradScaler is restored, since its scale had not changed")
-            elif step.train_samples == expected.train_samples:  # another batch may overflow at another scale
+            # Another batch may overflow at another scale.
+            if not _is_close(step.loss_scale, expected.loss_scale) and step.train_samples == expected.train_samples:
                 text = f"The loss scale is {step.loss_scale:g} instead of {expected.loss_scale:g}."
                 yield self._finding(text, self._fix("the GradScaler's state_dict()"), severity="warning")
 
@@ -233,6 +219,8 @@ class _ResumeComparison:
     def _find_differences(self) -> list[Finding]:
         """Return the causes of a difference. Its effects are reported only if no rank shows a cause."""
         findings = [finding for rank in self._resumed.ranks for finding in self._compare_rank(rank)]
+        if split := self._find_new_split():
+            return [split, *(finding for finding in findings if finding.tensors)]  # other batches are its effect
         if not findings:
             findings = [finding for rank in self._resumed.ranks for finding in self._compare_later_weights(rank)]
         if not findings:
@@ -254,7 +242,7 @@ class _ResumeComparison:
 
     def _describe_failure(self) -> RuleOutcome:
         error = (self._resumed.error or "").splitlines()[0]
-        if not self.has_loaded or any(access.in_background for access in _accesses(self._main, "save")):
+        if not self.has_loaded or any(access.in_background for access in self._main.checkpoints("save")):
             return NotChecked(_RULES, f"the restarted script failed ({error})", f"Check {_RESUME_ARGS}.")
         finding = self._finding(f"The script fails after loading its own checkpoint: {error}", "Load what was saved.")
         lines = [rank.exit.error_location for rank in self._resumed.ranks if rank.exit and rank.exit.error_location]
@@ -323,7 +311,7 @@ class _ResumeComparison:
             location = self._load_location
         elif not is_within_epoch and extra_steps is not None:
             fix = self._counter_fix()
-            location = self._counter_location()
+            location = self._load_location
         same_batch = [other.index for other in main.steps if _batch_identity(other) == _batch_identity(step)]
         earlier = [other for other in same_batch if other < index]
         if extra_steps is not None and extra_steps < 0 and index - extra_steps in same_batch:
@@ -351,17 +339,10 @@ class _ResumeComparison:
             return
         total = self._main.num_steps
         if extra_steps > 0:
-            text = f"It goes on after the {total} steps of that run."
+            text = f"It goes on after the {total} steps of an uninterrupted one."
         else:
             text = f"It ends after {total + extra_steps} steps instead of {total}."
-        yield self._finding(text, self._counter_fix(), location=self._counter_location(), severity="warning")
-
-    def _counter_location(self) -> SourceLocation | None:
-        in_loop = next((step.location for step in self._resumed.step_on_each_rank(0)), None)
-        # If an epoch is a function of its own, the loop may still contain the save.
-        return find_loop_start(in_loop, self._load_location) or find_loop_start(
-            self._save.location, self._load_location
-        )
+        yield self._finding(text, self._counter_fix(), severity="warning")
 
     def _data_location(self, step: ScriptStep) -> SourceLocation | None:
         epochs = self._resumed.ranks[0].epochs
@@ -383,7 +364,7 @@ class _ResumeComparison:
                 return
             if names := _different_keys(_weight_norms(expected), _weight_norms(step), max(1e-4, expected.epsilon)):
                 text = f"Batches and optimizer are restored, but by step {expected.index} the weights differ."
-                fix = self._fix("the remaining state, such as buffers or counters,")
+                fix = self._fix("the remaining state, such as buffers, counters or the order of a set,")
                 trained = {name for earlier in rank.steps for name in earlier.gradient_norms}
                 if frozen := [name for name in names if name in expected.gradient_norms and name not in trained]:
                     text = "These parameters are no longer trained."
@@ -406,12 +387,12 @@ class _ResumeComparison:
 
     def _find_extra_saves(self) -> Iterator[Finding]:
         """Yield a finding if an evaluation leads to replacing a file that the uninterrupted run keeps."""
-        expected = {(save.step, save.path) for save in _accesses(self._main, "save")}
+        expected = {(save.step, save.path) for save in self._main.checkpoints("save")}
         # It does no harm to renew the checkpoint that training resumes from at other times.
         kept = {path for step, path in expected if path and step <= self._start}
-        kept -= {load.path for load in _accesses(self._resumed, "load") if not load.step}
+        kept -= {load.path for load in self._resumed.checkpoints("load") if not load.step}
         evaluations = {step.index for step in self._resumed.ranks[0].steps if step.index and step.eval_samples}
-        for save in _accesses(self._resumed, "save"):
+        for save in self._resumed.checkpoints("save"):
             step = self._start + save.step
             if step >= self._main.num_steps or _follows_shortened_epoch(self._main, step):
                 continue
@@ -451,7 +432,7 @@ class _ResumeComparison:
     ) -> Finding:
         return Finding(
             rule="resume-mismatch",
-            message=f"A run that is restarted after step {self._start} differs from an uninterrupted one. {text}",
+            message=f"A restart after step {self._start} changes the run. {text}",
             fix=fix,
             ranks=(0,),
             step=self._start,

@@ -56,9 +56,7 @@ def check_evaluation_samples(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     """Yield findings for evaluation samples that a metric leaves out or counts twice."""
     run = runs.main
     evaluations = [index for index in range(run.num_steps + 1) if _evaluating_steps(run, index)]
-    if not evaluations:
-        yield NotChecked(("evaluation-samples",), "no evaluation ran", "Let it evaluate within the checked steps.")
-    yield Evidence(("evaluation-samples",), "padding and drop_last, but not how batches are weighted or augmented")
+    yield Evidence(("evaluation-samples",), len(evaluations), "evaluation(s)")
     for rank in run.ranks:
         yield from _check_dropped_samples(rank)
         if evaluations:
@@ -88,7 +86,7 @@ def _check_dropped_samples(rank: RankRecording) -> Iterator[Finding]:
                 fix="Set drop_last=False on the evaluation's loader and sampler.",
                 ranks=(rank.rank,),
                 step=step.index,
-                tensors=("evaluation metric",),
+                severity="warning",  # the metric is off by a few samples, and the model is right
                 location=epoch.created_at or epoch.location,
             )
             return
@@ -147,7 +145,6 @@ def _check_repeated_sample(runs: ScriptRuns, copies: list[EvaluationProbe]) -> I
                 yield NotChecked(("evaluation-samples",), "the script failed when an evaluation output was changed")
                 return
             if _printed_metrics(probed, index) == expected:
-                yield Evidence(("evaluation-samples",), "changing a repeated sample's output changes no metric")
                 return
     rank = runs.main.ranks[copies[0].rank]
     loaders = [epoch for epoch in rank.epochs if epoch.first_step == index == epoch.last_step]
@@ -159,7 +156,7 @@ def _check_repeated_sample(runs: ScriptRuns, copies: list[EvaluationProbe]) -> I
         "samples after gathering.",
         ranks=tuple(sorted({probe.rank for probe in copies})),
         step=index,
-        tensors=("evaluation metric",),
+        severity="warning",  # the metric is off by a few samples, and the model is right
         location=(loaders[-1].created_at if loaders else None) or model_call,
     )
 
@@ -183,7 +180,11 @@ def _prints_padded_count(run: ScriptRecording, index: int) -> bool:
 
 def check_random_draws(run: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield findings for random numbers that are applied to different samples on two ranks, workers or steps."""
-    yield Evidence(("repeated-draws",), "PyTorch's draws for whole batches, and the generators of loaders")
+    num_draws = sum(len(_sample_draws(rank, step)) for rank in run.ranks for step in rank.steps)
+    yield Evidence(("repeated-draws",), num_draws + len(run.records_of_type(WorkerRandomState)), "random draw(s)")
+    if any(epoch.spawns_workers for rank in run.ranks for epoch in rank.epochs):
+        reason = "spawned loader workers are not observed"
+        yield NotChecked(("repeated-draws", "changed-data"), reason, "Fork them for the check.")
     for first, second in combinations(run.ranks, 2):
         repeated = []
         for a, b in zip(first.steps[: run.num_steps_on_all_ranks], second.steps, strict=False):

@@ -10,7 +10,7 @@ from geartrain.common.usercode.stack_frames import SourceLocation
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.user_scripts.check.recorded_run import RankRecording, ScriptRecording
 from geartrain.user_scripts.check.recording.records import SchedulePosition
-from geartrain.user_scripts.check.verdict import Evidence, RuleOutcome
+from geartrain.user_scripts.check.verdict import RuleOutcome
 
 _MIN_STEPS = 4
 _VANISHED_RATE = 1e-6
@@ -40,8 +40,6 @@ def check_schedules(run: ScriptRecording) -> Iterator[RuleOutcome]:
         return
     if run.ran_to_completion:
         yield from _check_unused_scheduler(rank)
-    if by_line and not run.ran_to_completion:
-        yield Evidence(("optimizer-settings",), "the run was too short to show where its schedule ends")
     for advances in by_line.values():
         yield from _check_rates_are_used(rank, advances)
         message = _describe_early_end(run, rank, advances) or _describe_late_end(run, rank, advances)

@@ -22,7 +22,6 @@ def check_state(run: ScriptRecording) -> Iterator[RuleOutcome]:
         yield from _check_rounded_updates(run, rank)
         yield from _check_stale_copies(run, rank)
     yield from _check_overwritten_buffers(run)
-    yield Evidence(("unused-weights",), "load_state_dict and from_pretrained are followed")
     if run.num_steps < _MIN_UPDATES:
         yield NotChecked(("lost-update",), f"the script took fewer than {_MIN_UPDATES} steps", "Let it train longer.")
 
@@ -119,9 +118,7 @@ def check_saved_models(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[
         for used in rank.records_of_type(UsedWeights):
             if used.sizes:
                 saves_by_step[used.step][rank.rank].append(used)
-    if not saves_by_step:
-        reason = "no trained weights were saved with torch.save or safetensors"
-        yield NotChecked(("partial-save",), reason, "Let it save within the checked steps.")
+    yield Evidence(("partial-save",), len(saves_by_step), "save(s) of trained weights")
     for step, saves in saves_by_step.items():
         sizes = {rank: {k: v for used in uses for k, v in used.sizes.items()} for rank, uses in saves.items()}
         saver = min(saves)
