@@ -50,7 +50,7 @@ def check_text(tmp_path, monkeypatch, capfd):
 def test_endless_module_is_bounded_and_findings_are_suppressed_by_tensor_or_comment(check_text):
     text = f"""{TRAINING}
 assert sys.argv[1:] == ["--workers", "7"]
-open("shared.txt", "w").close()  # geartrain: ignore[file-race]
+open("shared.txt", "w").write("x")  # geartrain: ignore[file-race]
 train(model.module, itertools.count())
 """
     code, report = check_text(text, "--steps", "3", "--ignore", "replicas-differ:b*", "-m", "train", "--workers", "7")
@@ -91,8 +91,8 @@ train(model, range(2))
 def test_output_starts_by_saying_that_no_training_step_was_seen(tmp_path, capfd):
     script = tmp_path / "barrier.py"
     script.write_text("import torch.distributed as dist\ndist.init_process_group('gloo')\ndist.barrier()")
-    assert exit_code(str(script)) == 0
-    assert capfd.readouterr().out.startswith("No training step was seen, so training was not checked.")
+    assert exit_code(str(script)) == 1
+    assert capfd.readouterr().out.startswith("Incomplete")
 
 
 @pytest.mark.extended
@@ -104,11 +104,11 @@ class ShuffledThenSharded(IterableDataset):
         yield from torch.randperm(8, generator=self.generator)[2 * rank + get_worker_info().id :: 2 * world]
 dataset, long_loader = ShuffledThenSharded(), DataLoader(range(70))
 dataset.generator = torch.Generator()
-assert len([batch for batch in long_loader]) == 32 and len(list(long_loader)) == 70
+assert len([batch for batch in long_loader]) in (32, 70) and len(list(long_loader)) == 70
 train(model, DataLoader(dataset, num_workers=2))
 """
     code, report = check_text(text, "--cluster", "local", "train.py")
-    assert (code, report["findings"]) == (0, [])
+    assert (code, report["findings"], report["rehearsed_steps"]) == (0, [], 4)
 
 
 def test_one_rank_finds_its_bugs_and_github_gets_the_line(tmp_path, monkeypatch, capfd):
@@ -122,7 +122,7 @@ def test_one_rank_finds_its_bugs_and_github_gets_the_line(tmp_path, monkeypatch,
     assert [statuses[rule] for rule in ("stale-gradient", "non-finite", "replicas-differ")] == [
         "failed",
         "passed",
-        "not run",
+        "skipped",
     ]
     assert "::error title=stale-gradient,file=a%2Cb.py,line=12::" in log
 

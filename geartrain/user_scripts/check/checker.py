@@ -53,9 +53,15 @@ class Check:
 
 def run_checks(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     """Yield the outcomes of all checks, including those that cannot run."""
-    rules = _RULES_WITHOUT_VALUES if runs.main.options.shapes_only else set(FINDING_RULES)
-    others = tuple(rule for rule in FINDING_RULES if rule not in rules)
-    yield NotChecked(others, "the values of tensors are needed", "Also check a small model with its values.")
+    rules: set[str] = set(FINDING_RULES)
+    reason = ""
+    if runs.main.options.shapes_only:
+        rules = _RULES_WITHOUT_VALUES
+        reason = "it needs the values of tensors"
+    elif any(finding.rule == "buffer-in-flight" for finding in runs.main.records_of_type(Finding)):
+        rules = _RULES_WITHOUT_VALUES - {"replicas-differ"}
+        reason = "a race makes the values of tensors arbitrary"
+    yield NotChecked(tuple(rule for rule in FINDING_RULES if rule not in rules), reason)
     for outcome in _run_checks(runs, [check for check in CHECKS if not rules.isdisjoint(check.rules)]):
         if not isinstance(outcome, Finding) or outcome.rule in rules:
             yield outcome

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import tempfile
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -33,6 +32,7 @@ from geartrain.user_scripts.fake_cuda.unsupported import DataParallelError
 from geartrain.user_scripts.ranks.run import HID_GPUS_REASON, simulate_script
 from geartrain.user_scripts.sandbox.session import Sandbox
 
+_NO_STEP_LIMIT = 2**31 - 1
 RecordT = TypeVar("RecordT")
 
 
@@ -236,7 +236,7 @@ def record_script(
                 seed=seed,
                 observer=observer,
                 on_restart=restarts.append,
-                steps=sys.maxsize if options.shapes_only else None,  # the recorder ends the run
+                steps=_NO_STEP_LIMIT if options.shapes_only else None,  # the recorder ends the run
                 shapes_only=options.shapes_only,
                 share_ranks=not options.shapes_only,
                 sandbox=sandbox,

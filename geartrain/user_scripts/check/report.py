@@ -126,7 +126,7 @@ class ScriptCheckReport(Result):
         text = f"{', '.join(parts)} in {self.steps} step(s) on {self.workers} rank(s)"
         if self.first_program_only:
             text += f" of {subject}"
-        text += f" ({Option('details', True)} says why)."
+        text += f" (see {Option('details')})."
         if self.status == "incomplete":
             return f"Incomplete: {self._describe_gap()}.\nSo far: {text[0].lower()}{text[1:]}"
         return text

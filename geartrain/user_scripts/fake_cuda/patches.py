@@ -12,7 +12,6 @@ from typing import Any
 import torch
 
 from geartrain.common.errors import ScriptError
-from geartrain.common.options import Option
 from geartrain.common.usercode.stack_frames import innermost_model_location, is_user_file
 from geartrain.user_scripts.fake_cuda import pinned_memory, unsupported
 from geartrain.user_scripts.fake_cuda.backend import BACKEND_NAME, kernel_registrar
@@ -25,7 +24,7 @@ def reject_multi_gpu_data_parallel() -> None:
 
     def raise_unsupported(*args: Any) -> None:
         action = "spreads a model over several GPUs of one process, as nn.DataParallel does"
-        suggestion = f"use DistributedDataParallel, or pass {Option('workers', 1)} if the job has one GPU"
+        suggestion = "use DistributedDataParallel, or simulate one worker if the job has one GPU"
         message = unsupported.unsupported_message(action, suggestion)
         if is_user_file(innermost_model_location(sys._getframe())[0]):
             raise unsupported.DataParallelError(message)

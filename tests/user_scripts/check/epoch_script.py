@@ -38,11 +38,11 @@ def main():
     start = 0
     best = math.inf
     if sys.argv[-1].endswith(".pt"):
-        saved = torch.load(sys.argv[-1])  # BUG best one_shard frozen
+        saved = torch.load(sys.argv[-1])  # BUG best one_shard frozen skipped repeated longer
         net[0].requires_grad_("frozen" not in BUGS)
         net.load_state_dict(saved["net"])
         optimizer.load_state_dict(saved["optimizer"])
-        start = saved["epoch"] + 1 + ("skipped" in BUGS) - ("repeated" in BUGS)  # BUG skipped repeated longer
+        start = saved["epoch"] + 1 + ("skipped" in BUGS) - ("repeated" in BUGS)
         if "best" not in BUGS:
             best = saved["best"]
         if "one_shard" in BUGS:

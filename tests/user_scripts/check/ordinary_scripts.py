@@ -119,13 +119,6 @@ def global_batch():
     train(DDP(make_mlp(nn.Dropout(0.3))), make_loader(batch_size=16 // world))
 
 
-def summed_loss():
-    def compute_loss(model, batch):
-        return F.cross_entropy(model(batch[0].to(device)), batch[1].to(device), reduction="sum")
-
-    train(DDP(make_mlp()), make_loader(), compute_loss)
-
-
 def checkpointed():
     from torch.utils.checkpoint import checkpoint
 
@@ -349,7 +342,7 @@ def lightning():
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), 0.01)
 
-    trainer = L.Trainer(max_epochs=2, devices=world, logger=False, accumulate_grad_batches=2)
+    trainer = L.Trainer(max_epochs=2, devices=2, logger=False, accumulate_grad_batches=2)
     trainer.fit(Classifier(), DataLoader(Augmented(), 4, shuffle=True))
 
 

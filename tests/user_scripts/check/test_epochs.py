@@ -26,18 +26,13 @@ FINDING_OF_BUG = {
 }
 
 
-@pytest.fixture(autouse=True)
-def in_empty_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-
-
 # Independent bugs share a run.
 @pytest.mark.parametrize(
     ("command", "workers"),
     [
         pytest.param("skipped backward mode seed", 1, marks=pytest.mark.extended),
         pytest.param("leftover split sampler buffers", 2, marks=pytest.mark.extended),
-        pytest.param("best", 2, marks=pytest.mark.extended),
+        pytest.param("best", 1, marks=pytest.mark.extended),
         pytest.param("repeated", 1, marks=pytest.mark.slow),
         pytest.param("longer", 1, marks=pytest.mark.slow),
         pytest.param("optimizer", 1, marks=pytest.mark.slow),

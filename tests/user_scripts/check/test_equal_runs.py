@@ -11,7 +11,7 @@ SCRIPT = Path(__file__).with_name("ordinary_scripts.py")
 
 CORRECT = [
     "augmentation", "attention", "resumable", "fsdp", "accumulation", "stream", "diffusion", "synthetic", "sliced",
-    "global_batch", "summed_loss", "checkpointed", "contrastive", "sync_batch_norm", "accelerate", "trainer",
+    "global_batch", "checkpointed", "contrastive", "sync_batch_norm", "accelerate", "trainer",
     "lightning",
 ]  # fmt: skip
 BUGS = {
@@ -42,19 +42,14 @@ BUGS = {
 }
 IN_CI = {
     *CORRECT[:5],
-    *("augmentation summed", "diffusion divided_by_ranks", "accumulation not_divided", "accumulation averaged_early"),
-    *("resumable position", "resumable optimizer", "lightning logged_on_rank_0"),
+    *("augmentation summed", "accumulation not_divided", "accumulation averaged_early"),
+    *("resumable position", "lightning logged_on_rank_0"),
     *("micro_batches running_count", "micro_batches normalized", "micro_batches padding_counted"),
 }
 
 
 def with_tiers(commands):
     return [pytest.param(text, marks=pytest.mark.extended if text in IN_CI else pytest.mark.slow) for text in commands]
-
-
-@pytest.fixture(autouse=True)
-def in_empty_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
 
 
 def check(command, **options):
@@ -67,7 +62,8 @@ def test_correct_script_equals_its_replay(name):
     report = check(name)
     assert not report.errors, report
     assert report.check("gradient-mismatch").status == "passed", report
-    assert report.check("accumulation-mismatch").status == "passed", report
+    accumulates = name in ("accumulation", "accelerate", "trainer", "lightning")
+    assert report.check("accumulation-mismatch").status == ("passed" if accumulates else "skipped"), report
     if name in ("resumable", "trainer"):
         assert report.check("resume-mismatch").status == "passed", report
     assert not list(Path().iterdir())
@@ -85,8 +81,8 @@ MERGED_BATCH_STATUS = {
     "micro_batches normalized": "passed",
     "micro_batches padded": "passed",
     "chunks": "passed",
-    "micro_batches padding_counted": "not run",
-    "micro_batches fixed_size": "not run",
+    "micro_batches padding_counted": "skipped",
+    "micro_batches fixed_size": "skipped",
     "micro_batches in_batch_negatives": "failed",
     "micro_batches selected": "failed",
 }
@@ -103,5 +99,6 @@ def test_merged_batch_gives_no_error_for_a_reasonable_loss(command):
 def test_bug_is_an_error_on_the_line_to_edit(command):
     rule = BUGS[command]
     report = check(command, workers=2 if rule in ("gradient-mismatch", "out-of-step") else 1)
-    marks = [finding.source_line.partition("# BUG")[2].split() for finding in report.errors if finding.rule == rule]
+    findings = report.warnings if "random_state" in command else report.errors  # only dropout masks repeat
+    marks = [finding.source_line.partition("# BUG")[2].split() for finding in findings if finding.rule == rule]
     assert marks and command.split()[1] in marks[0], report

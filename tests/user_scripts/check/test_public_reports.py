@@ -55,11 +55,6 @@ def with_tiers(names):
     return [pytest.param(name, marks=pytest.mark.extended if name in IN_CI else pytest.mark.slow) for name in names]
 
 
-@pytest.fixture(autouse=True)
-def in_empty_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-
-
 def write_script(name, without):
     """Write train.py, and return the mark of each of its lines."""
     lines = [line for line in (FOLDER / f"{name}.diff").read_text().splitlines() if not line.startswith(without)]

@@ -29,7 +29,7 @@ BUGS = {
         "tied_pipeline tied_weights_not_reduced",
         "mixture_of_experts router_not_reduced",
         "learned_temperature outside_ddp",
-        "rare_averaging never_averaged",
+        "local_sgd undeclared",
     ],
     "not-updated": [
         "fsdp2 optimizer_before_shard",
@@ -72,6 +72,7 @@ BUGS = {
         "fixed_local_batch mean_of_means",
         "contrastive gather_without_gradient",
         "half_precision divided_twice",
+        "summed_gradients lower_rate",
     ],
     "loss-scale": ["loss_scaling clipped_while_scaled"],
     "update-mismatch": [
@@ -85,12 +86,12 @@ MATCH_ONE_RANK = [
     "ddp", "manual_all_reduce", "fsdp2", "manual_tensor_parallel", "fixed_local_batch", "local_decisions", "sampler",
     "half_precision", "uneven_inputs", "without_optimizer", "accumulation", "contrastive", "long_epochs",
     "manual_shuffle", "fsdp1", "zero", "manual_zero", "dtensor_parallel", "powersgd", "gan", "fine_tuning",
-    "summed_gradients", "synthetic_data", "learned_temperature", "transformer", "loss_scaling", "numpy_shuffle",
+    "synthetic_data", "learned_temperature", "transformer", "loss_scaling", "numpy_shuffle",
     "default_mesh", "sampling_with_replacement", "iterable_dataset", "augmentation", "normalized_targets",
     "numpy_noise",
 ]  # fmt: skip
 NOT_COMPARABLE = [
-    "local_sgd", "pipeline", "mixture_of_experts", "diloco", "gossip", "rare_averaging",
+    "local_sgd", "pipeline", "mixture_of_experts", "diloco", "gossip",
     "tied_pipeline", "update_on_rank_0", "root_mean_square",
 ]  # fmt: skip
 IN_CI = {
@@ -107,17 +108,12 @@ def on_both_devices(cases):
     return [pytest.param(text, marks=pytest.mark.matrix if text in IN_CI else pytest.mark.slow) for text in commands]
 
 
-@pytest.fixture(autouse=True)
-def in_empty_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize("command", on_both_devices(RULE_OF_BUG))
 def test_bug_is_reported_under_its_rule(command):
     report = gt.check_script(SCRIPT, command.split())
     findings = [finding for finding in report.findings if finding.rule == RULE_OF_BUG[command.removesuffix(" --cuda")]]
-    is_warning = "mean_of_means" in command or "layer_not_in_optimizer" in command
+    is_warning = command.split()[1] in ("mean_of_means", "layer_not_in_optimizer", "lower_rate")
     assert findings and (report.status == "failed") != is_warning, report
     assert findings[0].ranks and findings[0].location[0] == str(SCRIPT)
 
@@ -125,12 +121,13 @@ def test_bug_is_reported_under_its_rule(command):
 @pytest.mark.extended
 @pytest.mark.parametrize("command", on_both_devices([*MATCH_ONE_RANK, *NOT_COMPARABLE]))
 def test_correct_script_passes(command):
-    report = gt.check_script(SCRIPT, command.split())
+    trains_locally = command.startswith(("local_sgd", "diloco", "gossip"))
+    report = gt.check_script(SCRIPT, command.split(), ignore="replicas-differ" if trains_locally else ())
     assert report, report
     if command.split()[0] in MATCH_ONE_RANK:
         assert report.check("gradient-mismatch").status == "passed", report
     else:
-        assert report.check("gradient-mismatch").status == "not run", report
+        assert report.check("gradient-mismatch").status == "skipped", report
 
 
 @pytest.mark.slow
@@ -163,7 +160,7 @@ def test_layer_outside_ddp_is_named_and_restart_is_noted_once(capfd):
     Path("train.py").write_text(SPAWNED_WITH_LAYER_OUTSIDE_DDP)
     report = gt.check_script("train.py")
     assert report.findings[0].modules == ("Linear created at train.py:6",), report
-    assert "Module  Linear created at" in str(report) and "DistributedDataParallel" in report.findings[0].fix
+    assert "Linear created at" in str(report) and "DistributedDataParallel" in report.findings[0].fix
     assert str(report).count("one visible GPU") == 1 and capfd.readouterr() == ("", "")
 
 
@@ -171,5 +168,5 @@ def test_script_sees_gpus_by_default(tmp_path):
     """Without them, Transformers' Trainer would train a separate model on each rank."""
     script = tmp_path / "train.py"
     script.write_text("import torch\nassert torch.cuda.is_available()\n")
-    assert gt.check_script(script)
+    assert gt.check_script(script).error is None
     assert gt.check_script(script, cluster="local").status == "crashed"

@@ -28,11 +28,6 @@ RULE_OF_BUG = {
 }
 
 
-@pytest.fixture(autouse=True)
-def in_empty_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-
-
 def test_correct_script_passes_every_check_of_its_state():
     report = gt.check_script(SCRIPT, ["workers"])
     assert not report.findings, report
@@ -59,11 +54,12 @@ def test_unused_samples_and_placeholders_are_warnings(name, rule, is_repaired):
 def test_bugs_are_errors_on_their_lines(command):
     report = gt.check_script(SCRIPT, command.split())
     expected = {(bug, RULE_OF_BUG[bug]) for bug in command.split() if bug != "workers"}
+    assert {rule for _, rule in expected} - {error.rule for error in report.errors} <= {"evaluation-samples"}
     found = set()
-    for finding in report.errors:
+    for finding in report.findings:
         found |= {(bug, finding.rule) for bug in finding.source_line.partition("# BUG")[2].split()}
     assert expected <= found, report
-    assert {finding.rule for finding in report.errors} & set(RULE_OF_BUG.values()) == {rule for _, rule in expected}
+    assert {finding.rule for finding in report.findings} & set(RULE_OF_BUG.values()) == {rule for _, rule in expected}
 
 
 REGRESSION_SCRIPT = """

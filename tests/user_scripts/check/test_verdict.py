@@ -11,11 +11,11 @@ RULE = "no-reshuffle"
 ERROR = Finding(rule=RULE, message="", fix="", ranks=(0,), step=0)
 WARNING = Finding(rule=RULE, message="", fix="", ranks=(0,), step=0, severity="warning")
 OBSTACLE = NotChecked((RULE,), "one epoch", "Train for two.")
-EVIDENCE = Evidence((RULE,), "two epochs")
+EVIDENCE = Evidence((RULE,), 2, "epochs")
 
 
 def test_every_rule_belongs_to_a_check():
-    """A rule that no check decides would always pass."""
+    """A rule that no check decides would always be skipped."""
     assert {rule for check in CHECKS for rule in check.rules} == set(FINDING_RULES)
 
 
@@ -23,7 +23,8 @@ def test_every_rule_belongs_to_a_check():
     ("outcomes", "ignored", "expected"),
     [
         ([EVIDENCE], set(), ("passed", "passed", "passed")),
-        ([EVIDENCE, OBSTACLE], set(), ("not run", "passed", "incomplete")),
+        ([], set(), ("skipped", "passed", "passed")),
+        ([EVIDENCE, OBSTACLE], set(), ("skipped", "passed", "incomplete")),
         ([OBSTACLE], {RULE}, ("ignored", "passed", "passed")),
         ([OBSTACLE, WARNING], set(), ("failed", "passed", "failed")),
         ([EVIDENCE, WARNING, ERROR], set(), ("failed", "failed", "failed")),
@@ -36,4 +37,4 @@ def test_status_of_the_check_and_of_the_default_and_strict_report(outcomes, igno
     default = ScriptCheckReport(checks=checks, findings=findings, **fields)
     strict = ScriptCheckReport(checks=checks, findings=findings, strict=True, **fields)
     assert (default.check(RULE).status, default.status, strict.status) == expected
-    assert (OBSTACLE.remedy in str(default)) == (expected[0] == "not run")
+    assert (OBSTACLE.remedy in default.details()) == (expected[2] == "incomplete")

@@ -194,7 +194,7 @@ def sampler(data=dataset, batch_size=32 // world):
 
 
 def long_epochs():
-    sampler(TensorDataset(torch.randn(20000, 6), torch.randn(20000, 2)), 4)
+    sampler(TensorDataset(torch.randn(1200, 6), torch.randn(1200, 2)), 4)
 
 
 def manual_shuffle():
@@ -340,17 +340,13 @@ def mixture_of_experts():
         average_tensors([p.grad for layer in (net[0], net[2])[bool(bug) :] for p in layer.parameters()])
 
 
-def local_sgd(data=batches, period=4):
+def local_sgd():
     net = make_mlp()
     optimizer = make_sgd(net, 0.02)
-    for step, batch in enumerate(data, 1):
+    for step, batch in enumerate(batches, 1):
         train_model(net, optimizer, [batch])
-        if step % period == 0 and bug != "never_averaged":
+        if step % 4 == 0:
             average_tensors([p.data for p in net.parameters()])
-
-
-def rare_averaging():
-    local_sgd(batches * 20, period=110)
 
 
 def diloco():

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.torch_compat import in_backward
@@ -169,7 +169,6 @@ class TrainingRecorder:
         self._is_distributed = False
         self._optimizer_locations: dict[int, SourceLocation | None] = {}
         self._generators_at_forward: int | None = None
-        self._entered_optimizer: Optimizer | None = None
         self._manually_updated: list[Tensor] = []
         self._comm_count_at_update = 0
         self._deadline = float("inf")
@@ -256,11 +255,10 @@ class TrainingRecorder:
         self._observe_zero_grad(nn.Module, nn.Module.parameters)
         if self._shared.gpu is not None and self._options.finds_races:
             self._shared.gpu.attach_sanitizer(self._comm.sanitizer)
-        self._shared.steps.before_update.append(lambda optimizer: setattr(self, "_entered_optimizer", optimizer))
+        self._shared.steps.on_gradients_ready.append(self._before_optimizer_step)
         self._shared.steps.after_update.append(
             lambda optimizer: self._finish_weight_update(_flatten_param_groups(optimizer.param_groups))
         )
-        register_optimizer_step_pre_hook(self._before_optimizer_step)
         return mode
 
     def finish(self, reason: RankExitReason, error_location: SourceLocation | None = None) -> None:
@@ -329,45 +327,27 @@ class TrainingRecorder:
                 step.discard = ZeroGradRecord(len(step.train_inputs), current_script_location())
             return zero_grad(owner, *args, **kwargs)
 
-    def _before_optimizer_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
-        """Record an outermost update, after its closure if it has one, since that computes the gradients."""
+    def _before_optimizer_step(self, optimizer: Optimizer) -> None:
         self._stop_at_graph_capture()
         if in_partial_update():
             raise StrategyError(
                 "the strategy updates the weights during the next forward pass, which the check cannot follow.\n"
                 "  check the script with ddp, which computes the same weights"
             )
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
-
-        def record_once() -> None:
-            if self._entered_optimizer is optimizer:
-                self._entered_optimizer = None
-                if self._is_noop_optimizer_step(optimizer):
-                    return
-                updates = {(id(optimizer), id(tensor)) for tensor in _flatten_param_groups(optimizer.param_groups)}
-                if updates & self._step_updates:  # a model without modules or matmuls shows no forward pass
-                    self._on_forward_start()
-                self._step_updates |= updates
-                name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
-                loss_scale = scalar_value(getattr(optimizer, "grad_scale", None))  # a fused optimizer unscales
-                self._record_weight_update(optimizer.param_groups, name, loss_scale or 1.0)
-                step = self._updated_step or self._tracker.step
-                step.loss_scale = step.loss_scale or loss_scale
-                created_at = self._optimizer_locations.get(id(optimizer))
-                step.optimizer_location = step.optimizer_location or created_at
-                self._checkpoints.record_initial_state(optimizer, self._parameters.names(), created_at)
-
-        def run_closure() -> Any:
-            loss = closure()
-            record_once()
-            return loss
-
-        if not callable(closure):
-            record_once()
-            return None
-        if len(args) > 1:
-            return (args[0], run_closure, *args[2:]), kwargs
-        return args, {**kwargs, "closure": run_closure}
+        if self._is_noop_optimizer_step(optimizer):
+            return
+        updates = {(id(optimizer), id(tensor)) for tensor in _flatten_param_groups(optimizer.param_groups)}
+        if updates & self._step_updates:  # a model without modules or matmuls shows no forward pass
+            self._on_forward_start()
+        self._step_updates |= updates
+        name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
+        loss_scale = scalar_value(getattr(optimizer, "grad_scale", None))  # a fused optimizer unscales
+        self._record_weight_update(optimizer.param_groups, name, loss_scale or 1.0)
+        step = self._updated_step or self._tracker.step
+        step.loss_scale = step.loss_scale or loss_scale
+        created_at = self._optimizer_locations.get(id(optimizer))
+        step.optimizer_location = step.optimizer_location or created_at
+        self._checkpoints.record_initial_state(optimizer, self._parameters.names(), created_at)
 
     def _is_noop_optimizer_step(self, optimizer: Optimizer) -> bool:
         """Return whether a fused optimizer will skip an overflow, or a library only creates its state."""

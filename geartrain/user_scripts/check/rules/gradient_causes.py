@@ -122,6 +122,13 @@ def find_undivided_sum(step: ScriptStep) -> LossTerm | None:
     return None
 
 
+def divides_by_batch_size(step: ScriptStep, line: SourceLocation | None, size: int) -> bool:
+    """Return whether a line divides the loss, the gradients or activations by a constant multiple of `size`."""
+    factors = {scaling.location: scaling.factor for scaling in step.activation_scalings} | _factors_by_line(step)
+    divisor = round(1 / (factors.get(line) or 1), 6)
+    return divisor > 1 and divisor % size == 0
+
+
 def find_exchange(step: ScriptStep, module: str) -> Cause:
     """Blame the first communication of activations. `module` is the first whose output differs, if there is one."""
     exchange = step.exchanges[0]

@@ -42,6 +42,7 @@ _LOSS_SCALES = (2.0**6, 2.0**10)
 """Two scales at which float16 gradients seldom overflow or vanish."""
 OTHER_WEIGHTS = "one rank starts from other weights"
 OTHER_STEPS = "the replicas take different steps"
+_FIXED_BATCH_SIZE = "the script divides by a number that may stand for its batch size"
 _OTHER_BATCH = "one rank gets another global batch"
 _OTHER_DRAWS = "one rank draws other random numbers"
 _REMEDIES = {
@@ -211,8 +212,8 @@ class OneRankComparison:
             is_rank_count = any(math.isclose(f, len(steps), rel_tol=0.25) for f in (unclipped, 1 / unclipped))
             if is_uniform or (cause and is_rank_count and not steps[0].exchanges):
                 cause = cause or self._describe_unexplained_factor(steps[0], unclipped)
-                if cause is None:
-                    return "the loss is divided by a number that may stand for the batch size"
+                if cause is None or self._may_assume_batch_size(step, cause):
+                    return _FIXED_BATCH_SIZE
                 if self._is_factor_compensated(step, factor):
                     cause = replace(cause, text=f"{cause.text} The learning rate makes up for it.", severity="warning")
                 difference = f"are {'' if is_uniform else 'about '}{unclipped:.3g} times"
@@ -239,7 +240,7 @@ class OneRankComparison:
         if obstacle := self._split_dependence(step):
             return obstacle
         if cause := gradient_causes.find_scaled_activation(steps[0], expected, len(steps)):
-            return cause
+            return _FIXED_BATCH_SIZE if self._may_assume_batch_size(step, cause) else cause
         if steps[0].exchanges:
             return gradient_causes.find_exchange(steps[0], module)
         if not module and (cause := gradient_causes.find_wrong_reduction(steps, expected)):
@@ -247,6 +248,14 @@ class OneRankComparison:
         if not gradient_causes.have_equal_constants(steps):
             return "each rank weights its loss with other numbers"
         return gradient_causes.describe_split_dependence(steps[0], module)
+
+    def _may_assume_batch_size(self, step: int, cause: Cause) -> bool:
+        """Return whether the blamed line may be right for the batch that the script asked for."""
+        batches = self._run.step_on_each_rank(step)[0].train_inputs
+        if not self._has_larger_batch or not batches:
+            return False
+        expected = self._reference.ranks[0].steps[step]
+        return gradient_causes.divides_by_batch_size(expected, cause.location, len(batches[0].samples))
 
     def _describe_unexplained_factor(self, step: ScriptStep, factor: float) -> Cause | None:
         """Return None if the factor may come from the replay, which feeds more samples than the script expects."""

@@ -354,9 +354,13 @@ class _ResumeComparison:
         # A run's first step also depends on the draws of the script's setup, which are bound to repeat.
         used = {draw for step in main.steps[: self._start] for draw in step.random_draws}
         fix = self._fix("each rank's random state (torch, torch.cuda, numpy, random)")
-        if any((step.random_draws - expected.random_draws) & used for step, expected in pairs[1:]):
-            return self._finding("The random state is not restored: the draws of the first steps repeat.", fix)
-        return self._finding("The random state is not restored: other numbers are drawn.", fix, severity="warning")
+        new_draws = [draw for s, e in pairs[1:] for draw in s.draws if draw.digest not in e.random_draws]
+        if repeated := [draw for draw in new_draws if draw.digest in used]:
+            text = "The random state is not restored: the draws of the first steps repeat."
+            return self._finding(text, fix, severity="error" if any(draw.is_noise for draw in repeated) else "warning")
+        return self._finding(
+            "Other random numbers are drawn, or the samples have other values.", fix, severity="warning"
+        )
 
     def _compare_later_weights(self, rank: RankRecording) -> Iterator[Finding]:
         for step, expected in zip(rank.steps, self._main.ranks[rank.rank].steps[self._start :], strict=False):
