@@ -313,6 +313,7 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
             call.items = [
                 CollectiveBuffers(gpu.cpu_views(item.inputs), gpu.cpu_views(item.outputs)) for item in call.items
             ]
+        inputs = [tensor for item in call.items for tensor in item.inputs]
         if client.shared.shapes_only:
             strip_collective_data(call, self.group_rank)
         outputs = [item.outputs for item in call.items]
@@ -325,7 +326,6 @@ class SchedulerBackedProcessGroup(PythonProcessGroup):
         self._enqueue_collective(work, call)
         _record_launch_overhead(work, gpu)
         if client.shared.on_comm_launch is not None:
-            inputs = [tensor for item in call.items for tensor in item.inputs]
             is_source = call.kind == "broadcast" and call.root == self.group_rank
             reduction = None if call.op is None else reduce_op_name(call.op)
             client.shared.on_comm_launch(work, call.kind, self._ranks, inputs, [] if is_source else result, reduction)

@@ -49,7 +49,8 @@ def train(rank, world):
         if "forgetful" not in WORDS:
             optimizer.load_state_dict(state)
     options = {"num_workers": 1, "multiprocessing_context": "spawn"} if "spawned_loader" in WORDS else {}
-    loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, world, rank, shuffle=False), **options)
+    sampler = DistributedSampler(data, world, 0 if "one_shard" in WORDS else rank, shuffle=False)
+    loader = DataLoader(data, BATCH, sampler=sampler, **options)  # BUG one_shard
     for step, x in enumerate(itertools.cycle(loader) if "endless" in WORDS else loader, 1):
         if step <= start:
             continue

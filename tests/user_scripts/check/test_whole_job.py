@@ -24,6 +24,7 @@ def few_recorded_steps(monkeypatch):
         ("no_ddp", {}, "replicas-differ", "error"),
         ("no_ddp huge", {"shapes_only": True}, "replicas-differ", "error"),
         ("global_count", {}, "gradient-mismatch", "error"),
+        ("one_shard fixed_shape", {}, "duplicate-data", "error"),
         ("summed", {}, "gradient-mismatch", "warning"),
         ("divided fixed_shape needs_peers", {}, "gradient-mismatch", "error"),
         ("all_save long", {}, "file-race", "error"),

@@ -108,7 +108,8 @@ class LoaderObserver:
         self._current[iterator] = LoaderEpochRecord(
             location=current_script_location(),
             dataset_id=id(loader.dataset),
-            length=_count_batches(loader),
+            dataset_size=_length(loader.dataset) or 0,
+            length=_length(loader.sampler if loader.batch_sampler is None else loader.batch_sampler),
             num_workers=loader.num_workers,
             first_step=step,
             last_step=step,
@@ -242,9 +243,9 @@ def _count_dropped_samples(loader: Any, sampler: Any) -> int:
     return dropped
 
 
-def _count_batches(loader: Any) -> int | None:
+def _length(items: Any) -> int | None:
     try:
-        return len(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+        return len(items)
     except (TypeError, NotImplementedError, ValueError):
         return None
 

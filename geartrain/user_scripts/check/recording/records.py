@@ -398,6 +398,7 @@ class LoaderEpochRecord:
     """One pass over a `DataLoader`.
 
     Attributes:
+        dataset_size: The number of samples, or 0 if that is unknown.
         indices, batch_hashes: The first sample indices and batches.
         sampler_seed: The seed of a shuffling `DistributedSampler`.
         created_at, sampler_created_at: The lines that constructed the loader and its `DistributedSampler`.
@@ -409,6 +410,7 @@ class LoaderEpochRecord:
 
     location: SourceLocation | None
     dataset_id: int
+    dataset_size: int
     length: int | None
     num_workers: int
     first_step: int

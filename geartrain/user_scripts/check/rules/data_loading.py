@@ -25,7 +25,7 @@ _MIN_SHUFFLED_INDICES = 8
 
 def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
     """Yield findings for ranks or loader workers that repeat each other's samples."""
-    sampler_findings = list(_check_samplers(run)) or list(_check_dataset_order(run))
+    sampler_findings = list(_check_samplers(run)) or list(_check_dataset_order(run)) or list(_check_shards(run))
     yield from sampler_findings
     for rank in run.ranks:
         yield from _check_loader_workers(rank)
@@ -48,7 +48,7 @@ def check_disjoint_data(run: ScriptRecording) -> Iterator[RuleOutcome]:
         shared = _find_shared_samples(steps)
         finding = partial(_model_input_finding_factory, second, ranks=(first.rank, second.rank))
         always_shared = len({step.index for step in shared}) == len(steps) >= _MIN_OVERLAPPING_STEPS
-        if 2 * len(repeated) > len(steps):
+        if not sampler_findings and 2 * len(repeated) > len(steps):
             yield finding(repeated[0])(
                 rule="duplicate-data",
                 message="Data-parallel ranks train on the same batches.",
@@ -125,6 +125,26 @@ def _check_samplers(run: ScriptRecording) -> Iterator[Finding]:
                 step=epoch.first_step,
                 location=subset.location or epoch.created_at,
             )
+
+
+def _check_shards(run: ScriptRecording) -> Iterator[Finding]:
+    """Report replicas that all load the same part of a dataset. Augmentation hides that in the batches' values."""
+    epochs = [epoch for rank in run.ranks for epoch in rank.training_epochs[:1]]
+    all_ranks = tuple(range(len(run.ranks)))
+    are_replicas = any(record.replica_key == all_ranks for record in run.ranks[0].parameters.values())
+    if len(epochs) < 2 or (run.activation_exchanges and not are_replicas):
+        return
+    first = epochs[0]
+    is_shard = first.length and ((first.length - 1) * first.batch_size + 1) * len(epochs) <= first.dataset_size
+    if is_shard and first.num_batches > 2 and first.indices and all(e.indices == first.indices for e in epochs):
+        yield Finding(
+            rule="duplicate-data",
+            message="All ranks load the same shard of the dataset, and none loads the others.",
+            fix="Give each sampler its own data-parallel rank.",
+            ranks=all_ranks,
+            step=first.first_step,
+            location=first.sampler_created_at or first.created_at,
+        )
 
 
 def _check_dataset_order(run: ScriptRecording) -> Iterator[Finding]:
