@@ -240,6 +240,7 @@ def record_script(
                 shapes_only=options.shapes_only,
                 share_ranks=not options.shapes_only,
                 sandbox=sandbox,
+                explain=options.is_main_run,
             )
         except RunError as failure:
             record = failure.record

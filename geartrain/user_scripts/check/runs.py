@@ -9,6 +9,7 @@ from functools import cached_property
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option, Placeholder
 from geartrain.user_scripts.check.recorded_run import ScriptRecording
+from geartrain.user_scripts.check.recording.checkpoint_observer import CheckpointAccess
 from geartrain.user_scripts.check.recording.recorder import RecordingOptions
 from geartrain.user_scripts.sandbox.session import Sandbox
 
@@ -57,7 +58,7 @@ class ScriptRuns:
         self.one_rank_error = "the script failed"
         self._private_parameters: set[str] = set()
         bounds = DEFAULT_BOUNDS if steps is None else RecordingOptions(max_steps=steps)
-        options = replace(bounds, record_values=not shapes_only, finds_races=True, shapes_only=shapes_only)
+        options = replace(bounds, record_values=not shapes_only, is_main_run=True, shapes_only=shapes_only)
         if sandbox is None:  # short epochs would take the script to its saving and publishing code
             options = replace(options, shorten_epochs=False)
         self.main = self.record(num_ranks, options)
@@ -65,7 +66,7 @@ class ScriptRuns:
             # The script may rely on whole epochs.
             self.main = self.record(num_ranks, replace(options, shorten_epochs=False))
         self._private_parameters = self.main.private_parameters()
-        options = replace(self.main.options, finds_races=False)  # further runs start from these
+        options = replace(self.main.options, is_main_run=False)  # further runs start from these
         self.main = replace(self.main, options=options).without_parameters(self._private_parameters)
 
     @cached_property
@@ -130,11 +131,14 @@ class ScriptRuns:
         return None
 
     def record_interrupted(
-        self, main: ScriptRecording, stop_step: int, resumed_steps: int
+        self, main: ScriptRecording, save: CheckpointAccess, resumed_steps: int
     ) -> tuple[ScriptRecording, ScriptRecording]:
-        """Return a run like `main` that is stopped after `stop_step` steps, and a new one that finds its files."""
+        """Return a run like `main` that is stopped after `save`, and a new one that finds its files."""
         options = replace(main.options, record_values=False)
-        stopped = self._record(self.num_ranks, replace(options, max_steps=stop_step), self._sandbox, ())
+        # A GradScaler may have skipped the last updates before the save.
+        is_scaled = any(step.loss_scale for step in main.step_on_each_rank(save.step))
+        until_save = replace(options, max_steps=save.step, extra_passes=save.num_passes if is_scaled else 0)
+        stopped = self._record(self.num_ranks, until_save, self._sandbox, ())
         options = replace(options, max_steps=resumed_steps, is_restart=True)
         inherited = None if self._sandbox is None else self._sandbox.inherit()
         resumed = self._record(self.num_ranks, options, inherited, self.resume_args)

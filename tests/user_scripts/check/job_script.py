@@ -63,6 +63,8 @@ def train(rank, world):
             dist.barrier()
     if rank == 0 or "all_save" in WORDS:
         torch.save(net.state_dict(), "final")  # BUG all_save
+    if "results" in WORDS:
+        Path("results.txt").write_text("done" if "equal" in WORDS else str(rank))  # BUG results
     dist.all_reduce(torch.ones(1))
     if "no_ddp" in WORDS:
         net.load_state_dict(torch.load("final"))

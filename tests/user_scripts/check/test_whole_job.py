@@ -27,6 +27,8 @@ def few_recorded_steps(monkeypatch):
         ("one_shard fixed_shape", {}, "duplicate-data", "error"),
         ("summed", {}, "gradient-mismatch", "warning"),
         ("divided fixed_shape needs_peers", {}, "gradient-mismatch", "error"),
+        ("results", {}, "file-race", "error"),
+        ("results equal", {}, "file-race", "warning"),
         ("all_save long", {}, "file-race", "error"),
         ("forgetful long save=6", {"workers": 1}, "resume-mismatch", "error"),
         ("hosts save=1", {"cluster": "ethernet-10g"}, "shared-disk", "warning"),

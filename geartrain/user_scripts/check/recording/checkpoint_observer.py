@@ -28,13 +28,14 @@ _CHECKPOINT_SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".safetensors", ".distcp
 
 @dataclass(frozen=True)
 class CheckpointAccess:
-    """A checkpoint file that was written or read after `step` optimizer steps. A buffer has the `path` ""."""
+    """A checkpoint that was used after `step` steps and `num_passes` backward passes. A buffer has the `path` ""."""
 
     kind: Literal["save", "load"]
     path: str
     step: int
     location: SourceLocation | None
     in_background: bool
+    num_passes: int
 
 
 @dataclass(frozen=True)
@@ -123,7 +124,8 @@ class CheckpointObserver:
         path = real_path(os.path.realpath(name)) if isinstance(name, str | os.PathLike) else ""
         in_background = threading.current_thread() is not threading.main_thread()
         step = self._tracker.step.index
-        self._writer.write(CheckpointAccess(kind, path, step, current_script_location(), in_background))
+        num_passes = len(self._tracker.step.backward_passes)
+        self._writer.write(CheckpointAccess(kind, path, step, current_script_location(), in_background, num_passes))
 
 
 def _parameter_ids(optimizer: Optimizer) -> set[int]:

@@ -13,14 +13,21 @@ import torch.distributed as dist
 
 from geartrain.common.usercode.stack_frames import is_user_file
 from geartrain.user_scripts.check.recording.checkpoint_observer import CheckpointObserver
-from geartrain.user_scripts.check.recording.records import FileAccess, RecordWriter, current_script_location
+from geartrain.user_scripts.check.recording.records import (
+    FileAccess,
+    FileContent,
+    RecordWriter,
+    current_script_location,
+)
 from geartrain.user_scripts.check.recording.tensor_dependencies import TensorDependencyTracker
+from geartrain.user_scripts.check.recording.tensor_summary import hash_bytes
 from geartrain.user_scripts.sandbox.outputs import cache_folders
 from geartrain.user_scripts.sandbox.rank_hooks import real_path
 from geartrain.user_scripts.sandbox.view import is_inside, is_kernel_path
 from geartrain.user_scripts.saves import Save, observe_saves
 
 _AUDIT_EVENTS = frozenset(("open", "os.rename", "fcntl.flock"))
+_HASHED_BYTES = 2**20
 _SERIALIZERS = ("torch.serialization", "torch.jit", "safetensors", "numpy", "pandas", "PIL")
 
 
@@ -38,7 +45,7 @@ class FileObserver:
         self._writer = writer
         self._caches = [real_path(folder) for folder in cache_folders(os.getcwd())]
         self._busy_threads: set[int] = set()
-        self._truncated: list[str] = []
+        self._truncated: dict[str, FileAccess] = {}
         self._lock_count = 0
         self._joined_group = False
 
@@ -47,13 +54,21 @@ class FileObserver:
         sys.addaudithook(self._handle_audit_event)
         observe_saves(self._on_save)
 
-    def before_communication(self) -> None:
-        """Record which of the files that the rank has opened for writing are still empty."""
+    def record_contents(self) -> None:
+        """Record what the rank has written since the last call, before another rank can overwrite it."""
+        import psutil
+
+        self._busy_threads.add(threading.get_ident())  # these reads are not the script's
         while self._truncated:
-            path = self._truncated.pop()
-            with suppress(OSError):
-                if not os.path.getsize(path):
-                    self._record_access(path, "emptied")
+            path, write = self._truncated.popitem()
+            if not os.path.isfile(path):
+                continue
+            with suppress(OSError), open(path, "rb") as file:
+                content = file.read(_HASHED_BYTES)
+                handles = [] if content else psutil.Process().open_files()
+                is_open = any(handle.path == path and handle.fd != file.fileno() for handle in handles)
+                self._writer.write(FileContent(write, hash_bytes(content) if content or is_open else None))
+        self._busy_threads.discard(threading.get_ident())
 
     def _on_save(self, save: Save) -> None:
         """Record a write in native code, which raises no audit event."""
@@ -83,16 +98,18 @@ class FileObserver:
             return
         if not writes:
             self._record_access(path, "read")
-        elif flags & os.O_TRUNC:
-            self._record_access(path, "write")
-            self._truncated.append(path)
+        elif flags & os.O_TRUNC and (write := self._record_access(path, "write")):
+            self._truncated[path] = write
 
-    def _record_access(self, path: str, kind: Literal["read", "write", "rename", "emptied"]) -> None:
+    def _record_access(self, path: str, kind: Literal["read", "write", "rename"]) -> FileAccess | None:
         path = real_path(path)
-        if not (is_kernel_path(path) or is_inside(path, self._caches) or path.endswith(".lock")):
-            self._joined_group |= dist.is_initialized() or self._tracker.comm_count > 0
-            sync_count = self._tracker.comm_count + self._lock_count + self._joined_group
-            self._writer.write(FileAccess(path, kind, sync_count, self._tracker.step.index, current_script_location()))
+        if is_kernel_path(path) or is_inside(path, self._caches) or path.endswith(".lock"):
+            return None
+        self._joined_group |= dist.is_initialized() or self._tracker.comm_count > 0
+        sync_count = self._tracker.comm_count + self._lock_count + self._joined_group
+        access = FileAccess(path, kind, sync_count, self._tracker.step.index, current_script_location())
+        self._writer.write(access)
+        return access
 
 
 def _resolve_path(file: Any, follow_symlink: bool = True) -> str:

@@ -70,11 +70,11 @@ class RecordingOptions:
     """Options for recording a script's training: when to stop, and which patches to apply to the script.
 
     Attributes:
-        max_steps: Stop after this many steps.
+        max_steps, extra_passes: Stop after this many steps, and this many further backward passes.
         max_cpu_seconds: Stop once a rank has trained for this long.
         shorten_epochs: End long passes over a data loader early.
         record_values: Keep the batches and random draws of the first steps, for a replay.
-        finds_races: Follow the CUDA streams, which is slow. Without it, the findings about races are meaningless.
+        is_main_run: Follow the CUDA streams to find races, and explain a crash by reruns. Both are slow.
         replay: Replaces the batches and random draws.
         probe: Changes the output for one evaluation sample.
         replaced_half: Makes loaders fill the first (0) or second (1) half of each batch with the other half's samples.
@@ -87,10 +87,11 @@ class RecordingOptions:
     """
 
     max_steps: int
+    extra_passes: int = 0
     max_cpu_seconds: float = float("inf")
     shorten_epochs: bool = False
     record_values: bool = False
-    finds_races: bool = False
+    is_main_run: bool = False
     replay: ReplayPlan | None = None
     probe: EvaluationProbe | None = None
     replaced_half: int | None = None
@@ -186,7 +187,7 @@ class TrainingRecorder:
         return self._observe_training()
 
     def _on_communication(self, *launch: Any) -> None:
-        self._files.before_communication()
+        self._files.record_contents()
         self._tracker.comm_count += 1
         if not self._options.is_rehearsal:
             self._comm.record_launch(*launch)
@@ -253,7 +254,7 @@ class TrainingRecorder:
         observe_shuffles(self._tracker, self._writer)
         self._observe_zero_grad(Optimizer, lambda optimizer: _flatten_param_groups(optimizer.param_groups))
         self._observe_zero_grad(nn.Module, nn.Module.parameters)
-        if self._shared.gpu is not None and self._options.finds_races:
+        if self._shared.gpu is not None and self._options.is_main_run:
             self._shared.gpu.attach_sanitizer(self._comm.sanitizer)
         self._shared.steps.on_gradients_ready.append(self._before_optimizer_step)
         self._shared.steps.after_update.append(
@@ -266,6 +267,7 @@ class TrainingRecorder:
         self._finish_update_without_optimizer()
         self._write_completed_step()
         self._loaders.write_epoch_records()
+        self._files.record_contents()
         if reason != "error":
             self._parameters.snapshot_weights(self._tracker.step)
             self._checkpoints.record_final_states(self._parameters.names())
@@ -432,7 +434,8 @@ class TrainingRecorder:
         completed = self._tracker.step.index
         cpu_seconds = sum(os.times()[:2])
         self._deadline = min(self._deadline, cpu_seconds + self._options.max_cpu_seconds)
-        at_step_limit = completed >= self._options.max_steps
+        position = completed, len(self._tracker.step.backward_passes)
+        at_step_limit = position >= (self._options.max_steps, self._options.extra_passes)
         # A script that never steps must end too.
         has_progress = completed >= _MIN_STEPS_BEFORE_TIME_LIMIT or len(self._tracker.step.inputs) > 256
         if (at_step_limit and torch.is_grad_enabled()) or (has_progress and cpu_seconds > self._deadline):

@@ -466,10 +466,18 @@ class FileAccess:
     """An access to a file. `sync_count` is the number of times that the rank had synchronized with others."""
 
     path: str
-    kind: Literal["read", "write", "rename", "emptied"]
+    kind: Literal["read", "write", "rename"]
     sync_count: int
     step: int
     location: SourceLocation | None
+
+
+@dataclass(frozen=True)
+class FileContent:
+    """A hash of what a rank has left in a file by its next communication, or None if it has closed the file empty."""
+
+    write: FileAccess
+    digest: int | None
 
 
 @dataclass(frozen=True)

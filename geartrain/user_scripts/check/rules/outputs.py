@@ -11,7 +11,7 @@ from functools import partial
 from geartrain.perf.trace.script_findings import Finding, format_file_and_line, shorten_path
 from geartrain.user_scripts.check.recorded_run import ScriptRecording
 from geartrain.user_scripts.check.recording.checkpoint_observer import CheckpointAccess
-from geartrain.user_scripts.check.recording.records import EvalOutputRecord, FileAccess, ScriptStep
+from geartrain.user_scripts.check.recording.records import EvalOutputRecord, FileAccess, FileContent, ScriptStep
 from geartrain.user_scripts.check.verdict import Evidence, RuleOutcome
 
 _DECIMAL_NUMBER = re.compile(r"(?<![\w.])-?\d+\.\d+(?![\w.])")
@@ -23,19 +23,23 @@ _MAX_CANDIDATES_PER_LINE = 4
 def check_file_races(run: ScriptRecording, ranks_per_host: int) -> Iterator[RuleOutcome]:
     """Yield a finding for each file that several ranks write, or that one reads while another may be writing it."""
     by_path: dict[str, list[tuple[int, FileAccess]]] = defaultdict(list)
+    contents: dict[tuple[str, int], set[int]] = defaultdict(set)
     for rank in run.ranks:
+        digests = {content.write: content.digest for content in rank.records_of_type(FileContent)}
         for access in rank.records_of_type(FileAccess):
-            by_path[access.path].append((rank.rank, access))
+            if (digest := digests.get(access, 0)) is not None:  # emptying a file loses nothing
+                by_path[access.path].append((rank.rank, access))
+                contents[access.path, access.sync_count].add(digest)
+    checkpoints = {save.path for save in run.checkpoints("save")}
     yield Evidence(("file-race",), len(by_path), "file(s)")
     for path, accesses in by_path.items():
         finding = partial(Finding, rule="file-race", tensors=(shorten_path(path),))
-        emptied = {(rank, access.sync_count) for rank, access in accesses if access.kind == "emptied"}
-        accesses = [(rank, access) for rank, access in accesses if (rank, access.sync_count) not in emptied]
         writes = [(rank, access) for rank, access in accesses if access.kind != "read"]
         if len(writers := {rank for rank, _ in writes}) > 1:
             share_a_host = len({rank // ranks_per_host for rank in writers}) < len(writers)
-            # A file of the setup that nothing reads, such as a copy of the options, holds no work.
-            holds_work = any(access.step or access.kind == "read" for _, access in accesses)
+            # Equal copies that nothing reads, and notes of the setup such as the options, hold no work.
+            differs = any(write.step and len(contents[path, write.sync_count]) > 1 for _, write in writes)
+            holds_work = differs or path in checkpoints or len(writes) < len(accesses)
             yield finding(
                 message="Several ranks write the same file, so it may be corrupt and keeps at most one rank's data.",
                 fix="Write it on rank 0 only, put the rank in its name, or use torch.distributed.checkpoint.",

@@ -46,7 +46,7 @@ def check_resuming(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     if main.ran_to_completion:
         lengths.append(main.num_steps - save.step + 1)  # one more shows whether it ends in time
     num_steps = max([_MIN_RESUMED_STEPS, *(length for length in lengths if length <= _MAX_RESUMED_STEPS)])
-    stopped, resumed = runs.record_interrupted(main, save.step, num_steps)
+    stopped, resumed = runs.record_interrupted(main, save, num_steps)
     comparison = _ResumeComparison(main, stopped, resumed, save)
     yield from comparison.compare()
     yield from check_files_across_hosts(stopped, resumed, runs.ranks_per_host)
@@ -78,7 +78,7 @@ def _check_latest_is_found(
     steps = [step for step in paths if any(other < step and paths[other] > paths[step] for other in paths)]
     first = min(saves.keys() & steps, default=None)
     if first is not None and checked_step not in steps:
-        stopped, restarted = runs.record_interrupted(runs.main, first, 1)
+        stopped, restarted = runs.record_interrupted(runs.main, saves[first], 1)
         if finding := _ResumeComparison(runs.main, stopped, restarted, saves[first]).find_older_checkpoint():
             yield finding
 
@@ -289,7 +289,9 @@ class _ResumeComparison:
 
     def _compare_data(self, main: RankRecording, pairs: list[tuple[ScriptStep, ScriptStep]]) -> Finding | None:
         for step, expected in pairs:
-            if step.train_samples == expected.train_samples or _batch_identity(step) == _batch_identity(expected):
+            if step.train_samples == _last_samples(expected, len(step.train_inputs)) or _batch_identity(
+                step
+            ) == _batch_identity(expected):
                 continue
             location = step.loader_indices[1] if step.loader_indices else self._data_location(step)
             return self._explain_other_batch(main, step, location)
@@ -349,7 +351,8 @@ class _ResumeComparison:
         return next((epoch.location for epoch in epochs if epoch.first_step <= step.index <= epoch.last_step), None)
 
     def _compare_draws(self, main: RankRecording, pairs: list[tuple[ScriptStep, ScriptStep]]) -> Finding | None:
-        if all(e.random_draws <= s.random_draws and e.train_samples == s.train_samples for s, e in pairs):
+        whole = pairs[1:] if self._save.num_passes else pairs  # the first may have begun before the save
+        if all(e.random_draws <= s.random_draws and e.train_samples == s.train_samples for s, e in whole):
             return None
         # A run's first step also depends on the draws of the script's setup, which are bound to repeat.
         used = {draw for step in main.steps[: self._start] for draw in step.random_draws}
@@ -449,6 +452,10 @@ class _ResumeComparison:
 def _count_batches(run: ScriptRecording, index: int) -> int:
     """Return the number of different batches that the ranks train on in a step."""
     return len({frozenset(step.train_samples) for step in run.step_on_each_rank(index) if step.train_inputs})
+
+
+def _last_samples(step: ScriptStep, num_batches: int) -> set[int]:
+    return {sample for batch in step.train_inputs[-num_batches:] for sample in batch.samples}
 
 
 def _batch_identity(step: ScriptStep) -> object:
