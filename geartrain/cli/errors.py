@@ -34,8 +34,13 @@ _ADVICE_BY_FOREIGN_FLAG = {
         "give the total number of processes as --workers N",
     ),
     "--model": "give the model as --workload NAME or --task NAME",
-    "--lora": "add it to the model, like --workload llama3-8b:tuning=lora",
-    "--seq-len": "add it to the model, like --workload llama3-8b:seq_len=2048",
+    "--per-device-train-batch-size": "plan and predict call it --micro-batch",
+    "--gradient-accumulation-steps": "give plan or predict the global --batch and the --micro-batch",
+    "--use-liger-kernel": "plan and predict call it --fused-loss",
+    **dict.fromkeys(
+        ("--dpo", "--grpo", "--ppo", "--kto", "--orpo"),
+        "for time, memory and cost, run\n  geartrain simulate --shapes-only --gpu 1xh100 YOUR_SCRIPT.py",
+    ),
 }
 """Advice for flags that users know from other tools, and that no similar spelling would lead to."""
 

@@ -110,14 +110,6 @@ BatchSplitFlag = Annotated[
         show_default=False,
     ),
 ]
-FrameworkFlag = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME",
-        help="Training framework to predict for: transformers, deepspeed, torchtitan:compile=true, megatron, nemo, "
-        "another built-in profile, or FILE.toml. (default: eager PyTorch, as geartrain trains)",
-    ),
-]
 SimulateFlag = Annotated[
     bool, typer.Option("--simulate", help="Simulate a few steps instead of using analytical models.")
 ]

@@ -69,7 +69,7 @@ def print_text(text: str, style: str | None = None) -> None:
 
 def print_error(error: Exception) -> None:
     """Print an error's class and message in red on stderr, without interpreting markup."""
-    message = f"{type(error).__name__}: {error}"
+    message = "\n".join([f"{type(error).__name__}: {error}", *getattr(error, "__notes__", ())])
     with suppress(OSError):  # source locations become relative to the working directory, if that still exists
         message = re.sub(rf"(?<= ){re.escape(os.getcwd() + os.sep)}(?=\S+:\d+ in )", "", message)
     stderr_console().print(wrap_text(message), style="red", markup=False, soft_wrap=True)

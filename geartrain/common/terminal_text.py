@@ -15,7 +15,9 @@ _UNBREAKABLE_PHRASE = re.compile(
     r"|--[a-z-]+ (?=\d)"  # a flag and its number
 )
 _OPTIONAL_PLURAL = re.compile(r"(?<![\w.:])(\d[\d,]*)((?: [A-Za-z-]{3,}){1,2})\((e?s)\)")
-_SHELL_COMMAND = re.compile(r"\s*(?:geartrain [a-z]+ --|torchrun -|srun -|pip install |[A-Z_]+=\S+ geartrain )")
+_SHELL_COMMAND = re.compile(
+    r"\s*(?:geartrain [a-z]+ (?:\S+ )?--|torchrun -|srun -|pip install |[A-Z_]+=\S+ geartrain )"
+)
 _SHELL_ARGUMENT = re.compile(r"""(?:--?[\w-]+ (?!-))?(?:"[^"]*"|'[^']*'|\S)+""")
 _SOURCE_LINE = re.compile(r"( {1,20})(\S+:\d+ in \S+:) (.+)")
 _TRACEBACK_LOCATION = re.compile(r'\s*File ".*", line \d+')

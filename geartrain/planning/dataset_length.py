@@ -15,13 +15,14 @@ from geartrain.common.usercode.trust_policy import check_download_trusted
 from geartrain.display.number_format import format_count
 from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.models.hf_config_file import load_transformers_config
-from geartrain.models.tasks.causal_lm.documents import load_documents
+from geartrain.models.tasks.causal_lm.documents import PREFERENCE_NOTE, load_documents
 from geartrain.models.tasks.causal_lm.records import find_files
 from geartrain.models.workload_options import parse_workload_name
 from geartrain.models.workloads import HF_PREFIX, find_preset
-from geartrain.perf.workload.spec import Workload
 from geartrain.planning.job_length import JobLength
+from geartrain.prediction.settings import with_workload_options
 from geartrain.run import arguments
+from geartrain.run.arguments import WorkloadLike
 
 _MIN_CHOSEN_SEQ_LEN = 1024  # the default of causal-lm
 _ESTIMATED_TOKEN = "|".join(
@@ -47,11 +48,11 @@ _GENERIC_CHAT_TEMPLATE = (
 )
 
 
-def measure_dataset(data: str, workload: str | Workload, epochs: float) -> tuple[JobLength, str | Workload]:
+def measure_dataset(data: str, workload: WorkloadLike, epochs: float, simulate: str) -> tuple[JobLength, WorkloadLike]:
     """Return the length of a job that trains on `data`, and the workload with a sequence length that suits it.
 
     Unless the workload states its `seq_len`, that is the lowest power of two from 1,024 that holds the longest example,
-    up to the model's default.
+    up to the model's default. `simulate` is the command to suggest for preference data.
 
     Raises:
         ConfigurationError: If the model reads no text, or a library is missing.
@@ -71,34 +72,28 @@ def measure_dataset(data: str, workload: str | Workload, epochs: float) -> tuple
     find_files(data)  # report a wrong path before any download
     tokenizer = _find_tokenizer(workload) if isinstance(workload, str) else None
     is_estimate = tokenizer is None
-    counted_with = "counted with the model's tokenizer"
+    warnings = []
     if tokenizer is None:
         tokenizer = _estimating_tokenizer()
-        counted_with = (
-            f"no tokenizer was found, so tokens are estimated, and the ranges allow for {_ESTIMATE_LOW} to "
-            f"{_ESTIMATE_HIGH} times as many; to count them, give the model's folder or hf:ID"
-        )
+        warnings.append("no tokenizer was found, so tokens are estimated, and the range is wider")
     elif tokenizer.chat_template is None:
         tokenizer.chat_template = _GENERIC_CHAT_TEMPLATE
-        counted_with += ", and a generic template for any conversations"
     documents, reader_notes = load_documents(data, tokenizer, seq_len)
+    warnings += [f"{note}. For DPO, run\n{simulate}" if note == PREFERENCE_NOTE else note for note in reader_notes]
 
     lengths = [len(document) for document in documents]
     sufficient = max(_MIN_CHOSEN_SEQ_LEN, 2 ** math.ceil(math.log2(max(lengths))))
-    if sufficient < seq_len and isinstance(workload, str) and "seq_len" in resolved.recipe.model_options:
-        name, options = parse_workload_name(workload)
-        if "seq_len" not in options.model_options:
-            seq_len = sufficient
-            separator = ":" if name == workload else ","
-            workload = f"{workload}{separator}seq_len={seq_len}"
+    can_shorten = sufficient < seq_len and "seq_len" in resolved.recipe.model_options
+    if can_shorten and isinstance(workload, str) and "seq_len=" not in workload:
+        seq_len = sufficient
+        workload = with_workload_options(workload, seq_len=seq_len)
     sequences = len(pack(documents, seq_len))
     padding = 1 - sum(lengths) / (sequences * seq_len)
     notes = (
         f"{format_count(sum(lengths))} tokens; median example {statistics.median_low(lengths):,}, "
-        f"longest {max(lengths):,}; {counted_with}",
+        f"longest {max(lengths):,}",
         f"assumed to be packed into {sequences:,} sequences of {seq_len:,} tokens with {padding:.0%} padding; padding "
         f"each example to that length takes {len(documents) / sequences:.1f} times as long",
-        *reader_notes,
     )
     length = JobLength(
         samples=sequences,
@@ -106,6 +101,7 @@ def measure_dataset(data: str, workload: str | Workload, epochs: float) -> tuple
         description=f"{format_count(len(documents))} examples",
         is_packed=True,
         notes=notes,
+        warnings=tuple(warnings),
         low=_ESTIMATE_LOW if is_estimate else 1.0,
         high=_ESTIMATE_HIGH if is_estimate else 1.0,
     )

@@ -127,6 +127,10 @@ def explorer_data(
 def _point(job: JobEstimate, unit: str, names: export.ModelAndClusterNames) -> ExplorerPoint:
     best = job.plan.best
     errors = job.error_range
+    space = job.plan.request.layout_space
+    settings = [f"--micro-batch={space.microbatch_size}"] if space.microbatch_size else []
+    if len(space.checkpoints) == 1:
+        settings.append("--gradient-checkpointing" if best.activation_checkpoint else "--no-gradient-checkpointing")
     return ExplorerPoint(
         hardware=job.hardware,
         series=job.plan.request.gpu or job.plan.request.cluster.name,
@@ -140,7 +144,7 @@ def _point(job: JobEstimate, unit: str, names: export.ModelAndClusterNames) -> E
         layout=expand_plural_markers(summary.describe_layout(best)),
         batch=expand_plural_markers(summary.describe_batch(job)),
         memory=describe_memory(best.analytical),
-        command=export.format_command("plan", job.plan, names),
+        command=export.format_command("plan", job.plan, names, *settings),
     )
 
 

@@ -1,7 +1,4 @@
-"""Export a planned training configuration as equivalent, ready-to-run Python, TOML or a command line.
-
-For a task, the Python script trains on local processes. A workload has only shapes, so its script predicts a step.
-"""
+"""Export a planned training configuration as a command line, TOML or JSON."""
 
 from __future__ import annotations
 
@@ -13,9 +10,6 @@ from geartrain.planning.types import Plan
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 
-EXPORTED_SCRIPT_STEPS = 50
-"""Number of steps that the exported script trains; the same as `geartrain compare`."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class ModelAndClusterNames:
@@ -26,12 +20,14 @@ class ModelAndClusterNames:
         model_name: Name of the workload or task.
         cluster: Preset name or file path.
         batch_split: Batch split policy, unless it is "equal".
+        data: The absolute path or pattern of the training data, if it was given.
     """
 
     kind: str
     model_name: str
     cluster: str
     batch_split: str | None = None
+    data: str | None = None
 
 
 def as_command(plan: Plan, names: ModelAndClusterNames) -> str:
@@ -82,30 +78,6 @@ def as_toml(plan: Plan, names: ModelAndClusterNames) -> str:
     return tomlkit.dumps(document)
 
 
-def as_python(plan: Plan, names: ModelAndClusterNames) -> str:
-    """Return a Python script that trains with the planned configuration.
-
-    For a workload, which has only shapes, the script predicts the step time instead.
-    """
-    spec = plan.best.analytical.spec
-    # Resolve model- and cluster-dependent options here, so that all ranks get the same strategy.
-    strategy = spec.resolve_strategy(spec.placement(), spec.framework_compute_model)
-    gpu = plan.request.gpu
-    return (_TRAINING_SCRIPT_TEMPLATE if names.kind == "task" else _PREDICTION_SCRIPT_TEMPLATE).format(
-        kind=type(strategy).__name__,
-        settings=", ".join(f"{name}={getattr(strategy, name)!r}" for name in _non_default_options(strategy)),
-        subject=names.model_name,
-        imports="\nfrom geartrain.perf.cluster import typical_cluster" if gpu else "",
-        cluster=f"typical_cluster({gpu!r}, {spec.ranks})" if gpu else repr(names.cluster),
-        framework=f"\n    framework={spec.framework!r}," if spec.framework else "",
-        ranks=spec.ranks,
-        batch=spec.batch,
-        shares=f"\n    batch_split={names.batch_split!r}," if names.batch_split else "",
-        steps=EXPORTED_SCRIPT_STEPS,
-        model=str(spec.compute_model),
-    )
-
-
 def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
     """Return the best configuration, its runners-up and the notes on the search as plain values."""
     best = plan.best
@@ -129,7 +101,6 @@ def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
         "simulated": best.simulated.as_json() if best.simulated else None,
         "command": as_command(plan, names),
         "toml": as_toml(plan, names),
-        "python": as_python(plan, names),
         "why": list(plan.explanations),
         "runners_up": [
             {
@@ -164,37 +135,3 @@ def _non_default_options(strategy: Strategy) -> list[str]:
         for field in fields(strategy)  # type: ignore[arg-type]  # every strategy is a dataclass
         if getattr(strategy, field.name) != field.default
     ]
-
-
-_TRAINING_SCRIPT_TEMPLATE = """\
-import geartrain as gt
-
-run = gt.Run(
-    task={subject!r},
-    strategy=gt.{kind}({settings}),
-    workers={ranks},
-    batch={batch},
-    engine="real",
-)
-
-if __name__ == "__main__":
-    # Workers are processes of this machine, so a step takes another time than on the cluster.
-    print(gt.train(run.task, strategy=run.strategy, workers=run.workers, batch=run.batch, steps={steps}))
-"""
-
-_PREDICTION_SCRIPT_TEMPLATE = """\
-import geartrain as gt{imports}
-
-run = gt.Run(
-    workload={subject!r},
-    cluster={cluster},
-    strategy=gt.{kind}({settings}),
-    workers={ranks},
-    batch={batch},{shares}
-    compute={model!r},{framework}
-)
-
-if __name__ == "__main__":
-    # A workload has no weights or data, so this predicts the step time instead of training.
-    print(run.predict())
-"""

@@ -58,6 +58,8 @@ def plan_fewest_gpus(
     With `one_server`, `counts` end at the size of a server.
     """
     ranks = next((count for count in counts if any_layout_fits(request_for(count))), 0)
+    if not ranks and request_for(1).may_fuse_loss:
+        ranks = next((count for count in counts if any_layout_fits(request_for(count).with_fused_loss())), 0)
     if one_server and not ranks:
         ranks = counts[-1]
         if not fits_at_all(request_for(ranks)):

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.display.number_format import format_count
-from geartrain.perf.workload.spec import Workload
 from geartrain.planning.quantities import parse_count
 
 if TYPE_CHECKING:
@@ -28,6 +27,7 @@ class JobLength:
         description: What an epoch consists of, such as "52k examples".
         is_packed: Whether `samples` counts sequences into which shorter examples were packed.
         notes: What was measured and assumed to find the number of samples.
+        warnings: What the job leaves out of the data, or only estimates.
         low, high: The true length is likely between these multiples of the stated one.
     """
 
@@ -37,6 +37,7 @@ class JobLength:
     description: str
     is_packed: bool = False
     notes: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
     low: float = 1.0
     high: float = 1.0
 
@@ -78,16 +79,3 @@ def length_of_task(task: Task, epochs: float) -> JobLength:
     if examples is None:
         raise ConfigurationError("the task's data has no length, so {} needs {}", Option("epochs"), Option("examples"))
     return length_in_examples(examples, epochs)
-
-
-def describe_samples(length: JobLength, workload: Workload) -> tuple[str, ...]:
-    """Return what a plan assumes about the samples of a job."""
-    if length.notes or length.samples is None:
-        return length.notes
-    recipe = workload.recipe
-    if recipe.seq_len:
-        return (f"shorter examples cost less if they are packed; {Option('data')} measures them",)
-    sizes = [
-        f"{name}={recipe.model_options[name]}" for name in ("image_size", "text_len") if name in recipe.model_options
-    ]
-    return (", ".join(sizes),) if sizes else ()

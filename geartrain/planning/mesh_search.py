@@ -22,6 +22,7 @@ from geartrain.perf.layout import schedule_accepts_microbatches
 from geartrain.planning.layout_bounds import LayoutBounds
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanCandidate
+from geartrain.prediction.memory_remedy import fits_host_memory
 from geartrain.prediction.prediction import Prediction
 from geartrain.strategies.model_parallel.search_space import (
     CandidateLayout,
@@ -38,8 +39,6 @@ _MIN_SPEEDUP = 1.005
 """A layout replaces a simpler one only if it is faster by this factor."""
 _MAX_SLOWDOWN_TO_REFINE = 1.5
 """A model-parallel layout is not tuned further if it is slower than the best by this factor."""
-_ASSUMED_HOST_TO_DEVICE_MEMORY_RATIO = 2
-"""Limits CPU offloading on clusters that do not state their host memory."""
 
 
 @dataclass(frozen=True)
@@ -201,10 +200,14 @@ class MeshSearch:
             return None
         if self._batch % mesh.dp and (mesh.pp > 1 or not self._space.uneven_batches):
             return None
+        if self._space.microbatch_size and self._batch % (mesh.dp * self._space.microbatch_size):
+            return None
         max_microbatches = _INITIAL_MICROBATCHES_PER_STAGE * mesh.pp if mesh.pp > 1 else 1
         if min(layout.pp, mesh.pp) > 1:  # keep a micro-batch size that was already tuned for a pipeline
             keeping_size = min(self._batch // mesh.dp // layout.microbatch_size, _MAX_MICROBATCHES)
             max_microbatches = max(max_microbatches, keeping_size)
+        if self._space.microbatch_size:
+            (max_microbatches,) = self._microbatch_counts(mesh)
         request = self._predict.request
         suits_optimizer = request.optimizer_allows_tensor_sharding or request.optimizer_gathers_shards
         return replace(
@@ -369,12 +372,14 @@ class MeshSearch:
             prediction = self._predict_layout(layout)
             if prediction is None:
                 return
-            if prediction.fits and self._fits_host_memory(prediction):
+            if prediction.fits and fits_host_memory(prediction, is_rented=bool(self._predict.request.gpu)):
                 yield PlanCandidate(analytical=prediction, layout=layout)
             if prediction.verdict == "fits":
                 return
 
     def _microbatch_counts(self, layout: CandidateLayout) -> list[int]:
+        if self._space.microbatch_size:
+            return [self._batch // layout.dp // self._space.microbatch_size]
         return divisors(self._batch // layout.dp, _MAX_MICROBATCHES if self._space.microbatches else 1)
 
     def _is_supported(self, layout: CandidateLayout) -> bool:
@@ -392,14 +397,6 @@ class MeshSearch:
         if layout not in self._predicted:
             self._predicted[layout] = self._predict(layout.to_parallel_strategy(), self._ranks, self._batch)
         return self._predicted[layout]
-
-    def _fits_host_memory(self, prediction: Prediction) -> bool:
-        """Return whether CPU-offloaded state fits in host memory. A rented GPU gets only its share of the host's."""
-        memory = prediction.peak_memory
-        if memory.host_limit is None:
-            return sum(memory.host.values()) <= _ASSUMED_HOST_TO_DEVICE_MEMORY_RATIO * (memory.limit or 0)
-        rented_fraction = min(1, self._ranks / self._devices_per_node) if self._predict.request.gpu else 1
-        return sum(memory.host.values()) <= memory.host_limit * rented_fraction
 
 
 def _mesh(layout: CandidateLayout) -> Hashable:

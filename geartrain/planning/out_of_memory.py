@@ -1,4 +1,4 @@
-"""Explain why no plan fits in memory: the shortfall, its main causes, and how many devices would be enough."""
+"""Explain why no plan fits in memory: the shortfall, and the changes with which one would."""
 
 from __future__ import annotations
 
@@ -12,10 +12,13 @@ from geartrain.perf.rank_memory import RankMemory
 from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
-from geartrain.prediction.memory_remedy import larger_world_sizes
+from geartrain.prediction.memory_remedy import larger_world_sizes, shortest_path_to_fit
+from geartrain.prediction.prediction import format_memory_use
+from geartrain.prediction.run_spec import RunSpec
+from geartrain.prediction.settings import with_settings
 from geartrain.prediction.what_if import with_unlimited_nodes
+from geartrain.strategies import parse
 
-_MAX_LISTED_MEMORY_CATEGORIES = 3
 _MAX_LISTED_REJECTIONS = 8
 
 
@@ -65,30 +68,39 @@ def no_plan_error(predict: Predictor) -> ConfigurationError:
             f"no way to train {request.workload.name} on {request.cluster.name} was found:{listed}"
         )
     memory = leanest.peak_memory
-    limit = memory.limit or 0
     device = leanest.spec.placement().device(memory.rank).name
-    largest = sorted(memory.kinds.items(), key=lambda item: -item[1])[:_MAX_LISTED_MEMORY_CATEGORIES]
-    lines = [
-        f"{request.workload.name} does not fit on {request.ranks} x {device}",
-        f"the leanest layout needs {format_memory(memory.required)} per device, "
-        f"{format_memory(memory.required - limit)} too much",
-        ", ".join(f"{kind} {format_memory(size)}" for kind, size in largest),
-        _describe_sufficient_devices(request),
-    ]
-    if request.workload.recipe.seq_len:
-        tuning = {"full": "tuning=lora or ", "lora": "tuning=qlora or "}.get(request.workload.recipe.tuning, "")
-        lines.append(f"{tuning}a shorter seq_len in the workload would need less")
-    return InsufficientMemoryError("\n  ".join(lines), required_bytes=memory.required, available_bytes=limit)
+    message = f"does not fit on {request.ranks} x {device}: the leanest layout needs {format_memory_use(leanest)}"
+    return InsufficientMemoryError(message, required_bytes=memory.required, available_bytes=memory.limit or 0)
+
+
+def plain_run(request: PlanRequest, batch: int) -> RunSpec:
+    """Return the job with only the user's own settings, data parallelism and the smallest allowed micro-batch."""
+    space = request.layout_space
+    spec = request.run_spec(parse("ddp"), request.ranks, max(batch, request.ranks))
+    micro_batch = (space.microbatch_size or 1) if space.microbatches else None
+    return with_settings(spec, micro_batch, gradient_checkpointing="none" not in space.checkpoints, fused_loss=None)
+
+
+def with_ways_to_fit(error: InsufficientMemoryError, request: PlanRequest) -> InsufficientMemoryError:
+    """Return `error` with the shortest path to a fit on the same devices, and with how many would be enough."""
+    lines = [str(error)]
+    if remedy := shortest_path_to_fit(plain_run(request, request.batch or request.ranks)):
+        lines += ["", str(remedy), "", f"It fits with {remedy.format_options(omit=['strategies', 'batch'])}"]
+    lines.append(_describe_sufficient_devices(request.with_fused_loss()))
+    return InsufficientMemoryError(
+        "\n".join(lines), required_bytes=error.required_bytes, available_bytes=error.available_bytes
+    )
 
 
 def _describe_sufficient_devices(request: PlanRequest) -> str:
     """Describe how many devices of the same type, as a power of two, would be needed to hold the model."""
     for ranks in larger_world_sizes(request.ranks):
         cluster = typical_cluster(request.gpu, ranks) if request.gpu else with_unlimited_nodes(request.cluster)
-        batch = request.batch if request.batch and request.batch % ranks == 0 else ranks
+        smallest = ranks * (request.layout_space.microbatch_size or 1)
+        batch = request.batch if request.batch and request.batch % smallest == 0 else smallest
         if any_layout_fits(replace(request, cluster=cluster, ranks=ranks, batch=batch)):
-            options = [Option("workers", ranks)]
+            options = [Option("gpu", f"{ranks}x{request.gpu}") if request.gpu else Option("workers", ranks)]
             if request.batch not in (None, batch):
                 options.append(Option("batch", batch))
-            return f"{ranks} devices would be enough: give {join_options(options)}"
-    return "more devices would not help; choose one with more memory"
+            return f"Unchanged, it fits with {join_options(options)}"
+    return "Unchanged, it fits on no number of these devices."

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+import os
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -21,26 +21,35 @@ from geartrain.common.units import format_memory
 from geartrain.display.progress import ProgressOption, ProgressUpdate
 from geartrain.perf.cluster import Cluster, Placement, typical_cluster
 from geartrain.perf.cluster.batch_split import DEFAULT_BATCH_PER_WORKER
-from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.graph.framework_profiles import load_framework
 from geartrain.perf.workload.spec import Workload
 from geartrain.planning.batch_size import allowed_local_batch_sizes, default_lm_batch_size
-from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target
+from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target, render_config_files
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.gpu_counts import GpuCounts, compare_gpu_counts, list_gpu_counts, plan_fewest_gpus
 from geartrain.planning.gpu_prices import PricesLike, list_priced_gpus, resolve_prices
 from geartrain.planning.job_length import JobLength, length_in_examples, length_in_tokens, length_of_task, parse_epochs
 from geartrain.planning.limits import Limits, choose_job, explain_rejected_hardware
-from geartrain.planning.mesh_search import MeshSearch
-from geartrain.planning.predictor import Predictor, ProgressFn
+from geartrain.planning.out_of_memory import plain_run, with_ways_to_fit
+from geartrain.planning.predictor import ProgressFn
 from geartrain.planning.quantities import parse_deadline, parse_dollars
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.result import PlanResult
-from geartrain.planning.scope import find_scope
 from geartrain.planning.search import plan as find_plan
 from geartrain.planning.types import Plan, PlanRequest
+from geartrain.prediction.bottleneck_types import MemoryRemedy
+from geartrain.prediction.memory_remedy import Change, can_use_8bit_optimizer, predict_path, use_strategy
+from geartrain.prediction.settings import (
+    TRAINER_FRAMEWORKS,
+    can_fuse_loss,
+    is_fine_tune,
+    micro_batch_size,
+    with_settings,
+)
 from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike, TaskLike, WorkloadLike
+from geartrain.run.arguments import ClusterLike, WorkloadLike
+from geartrain.run.config import takes_fields_of
+from geartrain.run.job import Job
 from geartrain.run.run import Run
 from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
@@ -53,41 +62,37 @@ _DEFAULT_CLUSTER_WORKERS = 8
 _GC_THRESHOLD = 2_000_000  # the search makes no cycles, and scanning its cached step graphs would take a fifth of it
 
 
+@dataclass(frozen=True, kw_only=True)
+class _PlanArguments(Job):
+    cluster: ClusterLike | None = None
+    tokens: float | str | None = None
+    examples: float | str | None = None
+    data: str | Path | None = None
+    epochs: float | None = None
+    max_time: float | str | None = None
+    budget: float | str | None = None
+    price: PricesLike | None = None
+    emit: str | None = None
+    min_efficiency: float = 0.0
+    statistics: str | Path | None = None
+    progress: ProgressOption = None
+
+
 @accepts_ranks
-def plan(
-    *,
-    workload: WorkloadLike | None = None,
-    task: TaskLike | None = None,
-    gpu: str | Iterable[str] | None = None,
-    cluster: ClusterLike | None = None,
-    workers: int | Iterable[int] | None = None,
-    batch: int | None = None,
-    tokens: float | str | None = None,
-    examples: float | str | None = None,
-    data: str | Path | None = None,
-    epochs: float | None = None,
-    max_time: float | str | None = None,
-    budget: float | str | None = None,
-    price: PricesLike | None = None,
-    framework: str | None = None,
-    emit: str | None = None,
-    min_efficiency: float = 0.0,
-    statistics: str | Path | None = None,
-    compute: str | ComputeModel | None = None,
-    progress: ProgressOption = None,
-) -> PlanResult:
+@takes_fields_of(_PlanArguments)
+def plan(given: _PlanArguments) -> PlanResult:
     """Find the fastest way to train a model, what it costs, and the cheapest of several GPU types and counts.
 
+    It takes the fields of `geartrain.Job`, and chooses those that are not given.
+
     Args:
-        workload, task, compute, framework: See `geartrain.Run`.
-        gpu: GPU types to rent, such as "h100" or ["h100", "a100"]. "all" means those with a list price, which is the
-            default for a language-model workload, and for any workload with a length.
-            It plans PCIe servers only singly, unless `workers` is given.
-        cluster: Your own machines, instead of `gpu`. The search then includes parameter servers and other strategies.
-        workers: Numbers of GPUs; by default the cheapest count. With `cluster`, upper limits; by default all
-            its devices, rounded down to a multiple of 8, or 8 if it has no fixed size.
-        batch: Global batch size. Default: a customary number of tokens for a language model, 32 per worker for a task,
-            otherwise chosen by memory and throughput. A short job gets a smaller one, to make about 500 steps.
+        gpu: "all" means those with a list price, which is the default for a language model, and for any workload with
+            a length. It plans PCIe servers only singly, unless `workers` is given.
+        cluster: On your own machines, the search includes parameter servers and other strategies.
+        workers: By default the cheapest count. With `cluster`, upper limits; by default all its devices, rounded down
+            to a multiple of 8, or 8 if it has no fixed size.
+        batch: By default a customary number of tokens for a language model, 32 per worker for a task, and otherwise
+            chosen by memory and throughput. A short job gets a smaller one, to make about 500 steps.
         tokens: Size of the dataset in tokens, such as 2e9 or "100B".
         examples: Its size in images, clips or sequences, such as "1.28M". Each text example counts as a full sequence.
         data: A text, JSONL or Parquet file, or a pattern. It is tokenized and packed as by the task `causal-lm`, and
@@ -98,7 +103,7 @@ def plan(
         price: USD per GPU-hour, a dict of them by GPU type, or the dated list prices of "cloud" or "marketplace"
             providers. Default: "cloud", unless only marketplaces offer some of the GPUs.
         emit: Plan for "geartrain", "torchtitan", "deepspeed", "accelerate" or "megatron", and generate its config
-            files. The result has them as `config_files`, and its `save` writes them.
+            files. The result has them as `config_files`, and its `save` writes them. A fine-tune has them anyway.
         min_efficiency: Lowest acceptable per-worker throughput relative to a single worker, from 0 to 1. Fewer workers
             are used if needed.
         statistics: Output folder of a `geartrain.compare` with a target. Strategies that change convergence are then
@@ -111,76 +116,80 @@ def plan(
             the result's `verdicts` say so.
 
     Example:
-        >>> result = plan(workload="gpt2", gpu="h100", workers=2, tokens="10B", emit="deepspeed")
-        >>> result.job.hardware, list(result.config_files)
-        ('2 x h100-sxm5', ['deepspeed.json', 'training_args.json', 'train.sh'])
+        >>> result = plan("qwen3-8b", lora=True, seq_len=2048, gpu="1xh100", tokens="100M")
+        >>> result.job.hardware, "train.py" in result.config_files
+        ('1 x h100-sxm5', True)
     """
-    with (
-        collect_garbage_less_often(_GC_THRESHOLD),
-        status_reporter(progress) as report_status,
-    ):
-        if workload is not None and not isinstance(workload, str):  # a name is resolved for each type of device
-            workload = arguments.resolve_workload(workload)
-        resolved_task = None if task is None else arguments.resolve_task(task)
-        limits = _parse_limits(max_time, budget)
-        length, workload = _resolve_length(workload, resolved_task, tokens, examples, data, epochs)
-        options = PlanOptions(
-            workload=workload,
-            task=resolved_task,
-            batch=batch,
-            length=length,
-            limits=limits,
-            framework=framework_for_target(emit, framework) if emit else framework,
-            emit=emit,
-            min_efficiency=min_efficiency,
-            statistics=_read_statistics(statistics),
-            compute=compute,
-        )
-        counts = None if workers is None else arguments.resolve_worker_counts(workers)
-        hardware = _resolve_hardware(gpu, cluster, options, price)
-        prices = resolve_prices(price, {_device_name(_build_cluster(item, 1)) for item in hardware})
-        single_pcie_servers = gpu in (None, "all")
-        plans, infeasible = _plan_on_all_hardware(options, hardware, counts, report_status, single_pcie_servers)
-        jobs = [JobEstimate(item, length, prices) for item in plans]
+    with collect_garbage_less_often(_GC_THRESHOLD), status_reporter(given.progress) as report_status:
+        single_pcie_servers = given.gpu in (None, "all")
+        with given.suggesting_simulation():
+            options = _parse_arguments(given)
+            hardware = _resolve_hardware(given, options)
+            prices = resolve_prices(given.price, {_device_name(_build_cluster(item, 1)) for item, _ in hardware})
+            plans, infeasible = _plan_on_all_hardware(options, hardware, report_status, single_pcie_servers)
+        limits = options.limits
+        jobs = []
         rentals = []
-        if not counts and isinstance(hardware[0], str):
-            rentals = [_gpu_counts(options, item, single_pcie_servers) for item in jobs]
-            jobs = compare_gpu_counts(rentals, limits, report_status)
+        for found in plans:
+            job = JobEstimate(found, options.length, prices)
+            if (found.request.gpu, None) in hardware:
+                rentals.append(_gpu_counts(options, job, single_pcie_servers))
+            else:
+                jobs.append(job)
+        if rentals:
+            jobs += compare_gpu_counts(rentals, limits, report_status)
         job = choose_job(jobs, limits)
         if job.plan.with_alternatives:  # of the GPU types and counts, only the chosen one lists them
             index = jobs.index(job)
             job = replace(job, plan=job.plan.with_alternatives())
             jobs[index] = job
-        names = _input_names(job.plan.request, workload, task, cluster)
+        names = _input_names(job.plan.request, given)
         return PlanResult(
             job=job,
             compared=tuple(jobs),
-            scope=find_scope(job, jobs, limits, searched_counts=bool(rentals)),
             infeasible=infeasible,
             limits=limits,
             skipped=explain_rejected_hardware(jobs, job, limits),
-            with_megatron=_plan_with_megatron(job, report_status) if len(jobs) == 1 else None,
-            config_files=EMIT_TARGETS[emit].render(job, names) if emit else {},
-            emit=emit,
+            path=_path_to_plan(job.plan, options) if len(jobs) == 1 else None,
+            with_fused_loss=_plan_with_fused_loss(job, report_status),
+            config_files=render_config_files(given.emit, job, names),
+            emit=given.emit,
             plan_other_counts=partial(_plan_other_counts, rentals, jobs),
             names=names,
         )
+
+
+def _parse_arguments(given: _PlanArguments) -> PlanOptions:
+    if given.workload is not None and not isinstance(given.workload, str):  # a name is resolved for each device
+        given = replace(given, workload=arguments.resolve_workload(given.workload))
+    task = None if given.task is None else arguments.resolve_task(given.task)
+    limits = _parse_limits(given.max_time, given.budget)
+    length, workload = _resolve_length(given, task)
+    framework = given.framework
+    if given.emit:
+        framework = framework_for_target(given.emit, framework)
+    elif given.data and not given.statistics:
+        framework = framework or "transformers"
+    return PlanOptions(
+        job=replace(given, workload=workload, task=task, framework=framework),
+        length=length,
+        limits=limits,
+        emit=given.emit,
+        min_efficiency=given.min_efficiency,
+        statistics=_read_statistics(given.statistics),
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
 class PlanOptions:
     """The parsed arguments of `plan` that are the same for every type and number of devices."""
 
-    workload: str | Workload | None
-    task: Task | None
-    batch: int | None
-    length: JobLength | None
+    job: Job
+    length: JobLength | None = None
     limits: Limits = field(default_factory=Limits)
-    framework: str | None
     emit: str | None = None
     min_efficiency: float = 0.0
     statistics: ConvergenceStats | None = None
-    compute: str | ComputeModel | None
 
     def __post_init__(self) -> None:
         if not 0 <= self.min_efficiency <= 1:
@@ -195,7 +204,7 @@ class PlanOptions:
                 Option("examples"),
                 Option("data"),
             )
-        if self.statistics and not load_framework(self.framework or "eager").is_eager:
+        if self.statistics and not load_framework(self.job.framework or "eager").is_eager:
             raise ConfigurationError(
                 "{} ranks strategies that only geartrain has; plan for no other framework", Option("statistics")
             )
@@ -207,16 +216,25 @@ class PlanOptions:
         if _is_heterogeneous(cluster, workers) and not self.emit:
             cluster = arguments.resolve_cluster(cluster, "speed")
         spec = Run(
-            workload=self.workload,
-            task=self.task,
+            workload=self.job.configured_workload(),
+            task=self.job.task,
             cluster=cluster,
             workers=workers,
-            batch=self.batch,
-            compute=self.compute,
-            framework=self.framework,
+            batch=self.job.batch,
+            compute=self.job.compute,
+            framework=self.job.framework,
         ).to_spec()
-        layouts_only = (gpu is not None and not self.statistics) or not spec.framework_profile.is_eager
+        job = self.job
+        if job.framework is None and is_fine_tune(spec.workload) and not self.statistics:
+            spec = replace(spec, framework="transformers")
+        spec = with_settings(spec, None, None, job.fused_loss)
+        has_settings = job.micro_batch is not None or job.gradient_checkpointing is not None
+        layouts_only = (gpu is not None and not self.statistics) or not spec.framework_profile.is_eager or has_settings
         layout_space = _framework_layouts(spec.framework_profile.name, spec.workload, self.emit)
+        layout_space = replace(layout_space, microbatch_size=job.micro_batch)
+        if job.gradient_checkpointing is not None:
+            layout_space = replace(layout_space, checkpoints=("full" if job.gradient_checkpointing else "none",))
+        chooses_optimizer = spec.framework_profile.name == "transformers" and "optimizer=" not in spec.workload.name
         if "activation_checkpoint=" in spec.workload.name:  # the user has chosen, and the search must not add to it
             layout_space = replace(layout_space, checkpoints=("none",))
         total_samples = self.length.total(seq_len=0) if self.length else math.inf
@@ -228,11 +246,13 @@ class PlanOptions:
             batch=self._choose_batch(spec.workload, workers),
             local_batch_sizes=allowed_local_batch_sizes(workers, total_samples),
             compute_model=spec.compute_model,
-            framework=self.framework,
+            framework=spec.framework,
+            may_fuse_loss=job.fused_loss is None and can_fuse_loss(spec.workload, spec.framework_spec_string),
+            may_use_8bit_optimizer=chooses_optimizer and can_use_8bit_optimizer(spec.workload, cluster.nodes[0].device),
             min_efficiency=self.min_efficiency,
             statistics=self.statistics,
             layouts_only=layouts_only,
-            uniform_only=uniform_only,
+            uniform_only=uniform_only or has_settings,
             num_alternatives=0 if uniform_only else PlanRequest.num_alternatives,
             layout_space=layout_space,
         )
@@ -244,18 +264,20 @@ class PlanOptions:
             raise ConfigurationError(
                 "{} does not read tokens; instead of {}, give {}", workload.name, Option("tokens"), Option("examples")
             )
-        if self.batch is not None:
-            if self.batch < workers and not reads_tokens:  # transformers can split a single sequence
+        if self.job.batch is not None:
+            if self.job.batch < workers and not reads_tokens:  # transformers can split a single sequence
                 raise ConfigurationError(
-                    "{} leaves some of {} workers without a sample; give more", Option("batch", self.batch), workers
+                    "{} leaves some of {} workers without a sample; give more", Option("batch", self.job.batch), workers
                 )
-            return self.batch
-        if self.task is not None:  # its data is limited
+            return self.job.batch
+        if self.job.micro_batch and not reads_tokens:
+            return workers * self.job.micro_batch
+        if self.job.task is not None:  # its data is limited
             return workers * DEFAULT_BATCH_PER_WORKER
         if not reads_tokens:
             return None
         tokens = self.length.total(workload.recipe.seq_len) if self.length else None
-        return default_lm_batch_size(workload, workers, tokens)
+        return default_lm_batch_size(workload, workers * (self.job.micro_batch or 1), tokens)
 
 
 def _read_statistics(folder: str | Path | None) -> ConvergenceStats | None:
@@ -276,33 +298,27 @@ def _parse_limits(max_time: float | str | None, budget: float | str | None) -> L
     return Limits(max_time=seconds, budget=usd)
 
 
-def _resolve_length(
-    workload: str | Workload | None,
-    task: Task | None,
-    tokens: float | str | None,
-    examples: float | str | None,
-    data: str | Path | None,
-    epochs: float | None,
-) -> tuple[JobLength | None, str | Workload | None]:
+def _resolve_length(job: _PlanArguments, task: Task | None) -> tuple[JobLength | None, WorkloadLike | None]:
     """Return the length of the job, if it was given, and the workload, whose sequence length `data` may have set."""
-    sizes = {"tokens": tokens, "examples": examples, "data": data}
+    workload = job.configured_workload()
+    sizes = {"tokens": job.tokens, "examples": job.examples, "data": job.data}
     given = [Option(name) for name, value in sizes.items() if value is not None]
     if len(given) > 1:
         raise ConfigurationError("{} and {} both give the size of the dataset; leave out one", given[0], given[1])
-    passes = parse_epochs(epochs)
-    if tokens is not None:
-        return length_in_tokens(tokens, passes), workload
-    if examples is not None:
-        return length_in_examples(examples, passes), workload
-    if data is not None:
+    passes = parse_epochs(job.epochs)
+    if job.tokens is not None:
+        return length_in_tokens(job.tokens, passes), workload
+    if job.examples is not None:
+        return length_in_examples(job.examples, passes), workload
+    if job.data is not None:
         if workload is None:
             raise ConfigurationError(
                 "{} needs {}; for a task, which has its own data, give {}", *map(Option, ("data", "workload", "epochs"))
             )
         from geartrain.planning.dataset_length import measure_dataset
 
-        return measure_dataset(str(data), workload, passes)
-    if epochs is None:
+        return measure_dataset(str(job.data), workload, passes, job.simulate_command())
+    if job.epochs is None:
         return None, workload
     if task is None:
         raise ConfigurationError(
@@ -319,7 +335,7 @@ def _framework_layouts(framework: str, workload: Workload, emit: str | None) -> 
         EMIT_TARGETS[emit].check_workload(emit, workload)
         space = EMIT_TARGETS[emit].layout_space(workload)
     recipe = workload.recipe
-    if framework == "transformers" and not recipe.trainer_can_shard:
+    if framework == "transformers" and (not recipe.trainer_can_shard or recipe.optimizer == "adamw8bit"):
         space = replace(space, shards_state=False)
     if framework in ("transformers", "deepspeed") and not recipe.trainer_can_checkpoint:
         space = replace(space, checkpoints=("none",))
@@ -329,16 +345,18 @@ def _framework_layouts(framework: str, workload: Workload, emit: str | None) -> 
     return space
 
 
-def _resolve_hardware(
-    gpu: str | Iterable[str] | None, cluster: ClusterLike | None, options: PlanOptions, price: PricesLike | None
-) -> Sequence[str | Cluster]:
-    """Return the GPU presets, or the one cluster, to plan for."""
-    if gpu is None and cluster is None and options.workload is not None:
-        is_rental = options.length is not None or arguments.resolve_workload(options.workload).recipe.seq_len > 0
+def _resolve_hardware(given: _PlanArguments, options: PlanOptions) -> Sequence[tuple[str | Cluster, int | None]]:
+    """Return the GPU presets, or the one cluster, to plan for. Each has a count, or None to choose one."""
+    gpu = given.gpu
+    if gpu is None and given.cluster is None and options.job.workload is not None:
+        is_rental = options.length is not None or arguments.resolve_workload(options.job.workload).recipe.seq_len > 0
         gpu = "all" if is_rental else None
-    if gpu is None:
-        return [arguments.resolve_cluster(_DEFAULT_CLUSTER if cluster is None else cluster)]
-    return arguments.resolve_gpu_presets(list_priced_gpus(price) if gpu == "all" else gpu, cluster)
+    if gpu is not None:
+        names = list_priced_gpus(given.price) if gpu == "all" else gpu
+        return arguments.resolve_gpus(names, given.cluster, given.workers)
+    cluster = arguments.resolve_cluster(_DEFAULT_CLUSTER if given.cluster is None else given.cluster)
+    workers = _default_worker_limit(cluster) if given.workers is None else given.workers
+    return [(cluster, count) for count in arguments.resolve_worker_counts(workers)]
 
 
 def _build_cluster(hardware: str | Cluster, workers: int) -> Cluster:
@@ -351,8 +369,7 @@ def _device_name(cluster: Cluster) -> str:
 
 def _plan_on_all_hardware(
     options: PlanOptions,
-    hardware: Sequence[str | Cluster],
-    counts: Sequence[int] | None,
+    hardware: Sequence[tuple[str | Cluster, int | None]],
     progress: ProgressFn,
     single_pcie_servers: bool,
 ) -> tuple[list[Plan], dict[str, str]]:
@@ -363,17 +380,15 @@ def _plan_on_all_hardware(
     """
     plans = list[Plan]()
     errors = dict[str, ConfigurationError]()
-    for item, count in product(hardware, counts or [0]):
-        compares_rentals = isinstance(item, str) and len(hardware) * len(counts or ()) != 1
+    for item, count in hardware:
+        compares_rentals = isinstance(item, str) and (len(hardware) > 1 or count is None)
         request_for = partial(options.build_request, item, uniform_only=compares_rentals)
         try:
             if count:
                 plans.append(find_plan(request_for(count), progress))
-            elif isinstance(item, Cluster):
-                plans.append(find_plan(request_for(_default_worker_limit(item)), progress))
             else:
-                limit = _gpus_per_pcie_server(item) if single_pcie_servers else None
-                usable = list_gpu_counts(request_for(1), options.batch, limit)
+                limit = _gpus_per_pcie_server(str(item)) if single_pcie_servers else None
+                usable = list_gpu_counts(request_for(1), options.job.batch, limit)
                 fewest = plan_fewest_gpus(
                     request_for, usable, options.length, options.limits.max_time, progress, one_server=limit is not None
                 )
@@ -382,7 +397,11 @@ def _plan_on_all_hardware(
             name = item if isinstance(item, str) else item.name
             errors[f"{count} x {name}" if count else name] = error
     if not plans:
-        raise min(errors.values(), key=lambda error: getattr(error, "missing_bytes", 0))
+        failures = zip(errors.values(), hardware, strict=True)
+        closest, (item, count) = min(failures, key=lambda failure: getattr(failure[0], "missing_bytes", 0))
+        if isinstance(closest, InsufficientMemoryError):
+            raise with_ways_to_fit(closest, options.build_request(item, count or 1, uniform_only=True))
+        raise closest
     return plans, {name: _summarize_error(error) for name, error in errors.items()}
 
 
@@ -390,7 +409,7 @@ def _gpu_counts(options: PlanOptions, first: JobEstimate, single_pcie_servers: b
     gpu = first.plan.request.gpu
     assert gpu is not None
     limit = _gpus_per_pcie_server(gpu) if single_pcie_servers else None
-    counts = list_gpu_counts(first.plan.request, options.batch, limit)
+    counts = list_gpu_counts(first.plan.request, options.job.batch, limit)
     return GpuCounts(first, partial(options.build_request, gpu, uniform_only=True), counts)
 
 
@@ -425,36 +444,48 @@ def _summarize_error(error: ConfigurationError) -> str:
     return " ".join(str(error).split())
 
 
-def _plan_with_megatron(job: JobEstimate, progress: ProgressFn) -> JobEstimate | None:
-    """Plan the same job with Megatron-LM's kernels. Return None if it cannot run there, or a framework was chosen."""
-    request = job.plan.request
-    best = job.plan.best
-    if request.framework is not None or not request.workload.sequence_blocks:
+def _plan_with_fused_loss(job: JobEstimate, progress: ProgressFn) -> JobEstimate | None:
+    """Plan the job again with a fused loss, if the memory that it frees may replace recomputation."""
+    if not (job.plan.request.may_fuse_loss and job.plan.best.activation_checkpoint):
         return None
-    try:
-        request = replace(
-            request,
-            ranks=best.ranks,
-            batch=best.batch,
-            framework=EMIT_TARGETS["megatron"].framework,
-            layout_space=_framework_layouts("megatron", request.workload, emit="megatron"),
-        )
-    except ConfigurationError:
-        return None
-    candidates = MeshSearch(Predictor(request, progress), best.ranks, best.batch).run()
-    return replace(job, plan=Plan(request=request, best=candidates[0])) if candidates else None
+    return replace(job, plan=find_plan(replace(job.plan.request.with_fused_loss(), num_alternatives=0), progress))
 
 
-def _input_names(
-    request: PlanRequest, workload: WorkloadLike | None, task: TaskLike | None, cluster: ClusterLike | None
-) -> ModelAndClusterNames:
+def _path_to_plan(plan: Plan, options: PlanOptions) -> MemoryRemedy | None:
+    """Return what each setting of a plan for the Trainer saves, or None if the job fits without any."""
+    request = plan.request
+    layout = plan.best.layout
+    if layout is None or request.framework_profile.name not in TRAINER_FRAMEWORKS:
+        return None
+    given = options.build_request(request.gpu or request.cluster, layout.ranks, uniform_only=True)
+    start = plain_run(given, layout.batch)
+    changes: list[Change] = []
+    if layout.dp_shard > 1 or layout.cpu_offload:
+        sharded = replace(layout, num_microbatches=1, activation_checkpoint="none").to_preset_strategy()
+        changes.append(use_strategy(start, str(sharded)))
+    if layout.activation_checkpoint != given.layout_space.checkpoints[0]:
+        changes.append({"gradient_checkpointing": True})
+    if request.framework != given.framework:
+        changes.append({"fused_loss": True})
+    if request.workload.name != given.workload.name:
+        changes.append({"optimizer": "adamw8bit"})
+    if not changes:
+        return None
+    if layout.microbatch_size > micro_batch_size(start):
+        changes.append({"micro_batch": layout.microbatch_size})
+    path = predict_path(start, changes)
+    return None if path.steps[0].verdict == "fits" else path
+
+
+def _input_names(request: PlanRequest, given: _PlanArguments) -> ModelAndClusterNames:
     """Return the model and the cluster as the user has named them."""
-    task_name = task if isinstance(task, str) else arguments.format_task(task)
+    task_name = given.task if isinstance(given.task, str) else arguments.format_task(given.task)
     return ModelAndClusterNames(
-        kind="workload" if task is None else "task",
-        model_name=task_name or (workload if isinstance(workload, str) else request.workload.name),
-        cluster=str(cluster) if isinstance(cluster, str | Path) else request.cluster.name,
+        kind="workload" if given.task is None else "task",
+        model_name=task_name or request.workload.name,
+        cluster=str(given.cluster) if isinstance(given.cluster, str | Path) else request.cluster.name,
         batch_split="speed" if request.cluster.batch_split == "speed" else None,
+        data=os.path.abspath(given.data) if given.data else None,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from geartrain.common.aliases import accepts_ranks
@@ -14,7 +14,6 @@ from geartrain.common.terminal_text import wrap_text
 from geartrain.display.number_format import format_duration
 from geartrain.display.progress import ProgressOption
 from geartrain.display.result import DisplayItem, Paragraph, Result, render_result_page
-from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.planning.job_length import length_in_tokens
 from geartrain.planning.job_schedule import (
@@ -31,6 +30,8 @@ from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.search import search
 from geartrain.planning.types import Plan
 from geartrain.run import arguments
+from geartrain.run.config import takes_fields_of
+from geartrain.run.job import Job
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)
@@ -107,19 +108,18 @@ class PlanManyResult(Result):
         return render_result_page("Schedule of trials", self.display_items())
 
 
+@dataclass(frozen=True, kw_only=True)
+class _Trials(Job):
+    workloads: Sequence[str] = field(kw_only=False)
+    workload: str | None = None
+    tokens: float | str | None = None
+    completed_steps: Sequence[int] | None = None
+    progress: ProgressOption = None
+
+
 @accepts_ranks
-def plan_many(
-    workloads: Sequence[str],
-    *,
-    gpu: str,
-    workers: int,
-    batch: int | None = None,
-    tokens: float | str | None = None,
-    completed_steps: Sequence[int] | None = None,
-    framework: str | None = None,
-    compute: str | ComputeModel | None = None,
-    progress: ProgressOption = None,
-) -> PlanManyResult:
+@takes_fields_of(_Trials)
+def plan_many(trials: _Trials) -> PlanManyResult:
     """Choose each trial's parallel layout, GPUs and start so that all finish soonest, as Saturn does.
 
     Each trial is predicted as if it ran alone, with the same batch size on any number of GPUs.
@@ -129,26 +129,30 @@ def plan_many(
         gpu, workers: The type and number of the GPUs that the trials share.
         completed_steps: The step of each trial's last checkpoint, to plan the remaining work again after a trial
             was stopped or the number of GPUs changed. The time to restart is not counted.
-        batch, tokens, framework, compute, progress: See `geartrain.plan`. They apply to each trial.
+        tokens, progress: See `geartrain.plan`. The fields of `geartrain.Job` apply to each trial.
 
     Raises:
         ConfigurationError: If an argument is invalid, or a trial does not fit even on all GPUs.
     """
-    if not (isinstance(workloads, list | tuple) and workloads and all(isinstance(name, str) for name in workloads)):
+    workloads = trials.workloads
+    if trials.workload or not (
+        isinstance(workloads, list | tuple) and workloads and all(isinstance(name, str) for name in workloads)
+    ):
         raise arguments.argument_type_error("workloads", workloads, 'a list of names, like ["gpt2", "llama3-8b"]')
-    check_int_range(Option("workers"), arguments.require_int("workers", workers), minimum=1)
-    if batch is not None:
-        check_int_range(Option("batch"), arguments.require_int("batch", batch), minimum=1)
-    completed = _validate_completed_steps(completed_steps, len(workloads), batch)
-    gpu, *others = arguments.resolve_gpu_presets(gpu, None)
-    if others:
-        raise ConfigurationError("several workloads share one set of GPUs; give {} a single type", Option("gpu"))
-    length = None if tokens is None else length_in_tokens(tokens)
-    options = PlanOptions(workload=None, task=None, batch=batch, length=length, framework=framework, compute=compute)
-    with status_reporter(progress) as report_status:
+    completed = _validate_completed_steps(trials.completed_steps, len(workloads), trials.batch)
+    gpus = arguments.resolve_gpus(trials.gpu, trials.cluster, trials.workers) if trials.gpu else []
+    gpu, workers = gpus[0] if len(gpus) == 1 else ("", None)
+    if workers is None:
+        raise ConfigurationError("several workloads share one set of GPUs; give it like {}", Option("gpu", "8xa100"))
+    length = None if trials.tokens is None else length_in_tokens(trials.tokens)
+    with status_reporter(trials.progress) as report_status:
         jobs_by_name = {}
         for name in dict.fromkeys(workloads):  # trials of the same workload share one search
-            jobs_by_name[name] = _best_plan_by_gpu_count(replace(options, workload=name), gpu, workers, report_status)
+            # The schedule's options are those of `geartrain train`.
+            options = PlanOptions(
+                job=replace(trials, workload=name, framework=trials.framework or "eager"), length=length
+            )
+            jobs_by_name[name] = _best_plan_by_gpu_count(options, gpu, workers, report_status)
         jobs = [jobs_by_name[name] for name in workloads]
         times = []
         for name, steps in zip(workloads, completed, strict=True):
@@ -193,12 +197,13 @@ def _best_plan_by_gpu_count(
     options: PlanOptions, gpu: str, workers: int, progress: ProgressFn
 ) -> dict[int, JobEstimate]:
     """Return a trial's best layout and its duration on each number of GPUs on which it fits."""
-    batch = options.batch or options.build_request(gpu, workers, uniform_only=True).batch
+    batch = options.job.batch or options.build_request(gpu, workers, uniform_only=True).batch
     jobs = {}
     if batch is None:
-        raise ConfigurationError("{} has no customary batch size; give {}", options.workload, Option("batch"))
+        raise ConfigurationError("{} has no customary batch size; give {}", options.job.workload, Option("batch"))
+    unbatched = replace(options, job=replace(options.job, batch=None))
     for count in trial_gpu_counts(workers):
-        request = replace(replace(options, batch=None).build_request(gpu, count, uniform_only=True), batch=batch)
+        request = replace(unbatched.build_request(gpu, count, uniform_only=True), batch=batch)
         if candidates := search(Predictor(request, progress), count, batches=()):
             jobs[count] = JobEstimate(Plan(request=request, best=candidates[0]), options.length)
     if not jobs:

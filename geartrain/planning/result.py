@@ -2,30 +2,29 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cached_property
-from operator import attrgetter
 from typing import Any
 
 from geartrain.common.options import Option
-from geartrain.common.terminal_text import wrap_command, wrap_text
+from geartrain.common.terminal_text import expand_plural_markers, wrap_command, wrap_text
 from geartrain.display.number_format import format_number
 from geartrain.display.result import DisplayItem, Paragraph, Result
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.planning import export, summary
-from geartrain.planning.close_calls import CloseCall, find_close_calls
-from geartrain.planning.job_length import describe_samples
-from geartrain.planning.limits import WIDE_RANGE_REASON, Limits, LimitVerdict
+from geartrain.planning.limits import Limits, LimitVerdict
 from geartrain.planning.rental_cost import JobEstimate
-from geartrain.planning.scope import PlanScope
 from geartrain.planning.types import Plan
-from geartrain.prediction.assumptions import assumptions_as_json, describe_close_call
-from geartrain.prediction.prediction import describe_unchecked_host_memory
+from geartrain.prediction.assumptions import assumptions_as_json, describe_assumptions
+from geartrain.prediction.bottleneck_types import MemoryRemedy
+from geartrain.prediction.prediction import describe_fit
 from geartrain.run.run import Run
 
-PLAN_FILES = ("plan.html", "plan.json", "plan.toml", "plan.py", "plan.sh")
-_NUM_ALTERNATIVES_IN_SUMMARY = 3
+PLAN_FILES = ("plan.html", "plan.json", "plan.toml")
+_NUM_ROWS_IN_SUMMARY = 5
+_MIN_REPORTED_SAVING = 0.05
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)
@@ -35,11 +34,11 @@ class PlanResult(Result):
     Attributes:
         job: The chosen plan with its `seconds`, `cost` in USD and `throughput`.
         compared: The same for every GPU type and count that was considered.
-        scope: What the choice assumes, and what it was not compared with.
+        path: The memory after each setting that a plan for the Trainer needs, if it is for given GPUs.
         limits: The deadline and the budget.
         infeasible: Why there is no plan, for each of the other GPU types and counts.
         skipped: The cheaper or unpriced rows of `compared` that were not chosen, grouped by the reason.
-        with_megatron: The best plan on the same devices with Megatron-LM's kernels, if no framework was requested.
+        with_fused_loss: The plan on the same devices with a fused loss, if that was worth trying.
         config_files: The text of the files for the `emit` target, by file name.
         emit: That target, if any.
         plan_other_counts: Returns the plans for the further GPU counts that the page offers, which only it waits for.
@@ -49,11 +48,11 @@ class PlanResult(Result):
     job: JobEstimate
     compared: tuple[JobEstimate, ...]
     names: export.ModelAndClusterNames
-    scope: PlanScope
+    path: MemoryRemedy | None = None
     limits: Limits = field(default_factory=Limits)
     infeasible: Mapping[str, str] = field(default_factory=dict)
     skipped: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    with_megatron: JobEstimate | None = None
+    with_fused_loss: JobEstimate | None = None
     config_files: Mapping[str, str] = field(default_factory=dict)
     emit: str | None = None
     plan_other_counts: Callable[[], Sequence[JobEstimate]] = field(default=tuple, compare=False)
@@ -71,18 +70,9 @@ class PlanResult(Result):
         return self.limits.judge(self.job)
 
     @property
-    def close_calls(self) -> list[CloseCall]:
-        """The second-best hardware and layout, if predictions cannot tell them from the chosen ones."""
-        return find_close_calls(self.job, self._eligible_jobs, by_time=self.limits.prefers_speed)
-
-    @property
-    def _eligible_jobs(self) -> list[JobEstimate]:
-        skipped = set[str]()
-        for reason, hardware in self.skipped.items():
-            if reason != WIDE_RANGE_REASON:
-                skipped.update(hardware)
-        eligible = [job for job in self.compared if job.hardware not in skipped]
-        return [job for job in eligible if self.limits.outcome(job) == self.limits.outcome(self.job)]
+    def warnings(self) -> list[str]:
+        """What could change this answer, and is not covered by its range."""
+        return summary.list_warnings(self.job, self.compared)
 
     @property
     def run(self) -> Run:
@@ -102,61 +92,76 @@ class PlanResult(Result):
         )
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
-        """Yield the summary, the alternatives and, with `details`, the reasons for the choice."""
-        is_comparison = len(self.compared) > 1
-        yield Paragraph(wrap_text(self._headline()), "bold")
+        """Yield the answer, its evidence and the settings. `details` adds the alternatives and the reasons."""
+        answer, second = self._answers()
+        yield Paragraph(answer, "bold")
+        if len(self.compared) == 1:
+            yield Paragraph(second)
         for verdict in self.verdicts:
-            yield Paragraph(wrap_text(str(verdict)), "" if verdict.outcome == "within" else "yellow")
-        for line in self._scope_lines():
-            yield Paragraph(wrap_text(line), "yellow")
+            yield Paragraph(str(verdict), "" if verdict.outcome == "within" else "yellow")
         yield Paragraph("")
-        if is_comparison:
-            yield from (summary.time_and_cost_table(self.compared, self.job), Paragraph(""))
-        yield from self._summary_fields()
-        if self.plan.runners_up and (details or not is_comparison):
-            shown = self.plan.runners_up[: None if details else _NUM_ALTERNATIVES_IN_SUMMARY]
-            yield from (Paragraph(""), summary.alternatives_table(self.job, shown, abbreviate=not details))
+        rows = self.compared if details else self._rows_in_summary()
+        if len(self.compared) > 1:
+            yield from (summary.time_and_cost_table(rows, self.job), Paragraph(""))
+        elif self.path:
+            yield Paragraph(f"{self.path}\n", "code")
+        yield Paragraph(summary.describe_settings(self.job), label="Use")
+        yield from self._summary_fields() if details else self._short_fields(rows)
+        yield from (Paragraph(text, label="Try") for text in self._faster_variants())
+        yield from (Paragraph(text, "yellow") for text in self.warnings)
         if details:
+            if self.plan.runners_up:
+                yield from (Paragraph(""), summary.alternatives_table(self.job, self.plan.runners_up))
             yield from self._explanation_paragraphs()
 
-    def _headline(self) -> str:
-        priced = [job for job in self._eligible_jobs if job.cost is not None]
+    def _answers(self) -> tuple[str, str]:
+        """Return what the job costs and whether it fits, starting with the one that was asked."""
+        cost = summary.describe_time_and_cost(self.job)
+        settings = f" with {len(self.path.steps) - 1} setting(s)" if self.path else ""
+        speed = f"{format_number(self.job.throughput, 2)} {self.job.work_unit}/s"
+        fit = expand_plural_markers(f"{describe_fit(self.plan.best.analytical)}{settings}, at about {speed}")
         if self.limits.outcome(self.job) == "may exceed":
-            prefix = "No plan is safely within the limits. Closest is"
-        elif len(self.compared) == 1:
-            prefix = f"{self.names.model_name} on"
-        elif self.job.cost is None or self.limits.prefers_speed:
-            prefix = "Fastest of these is"
-        elif min(priced, key=attrgetter("expected_cost")) is not self.job:
-            prefix = "Fastest of the cheapest is"  # costs within `SAME_COST_RATIO` are a tie
-        elif min(priced, key=attrgetter("cost")) is not self.job:
-            prefix = "Cheapest on average is"
-        else:
-            prefix = "Cheapest is"
-        return f"{prefix} {summary.format_plan_headline(self.job)}"
+            return f"No plan is safely within the limits. {cost}", fit
+        if self.job.length or len(self.compared) > 1 or not self.plan.request.gpu:
+            return f"{cost}, but it may not fit" if self.job.is_memory_tight else cost, fit
+        return fit, cost
 
-    def _scope_lines(self) -> list[str]:
-        lines = self.scope.describe()
-        if unchecked := describe_unchecked_host_memory(self.plan.best.analytical):
-            lines.append(unchecked)
-        return lines
+    def _rows_in_summary(self) -> list[JobEstimate]:
+        """Return the chosen job, and the best others that meet the limits."""
 
-    def _summary_fields(self) -> Iterator[Paragraph]:
-        for call in self.close_calls:
-            yield Paragraph(describe_close_call(call.choice, call.gap, call.margin, call.quantity), label="Close")
-        yield from summary.summary_paragraphs(self.job)
-        if len(self.compared) > 1 and (prices := summary.describe_list_prices(self.compared)):
-            yield Paragraph(prices, label="Prices")
-        if other := self.with_megatron:
-            emit = Option("emit", "megatron")
-            text = f"{format_number(other.throughput)} tokens/s as {other.plan.best.label} ({emit})"
-            yield Paragraph(text, label="Megatron")
+        def rank(job: JobEstimate) -> tuple[bool, bool, float]:
+            value = job.seconds if self.limits.prefers_speed else job.cost or math.inf
+            return job is not self.job, self.limits.outcome(job) != "within", value
+
+        return sorted(self.compared, key=rank)[:_NUM_ROWS_IN_SUMMARY]
+
+    def _short_fields(self, rows: Sequence[JobEstimate]) -> Iterator[Paragraph]:
+        yield Paragraph(describe_assumptions(self.plan.best.analytical.spec), label="Assumes")
+        if self.job.length and self.job.length.notes:
+            yield Paragraph(f"{self.job.length}, {self.job.length.notes[0]}", label="Data")
+        if price := self.job.hourly_gpu_price:
+            yield Paragraph(f"${price.usd_per_hour:.2f} per GPU-hour, {price.source}", label="Price")
+        for reason, hardware in self.skipped.items():
+            if shown := [job.hardware for job in rows if job.hardware in hardware and job.cost]:
+                yield Paragraph(f"{', '.join(shown)}: {reason}", label="Skipped")
+        if len(rows) < _NUM_ROWS_IN_SUMMARY:
+            yield from self._infeasible_fields()
+
+    def _faster_variants(self) -> Iterator[str]:
+        saving = 1 - self.with_fused_loss.seconds / self.job.seconds if self.with_fused_loss else 0
+        if saving >= _MIN_REPORTED_SAVING:
+            yield f"{Option('fused_loss', True)} (use_liger_kernel=True): {saving:.0%} less time"
         if faster := self.plan.faster_inexact_candidates:
             saving = 1 - faster[0].effective_time_per_sample / self.plan.best.effective_time_per_sample
-            text = f"{faster[0].strategy} saves {saving:.0%} per sample, but changes convergence"
-            yield Paragraph(text, label="Inexact")
+            yield f"{faster[0].strategy} saves {saving:.0%} per sample, but changes convergence"
+
+    def _summary_fields(self) -> Iterator[Paragraph]:
+        yield from summary.summary_paragraphs(self.job)
         for reason, hardware in self.skipped.items():
             yield Paragraph(f"{', '.join(hardware)}: {reason}", label="Skipped")
+        yield from self._infeasible_fields()
+
+    def _infeasible_fields(self) -> Iterator[Paragraph]:
         for reason in dict.fromkeys(self.infeasible.values()):
             hardware = [name for name in self.infeasible if self.infeasible[name] == reason]
             yield Paragraph(f"{', '.join(hardware)}: {reason}", label="No plan")
@@ -182,44 +187,37 @@ class PlanResult(Result):
             **export.as_json(self.plan, self.names),
             **self.job.as_json(),
             "limits": [{**asdict(verdict), "outcome": verdict.outcome} for verdict in self.verdicts],
-            "scope": asdict(self.scope),
-            "data_notes": describe_samples(self.job.length, self.plan.request.workload) if self.job.length else (),
+            "warnings": self.warnings,
+            "path": asdict(self.path) if self.path else None,
+            "data_notes": self.job.length.notes if self.job.length else (),
             **assumptions_as_json(step.spec, step.error_range),
-            "close_calls": [asdict(call) for call in self.close_calls],
             "compared": [job.as_json() for job in self.compared],
             "infeasible": dict(self.infeasible),
             "skipped": {name: reason for reason, hardware in self.skipped.items() for name in hardware},
             "skipped_searches": list(self.plan.skipped_searches),
-            "with_megatron": self.with_megatron.as_json() if self.with_megatron else None,
+            "with_fused_loss": self.with_fused_loss.as_json() if self.with_fused_loss else None,
             "config_files": dict(self.config_files),
         }
 
     def files(self) -> Mapping[str, bytes]:
-        files = {name: text.encode() for name, text in self._launch_scripts_and_configs().items()}
+        files = {name: text.encode() for name, text in self.config_files.items()}
+        files["plan.toml"] = export.as_toml(self.plan, self.names).encode()
         files["plan.json"] = pretty_json(self.as_json())
         return files
 
     def figure_files(self) -> Mapping[str, bytes]:
         return {"plan.html": self.to_html().encode()}
 
-    def _launch_scripts_and_configs(self) -> dict[str, str]:
-        return {
-            **self.config_files,
-            "plan.sh": export.as_command(self.plan, self.names) + "\n",
-            "plan.toml": export.as_toml(self.plan, self.names),
-            "plan.py": export.as_python(self.plan, self.names),
-        }
-
     def to_html(self) -> str:
         from geartrain.planning.explorer import explorer_data
         from geartrain.planning.page import render_plan_page
 
         fields = [Paragraph(str(verdict), label=verdict.name.capitalize()) for verdict in self.verdicts]
-        fields += [Paragraph(line, label="Scope") for line in self._scope_lines()]
+        fields += [Paragraph(line, label="Caveat") for line in self.warnings]
         fields += self._summary_fields()
         explorer = explorer_data(self.job, [*self.compared, *self._other_counts], self.limits, self.names, self.emit)
-        files = self._launch_scripts_and_configs()
-        return render_plan_page(self._headline(), self.job, self.compared, fields, files, explorer)
+        files = {**self.config_files, "command": export.as_command(self.plan, self.names)}
+        return render_plan_page(self._answers()[0], self.job, self.compared, fields, files, explorer)
 
     @cached_property
     def _other_counts(self) -> Sequence[JobEstimate]:

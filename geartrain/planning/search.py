@@ -18,7 +18,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from geartrain.common.errors import ConfigurationError
+from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.models.workloads import get_workload
 from geartrain.planning import explanation, out_of_memory, ranking_explanation, reranking, scaling_bounds, search_space
 from geartrain.planning.auto_parallel import AutoParallelSearchRunner
 from geartrain.planning.batch_size import (
@@ -32,6 +33,7 @@ from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.predictor import Predictor, ProgressFn
 from geartrain.planning.types import Plan, PlanCandidate, PlanRequest
 from geartrain.prediction.memory_remedy import required_accumulation_factor
+from geartrain.prediction.settings import with_workload_options
 from geartrain.strategies import STRATEGY_REGISTRY, parse
 from geartrain.strategies.model_parallel.search_space import list_hybrid_sharding_variants
 from geartrain.strategies.options import CheckpointOptions
@@ -60,7 +62,31 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
         InsufficientMemoryError: If no configuration fits in memory.
         ConfigurationError: If no configuration is valid.
     """
-    return _plan(Predictor(request, progress))
+    plans = []
+    for variant in _ever_leaner(request):
+        try:
+            found = _plan(Predictor(variant, progress))
+        except InsufficientMemoryError as error:
+            shortage = error
+            continue
+        if found.best.analytical.verdict == "fits" and not any(found.best.analytical.peak_memory.host.values()):
+            return found
+        plans.append(found)
+    if not plans:
+        raise shortage
+    return min(plans, key=lambda found: found.best.ranking_score)
+
+
+def _ever_leaner(request: PlanRequest) -> Iterator[PlanRequest]:
+    """Yield the request, then with a fused loss, then also with 8-bit AdamW. Each needs one more library."""
+    yield request
+    if request.may_fuse_loss:
+        yield request.with_fused_loss()
+    if request.may_use_8bit_optimizer:
+        name = with_workload_options(request.workload.name, optimizer="adamw8bit")
+        workload = get_workload(name, *(group.device for group in request.cluster.nodes))
+        unsharded = replace(request.layout_space, shards_state=False)
+        yield replace(request.with_fused_loss(), workload=workload, layout_space=unsharded)
 
 
 def _plan_with_alternatives(predict: Predictor) -> Plan:

@@ -23,35 +23,68 @@ from geartrain.planning.auto_parallel_summary import (
     describe_gain_over_uniform_layout,
     describe_link_use,
 )
-from geartrain.planning.job_length import describe_samples
+from geartrain.planning.emit.hf_trainer import planned_arguments, zero_stage
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.types import Plan, PlanCandidate
-from geartrain.prediction.assumptions import assumption_paragraphs, format_prediction_interval
-from geartrain.prediction.prediction import describe_memory, describe_memory_breakdown, describe_time_breakdown
+from geartrain.prediction.assumptions import (
+    describe_accuracy,
+    describe_assumptions,
+    format_prediction_interval,
+    list_caveats,
+)
+from geartrain.prediction.prediction import (
+    describe_memory,
+    describe_memory_breakdown,
+    describe_time_breakdown,
+    format_memory_use,
+    memory_warnings,
+)
+from geartrain.prediction.settings import TRAINER_FRAMEWORKS
 
 _MAX_REJECTIONS_SHOWN = 16
-_MAX_LABEL_WIDTH = 42
 _MIN_REPORTED_STARTUP_SHARE = 0.01  # costs are printed with two digits
 
 
-def format_plan_headline(job: JobEstimate) -> str:
-    """Return a plan's headline, such as "8 x h100-sxm5: 4.5 hours and $160 for 1B tokens"."""
-    cost = "" if job.cost is None else f" and {format_dollars(job.cost)}"
-    return f"{job.hardware}: {format_duration(job.seconds)}{cost} {job.job_size_text}"
+def describe_time_and_cost(job: JobEstimate) -> str:
+    """Return a sentence such as "About $17 and 2.9 hours on 2 x l40s (likely $15 to $20)"."""
+    where = f"on {job.hardware}" if job.length else f"{job.job_size_text} on {job.hardware}"
+    if job.cost is None:
+        return f"About {format_prediction_interval(job.seconds, job.time_range, format_duration)} {where}"
+    cost, _, likely = format_prediction_interval(job.cost, job.cost_range, format_dollars).partition(" ")
+    return f"About {cost} and {format_duration(job.seconds)} {where} {likely}".rstrip()
 
 
-def describe_list_prices(jobs: Sequence[JobEstimate]) -> str | None:
-    """Say which kind of provider the compared prices are from, or return None if no list price was used."""
-    prices = jobs[0].prices
-    devices = [job.plan.request.cluster.nodes[0].device for job in jobs]
-    listed = [device for device in devices if device.name not in prices.user_prices and prices.list_price(device)]
-    if not listed or not jobs[0].plan.request.gpu:
-        return None
-    if prices.user_prices:
-        return f"yours are compared with {prices.kind} list prices; give {Option('price')} for every GPU"
-    if prices.kind == "cloud":
-        return f"all from clouds; {Option('price', 'marketplace')} is cheaper and has consumer GPUs"
-    return "all from marketplaces, where third parties may own the machines"
+def describe_settings(job: JobEstimate) -> str:
+    """Return the layout and the batch of a plan, in the Trainer's words if it is for the Trainer."""
+    best = job.plan.best
+    layout = best.layout
+    framework = job.plan.request.framework_profile
+    if layout is None or framework.name not in TRAINER_FRAMEWORKS:
+        return f"{describe_layout(best)}; {describe_batch(job)}"
+    parts = []
+    if framework.name == "deepspeed":
+        parts.append(f"ZeRO stage {zero_stage(layout)}")
+    elif layout.dp_shard > 1:
+        parts.append(f"FSDP over {layout.dp_shard} GPUs, reshard_after_forward={layout.sharding == 'zero3'}")
+    elif layout.ranks > 1:
+        parts.append("DDP")
+    if layout.cpu_offload:
+        parts.append("CPU offload")
+    return ", ".join(parts + [f"{name}={value!r}" for name, value in planned_arguments(job).items() if value])
+
+
+def list_warnings(job: JobEstimate, compared: Sequence[JobEstimate]) -> list[str]:
+    """Return what could change this answer, and is not covered by its range."""
+    step = job.plan.best.analytical
+    lines = [*memory_warnings(step), *list_caveats(step.spec), *(job.length.warnings if job.length else ())]
+    if job.length_assumption:
+        lines.append(f"This assumes that {job.length_assumption}.")
+    if job.length and not job.seq_len:
+        rate = format_number(job.throughput / step.spec.ranks)
+        lines.append(f"The data loader must supply {rate} samples/s per device.")
+    if unpriced := sorted({other.plan.request.gpu or "" for other in compared if other.cost is None} - {""}):
+        lines.append(f"No list price for {', '.join(unpriced)}; give {Option('price')}.")
+    return [line[0].upper() + line[1:] if "_" not in line.split()[0] else line for line in lines]
 
 
 def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
@@ -59,16 +92,13 @@ def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
     best = job.plan.best
     step = best.analytical
     mfu = f", {step.mfu / best.simulated_time_ratio:.0%} MFU" if step.mfu else ""
-    layout = describe_layout(best)
-    if set(job.plan.skipped_searches) - {"dt_fm"}:  # that one only places ranks
-        layout += "; per-layer search skipped"
-    yield Paragraph(layout, label="Layout")
+    yield Paragraph(describe_layout(best), label="Layout")
     if best.found_by:
         yield Paragraph(describe_gain_over_uniform_layout(best), label="Gain")
     if links := describe_link_use(best):
         yield Paragraph(links, label="Links")
     if job.length:
-        for note in describe_samples(job.length, job.plan.request.workload):
+        for note in job.length.notes:
             yield Paragraph(note, label="Data")
     yield Paragraph(describe_batch(job), label="Batch")
     yield Paragraph(describe_memory(step), "yellow" if step.verdict == "tight" else "", label="Memory")
@@ -82,9 +112,8 @@ def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
         if job.startup_seconds > _MIN_REPORTED_STARTUP_SHARE * job.seconds:
             cost += f", with {format_duration(job.startup_seconds)} to start"
         yield Paragraph(cost, label="Cost")
-    elif job.length or job.plan.request.gpu:
-        yield Paragraph(f"unknown; give {Option('price')} in USD per GPU-hour", label="Cost")
-    yield from assumption_paragraphs([(step.spec, step.error_range)])
+    yield Paragraph(describe_assumptions(step.spec), label="Assumes")
+    yield Paragraph(describe_accuracy(step.spec, step.error_range), label="Accuracy")
     if job.plan.request.gpu and best.ranks > 1:
         yield Paragraph(job.plan.request.cluster.summary, label="Cluster")
 
@@ -111,33 +140,27 @@ def describe_batch(job: JobEstimate) -> str:
     return f"{best.batch:,} {size}: {microbatches} per rank"
 
 
-def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate], abbreviate: bool = False) -> Table:
+def alternatives_table(job: JobEstimate, candidates: Iterable[PlanCandidate]) -> Table:
     """Return the throughput and memory of other configurations, and their time relative to the plan's."""
     rows = []
     for candidate in candidates:
-        label = _abbreviate_label(candidate.label) if abbreviate else candidate.label
         throughput = candidate.batch * (job.seq_len or 1) / candidate.step_time
         slowdown = candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1
-        rows.append((label, format_number(throughput), f"{slowdown:+z.0%}", _format_required_memory(candidate)))
+        rows.append(
+            (candidate.label, format_number(throughput), f"{slowdown:+z.0%}", _format_required_memory(candidate))
+        )
     return table_from_rows(("Alternatives", f"{job.work_unit}/s", "time", "memory"), rows)
 
 
-def _abbreviate_label(label: str) -> str:
-    """Leave out a strategy's options if they do not fit on one line of the table."""
-    name, _, options = label.partition(":")
-    return f"{name} (tuned)" if options and len(label) > _MAX_LABEL_WIDTH else label
-
-
 def time_and_cost_table(jobs: Iterable[JobEstimate], chosen: JobEstimate) -> Table:
-    """Return a row for each GPU type and count, cheapest first. A star marks `chosen`."""
+    """Return a row for each GPU type and count, cheapest first, and mark `chosen`."""
     rows = []
     for job in sorted(jobs, key=lambda job: (round_to_digits(job.cost or math.inf, 2), job.seconds)):
-        hardware = f"{job.hardware} *" if job is chosen else job.hardware
+        hardware = f"{'>' if job is chosen else ' '} {job.hardware}"
         cost = "-" if job.cost is None else format_dollars(job.cost)
-        price = f"{job.hourly_gpu_price.usd_per_hour:.2f}" if job.hourly_gpu_price else "-"
-        memory = _format_required_memory(job.plan.best)
-        rows.append((hardware, format_duration(job.seconds), cost, price, format_number(job.throughput), memory))
-    return table_from_rows(("GPUs", "time", "cost", "$/GPU-h", f"{chosen.work_unit}/s", "memory"), rows)
+        memory = ("tight, " if job.is_memory_tight else "") + format_memory_use(job.plan.best.analytical)
+        rows.append((hardware, format_duration(job.seconds), cost, memory))
+    return table_from_rows(("  GPUs", "time", "cost", "memory per GPU"), rows)
 
 
 def _format_required_memory(candidate: PlanCandidate) -> str:

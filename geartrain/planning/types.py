@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from geartrain.perf.cluster.batch_split import candidate_batch_sizes
@@ -13,6 +13,7 @@ from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_frame
 from geartrain.perf.workload.spec import Workload
 from geartrain.prediction.prediction import Prediction
 from geartrain.prediction.run_spec import RunSpec
+from geartrain.prediction.settings import with_fused_loss
 from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace
 from geartrain.training.core.optimizer_scope import optimizer_needs_unsharded_tensors
@@ -46,6 +47,7 @@ class PlanRequest:
         gpu: The device preset, if `cluster` is a typical cluster of rented GPUs. All `ranks` are then used, unless
             that misses `min_efficiency`.
         num_alternatives: How many device meshes besides the best one to list. Each costs some more predictions.
+        may_fuse_loss, may_use_8bit_optimizer: Whether the search may turn these on if memory is short.
         prunes: False predicts every layout that the search tries, and runs the per-layer searches even where they
             are not expected to win. That is for tests and benchmarks.
     """
@@ -65,7 +67,15 @@ class PlanRequest:
     uniform_only: bool = False
     gpu: str | None = None
     num_alternatives: int = 3
+    may_fuse_loss: bool = False
+    may_use_8bit_optimizer: bool = False
     prunes: bool = True
+
+    def with_fused_loss(self) -> PlanRequest:
+        """Return the request with a fused loss, or unchanged if the search may not turn that on."""
+        if not (self.may_fuse_loss and self.framework):
+            return self
+        return replace(self, framework=with_fused_loss(self.workload, self.framework), may_fuse_loss=False)
 
     @property
     def framework_profile(self) -> FrameworkProfile:

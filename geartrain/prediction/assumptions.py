@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from dataclasses import asdict
 from typing import Any
 
-from geartrain.display.result import Paragraph
+from geartrain.perf.cluster.device import find_device_preset
 from geartrain.perf.workload.spec import LoRASettings, Workload
 from geartrain.prediction.error_range import ErrorRange, has_experts
-from geartrain.prediction.metrics import compute_estimate_caveats
 from geartrain.prediction.run_spec import RunSpec
 
 _DISPLAY_NAMES = {
@@ -57,11 +56,6 @@ def _effective_precision(workload: Workload) -> str:
     return traced
 
 
-def describe_close_call(other: str, gap: float, margin: float, quantity: str) -> str:
-    """Say that a second choice is within the error of the comparison. `gap` and `margin` are fractions."""
-    return f"cannot be told apart from {other} ({quantity} {gap:+z.0%}, error {margin:.0%}); time both"
-
-
 def format_prediction_interval(
     value: float, bounds: tuple[float, float] | None, format_value: Callable[[float], str]
 ) -> str:
@@ -76,86 +70,44 @@ def format_prediction_interval(
 
 
 def list_caveats(spec: RunSpec) -> list[str]:
-    """Return warnings about kernel efficiencies taken from another GPU and about model parts of uncertain cost."""
-    caveats = list(compute_estimate_caveats(spec))
+    """Return what may change the answer for a run, and is not covered by its range."""
+    caveats = []
     if spec.workload.unmodeled_ops:
         operators = ", ".join(spec.workload.unmodeled_ops)
         caveats.append(f"no cost formula for {operators}; counted as one pass over their tensors")
     if spec.workload.recipe.omitted_part:
-        caveats.append(f"predicted without {spec.workload.recipe.omitted_part}")
+        gpu = find_device_preset(spec.cluster.nodes[0].device.name) or "h100"
+        caveats.append(
+            f"predicted without {spec.workload.recipe.omitted_part}; to include that, run\n"
+            f"geartrain simulate --shapes-only --gpu {spec.ranks}x{gpu} YOUR_SCRIPT.py"
+        )
     if spec.workload.sparse_gradient_modules and spec.strategy.name != "table_wise":
         caveats.append(
             "only table_wise models sparse gradients; others count them as dense, and most cannot train them"
         )
-    if spec.workload.recipe.optimizer == "adamw8bit" and spec.ranks > 1:
-        caveats.append("geartrain train cannot shard the state of an 8-bit optimizer within a tensor, as fsdp would")
-    return caveats + _list_moe_caveats(spec.workload)
-
-
-def has_unquantized_experts(workload: Workload) -> bool:
-    """Return whether QLoRA leaves the experts of a model, and so most of its weights, in 16 bits."""
-    lora = workload.recipe.lora
-    if lora is None or not lora.quantizer or lora.quantize_experts:
-        return False
-    return has_experts(workload)
-
-
-def _list_moe_caveats(workload: Workload) -> list[str]:
-    if not has_experts(workload):
-        return []
-    caveats = ["routing is assumed to be balanced; frameworks with fused kernels for experts can be twice as fast"]
-    if has_unquantized_experts(workload):
+    lora = spec.workload.recipe.lora
+    if lora and lora.quantizer and not lora.quantize_experts and has_experts(spec.workload):
         caveats.append("experts stay in 16 bits, as in Transformers; quantize_experts=true stores them in 4")
     return caveats
 
 
-def assumption_paragraphs(runs: Sequence[tuple[RunSpec, ErrorRange | None]]) -> Iterator[Paragraph]:
-    """Yield the assumptions, accuracy and caveats of predicted runs. Those that differ name the runs they apply to."""
-    specs = [spec for spec, _ in runs]
-    assumed = [(f"{spec.strategy.name} on {spec.cluster.name}", _describe_assumptions(spec)) for spec in specs]
-    yield from _labeled_paragraphs("Assumes", assumed)
-    accuracies = []
-    for spec in specs:
-        ranges = [errors for other, errors in runs if other.cluster.name == spec.cluster.name]
-        accuracies.append((spec.cluster.name, _describe_accuracy(spec, ranges)))
-    yield from _labeled_paragraphs("Accuracy", accuracies)
-    caveats = []
-    for spec in specs:
-        caveats += list_caveats(spec)
-    for caveat in dict.fromkeys(caveats):
-        yield Paragraph(caveat, "yellow", label="Caveat")
-
-
-def _labeled_paragraphs(label: str, texts: Sequence[tuple[str, str]]) -> Iterator[Paragraph]:
-    """Yield each distinct text of `(run name, text)` pairs. If there are several, they name their runs."""
-    names_by_text = dict[str, list[str]]()
-    for name, text in texts:
-        names_by_text.setdefault(text, []).append(name)
-    for text, names in names_by_text.items():
-        if len(names_by_text) > 1:
-            text = f"{', '.join(dict.fromkeys(names))}: {text}"
-        yield Paragraph(text, label=label)
-
-
-def _describe_assumptions(spec: RunSpec) -> str:
+def describe_assumptions(spec: RunSpec) -> str:
+    """Return the framework of a run and the settings of its workload."""
     options = spec.framework_spec_string.partition(":")[2].replace(":", ", ")
     framework = spec.framework_profile.source
-    if options:
+    if options and options != "fused=loss":
         framework += f" ({options})"
-    return f"{describe_training_settings(spec.workload_in_compute_dtype)}, {framework}"
+    elif options:
+        framework += " with a fused loss"
+    return f"{framework}, {describe_training_settings(spec.workload_in_compute_dtype)}"
 
 
-def _describe_accuracy(spec: RunSpec, ranges: Sequence[ErrorRange | None]) -> str:
-    """Describe a range that covers the error ranges of all runs on a cluster."""
-    known = [errors for errors in ranges if errors is not None]
-    if not known:
+def describe_accuracy(spec: RunSpec, errors: ErrorRange | None) -> str:
+    """Say what the range of a run means, and what widens it."""
+    if errors is None:
         return f"unknown: not validated on these devices with compute model {spec.compute_model}"
-    low = min(errors.low for errors in known)
-    widest = max(known, key=lambda errors: errors.high)
-    text = f"80% of such runs take {low:.2f} to {widest.high:.2f} times the prediction"
-    if widest.causes:
-        text += f": {widest.describe_causes(spec.workload)}"
-    return text
+    text = f"80% of such runs take {errors.low:.2f} to {errors.high:.2f} times the prediction"
+    return f"{text}: {errors.describe_causes()}" if errors.causes else text
 
 
 def assumptions_as_json(spec: RunSpec, errors: ErrorRange | None) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from geartrain.prediction.analytical import predict
 from geartrain.prediction.bottleneck_types import Bottleneck, BottleneckExplanation, SuggestedImprovement
 from geartrain.prediction.prediction import Prediction
 from geartrain.prediction.run_spec import RunSpec
-from geartrain.prediction.what_if import get_cluster_value, with_cluster_value, with_faster_devices
+from geartrain.prediction.what_if import get_cluster_value, with_cluster_value
 from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 
@@ -133,7 +133,10 @@ def _what_if_improvements(base: Prediction) -> dict[str, SuggestedImprovement]:
         if current:
             cluster = with_cluster_value(spec.cluster, upgrade.key, current * upgrade.factor)
             gains[upgrade.key] = _gain_from_changed_cluster(base, upgrade.description, cluster)
-    gains["device"] = _gain_from_changed_cluster(base, "devices twice as fast", with_faster_devices(spec.cluster, 2.0))
+    # A faster device leaves the host as it is.
+    faster = with_cluster_value(spec.cluster, "device.flops", 2.0)
+    faster = with_cluster_value(faster, "device.memory_bandwidth", 2 * faster.nodes[0].device.memory_bandwidth)
+    gains["device"] = _gain_from_changed_cluster(base, "devices twice as fast", faster)
     try:
         doubled = predict(replace(spec, batch=2 * spec.batch))
     except ConfigurationError:  # some strategies accept only the batch size they were planned for
@@ -274,24 +277,4 @@ def _describe_memory_shortage(prediction: Prediction) -> str:
     kind, largest = max(kinds.items(), key=lambda item: item[1])
     excess = format_memory(usage.required - usage.capacity)
     needs = f"{worst.role} {worst.rank} needs {format_memory(usage.required)}, {excess} more than {usage.location} has"
-    return f"memory: {needs}; most of it is {kind}, {format_memory(largest)}{_describe_max_batch(prediction.spec)}"
-
-
-def _describe_max_batch(spec: RunSpec) -> str:
-    """Describe the largest local batch size that fits, found by bisection."""
-    low = 0
-    high = spec.batch // spec.ranks
-    largest = 0
-    while high - low > 1:
-        middle = (low + high) // 2
-        try:
-            if predict(replace(spec, batch=middle * spec.ranks)).fits:
-                low = middle
-                largest = middle
-            else:
-                high = middle
-        except ConfigurationError:  # fewer samples than micro-batches
-            low = middle
-    if largest:
-        return f"; {largest} sample(s) for each worker would fit"
-    return "; no smaller batch fits" if spec.batch > spec.ranks else ""
+    return f"memory: {needs}; most of it is {kind}, {format_memory(largest)}"

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
+
+from geartrain.common.options import Option, join_options
+from geartrain.common.units import format_memory
+from geartrain.perf.rank_memory import MemoryVerdict
 
 Bottleneck = Literal[
     "compute", "memory traffic", "launches", "bandwidth", "latency", "wait", "bubble", "codec", "memory"
@@ -42,13 +47,37 @@ class BottleneckExplanation:
     helps: tuple[SuggestedImprovement, ...]
 
 
-@dataclass(frozen=True, kw_only=True)
-class MemoryRemedy:
-    """A variant of a run that fits in memory, with its seconds per step and its peak bytes on any device."""
+@dataclass(frozen=True)
+class FitStep:
+    """A change to a job, with the peak bytes on any device and the seconds per step that it then has."""
 
-    strategy: str
-    ranks: int
-    batch: int
-    framework: str
-    step_time: float
+    change: str
     memory_required: int
+    verdict: MemoryVerdict
+    step_time: float
+
+
+@dataclass(frozen=True)
+class MemoryRemedy:
+    """A way from a job that is short of memory to one that fits.
+
+    Attributes:
+        steps: The job itself, and then with one more change each.
+        options: The arguments of `geartrain.predict` that make all those changes.
+    """
+
+    steps: tuple[FitStep, ...]
+    options: Mapping[str, Any]
+
+    def __str__(self) -> str:
+        width = max(len(step.change) for step in self.steps)
+        lines = []
+        for step in self.steps:
+            marker = ">" if step is self.steps[-1] else " "
+            warning = "  too tight" if step.verdict == "tight" else ""
+            lines.append(f"{marker} {step.change:<{width}}  {format_memory(step.memory_required):>9}{warning}")
+        return "\n".join(lines)
+
+    def format_options(self, omit: Collection[str] = ()) -> str:
+        """Return the options as the reader would write them."""
+        return join_options(Option(name, value) for name, value in self.options.items() if name not in omit)

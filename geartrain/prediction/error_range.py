@@ -33,7 +33,7 @@ ErrorCause = Literal["typical", "framework", "borrowed_gpu", "host", "communicat
 CauseWeights = Mapping[ErrorCause, float]
 
 _CAUSE_DESCRIPTIONS: Mapping[ErrorCause, str] = {
-    "framework": "the framework has no measured language model runs",
+    "framework": "few runs of such training code were measured",
     "borrowed_gpu": "the GPU's kernels were not measured",
     "host": "the step depends on the speed of the host's CPU",
     "communication": "the step depends on the speed of collectives",
@@ -88,11 +88,8 @@ class ErrorRange:
         """Return the range of a predicted time or cost."""
         return value * self.low, value * self.high
 
-    def describe_causes(self, workload: Workload | None = None) -> str:
-        descriptions = dict(_CAUSE_DESCRIPTIONS)
-        if workload is not None and not workload.recipe.seq_len:
-            descriptions["framework"] = "few runs of such models were measured"
-        return "; ".join(descriptions[cause] for cause in self.causes)
+    def describe_causes(self) -> str:
+        return "; ".join(_CAUSE_DESCRIPTIONS[cause] for cause in self.causes)
 
 
 @cache
@@ -193,15 +190,3 @@ def error_range(weights: CauseWeights, widths: ErrorWidths, floor: float) -> Err
         high=math.exp(math.hypot(*slower.values())),
         causes=tuple(causes),
     )
-
-
-def comparison_margin(first: CauseWeights, second: CauseWeights, *, same_gpu: bool) -> float:
-    """Return the fraction by which two runs of one job must differ in predicted time to be told apart.
-
-    An error that applies to both runs alike, such as that of their framework, cancels.
-    """
-    widths = load_error_widths()
-    parts = [widths.between_layouts if same_gpu else widths.between_gpus]
-    for cause, width in widths.causes.items():
-        parts.append((first[cause] - second[cause]) * (width.faster + width.slower) / 2)
-    return math.expm1(math.hypot(*parts))

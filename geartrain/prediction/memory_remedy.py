@@ -1,30 +1,62 @@
-"""Find the change that makes a run fit in memory at the lowest cost in time, without changing what it learns."""
+"""Finds the fewest changes that make a job fit in memory. Each is predicted again."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import suppress
+from collections import ChainMap
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import product
+from itertools import combinations
+from operator import itemgetter
+from typing import Any
 
 from geartrain.common.errors import ConfigurationError
+from geartrain.models.workloads import get_workload
+from geartrain.perf.cluster.device import Device, find_device_preset
+from geartrain.perf.workload.spec import Workload
 from geartrain.prediction.analytical import predict
-from geartrain.prediction.bottleneck_types import MemoryRemedy
+from geartrain.prediction.bottleneck_types import FitStep, MemoryRemedy
 from geartrain.prediction.prediction import Prediction
 from geartrain.prediction.run_spec import RunSpec
+from geartrain.prediction.settings import (
+    TRAINER_FRAMEWORKS,
+    can_fuse_loss,
+    local_batch,
+    micro_batch_size,
+    trainer_framework,
+    with_settings,
+    with_workload_options,
+)
 from geartrain.prediction.what_if import with_unlimited_nodes
-from geartrain.strategies.model_parallel.fsdp import FSDP
-from geartrain.strategies.model_parallel.parallel import Parallel
-from geartrain.strategies.model_parallel.preset import ParallelPreset
-from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
-from geartrain.strategies.model_parallel.zero import ZeRO1
-from geartrain.training.core.strategy import Strategy
+from geartrain.strategies import parse
+from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace, divisors
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import with_options
 
 _MAX_SUGGESTED_RANKS = 4096
 _MAX_SUGGESTED_MICROBATCHES = 1024
+_MIN_SUGGESTED_SEQ_LEN = 512
+_ASSUMED_HOST_TO_DEVICE_MEMORY_RATIO = 2  # limits offloading on clusters that do not state their host memory
+
+Change = Mapping[str, Any]
+"""Arguments of `geartrain.predict`. The first names the change, and any others keep the rest of the job as it was."""
+
+_LABELS = {
+    "micro_batch": "micro-batches of {}",
+    "gradient_checkpointing": "activation checkpointing",
+    "fused_loss": "use_liger_kernel=True",
+    "optimizer": "8-bit AdamW",
+    "lora": "LoRA",
+    "qlora": "QLoRA",
+    "seq_len": "sequences of {:,} tokens",
+    "workers": "{} GPUs",
+    "strategies": "{}",
+}
+_TRAINER_LABELS = _LABELS | {
+    "micro_batch": "per_device_train_batch_size={}",
+    "gradient_checkpointing": "gradient_checkpointing=True",
+    "optimizer": 'optim="adamw_bnb_8bit"',
+}
 
 
 def larger_world_sizes(ranks: int) -> list[int]:
@@ -40,60 +72,161 @@ def required_accumulation_factor(prediction: Prediction) -> float:
     return activations / available if available > 0 else math.inf
 
 
-def find_memory_remedy(prediction: Prediction) -> MemoryRemedy | None:
-    """Return the fastest variant of a run that fits in memory with headroom, or None if none was found.
+def find_memory_remedies(spec: RunSpec) -> list[MemoryRemedy]:
+    """Return the shortest path to a fit on the same devices and, unless plain settings are enough, on more."""
+    if remedy := _add_fewest_settings(spec, []):
+        return [remedy]
+    remedies = [shortest_path_to_fit(spec)]
+    for ranks in larger_world_sizes(spec.ranks):
+        more = {"workers": ranks, **use_strategy(spec, "ddp"), "batch": math.ceil(spec.batch / ranks) * ranks}
+        if remedy := _add_fewest_settings(spec, [more]):
+            remedies.append(remedy)
+            break
+    return [remedy for remedy in remedies if remedy]
 
-    Tries gradient accumulation, activation checkpointing and sharding. More devices are the last resort.
-    """
+
+def shortest_path_to_fit(spec: RunSpec) -> MemoryRemedy | None:
+    """Return the fewest settings that leave room on the run's devices, after the mildest compromise that allows any."""
+    remedies = (_add_fewest_settings(spec, changes) for changes in _compromises(spec))
+    return next(filter(None, remedies), None)
+
+
+def can_use_8bit_optimizer(workload: Workload, device: Device) -> bool:
+    """Return whether 8-bit AdamW may help. Its two bytes per parameter cannot be sharded."""
+    if workload.recipe.optimizer != "adamw" or workload.recipe.lora or not workload.recipe.model_type:
+        return False
+    return 2 * workload.gradient_bytes + 2 * workload.num_parameters < device.memory
+
+
+def _compromises(spec: RunSpec) -> Iterator[list[Change]]:
+    """Yield changes that cost much time or alter what is learned, the mildest first."""
+    yield []
+    recipe = spec.workload.recipe
+    device = spec.cluster.nodes[0].device
+    if not (recipe.seq_len and recipe.model_type):
+        return
+    if can_use_8bit_optimizer(spec.workload, device):
+        yield [{"optimizer": "adamw8bit"}]
+    if not recipe.lora and spec.framework_profile.name in TRAINER_FRAMEWORKS:
+        yield [{**use_strategy(spec, "zero3:cpu_offload=true"), "framework": "deepspeed"}]
+    # Another workload may have to be traced, so first see whether its weights alone would fit.
+    bits_per_parameter = 8 * spec.ranks * device.memory / spec.workload.num_parameters
+    if not recipe.lora and bits_per_parameter > 16:
+        yield [{"lora": True}]
+    if bits_per_parameter > 4:
+        qlora: list[Change] = [] if recipe.tuning == "qlora" else [{"qlora": True}]
+        yield qlora
+        for halvings in range(1, (recipe.seq_len // _MIN_SUGGESTED_SEQ_LEN).bit_length()):
+            yield [*qlora, {"seq_len": recipe.seq_len >> halvings, "batch": spec.batch}]
+
+
+def use_strategy(spec: RunSpec, name: str) -> Change:
+    """Return the change to another strategy, with the settings that the present one holds."""
+    change: dict[str, Any] = {"strategies": name}
+    if not spec.framework_profile.is_eager and spec.framework != trainer_framework(parse(name)):
+        change["framework"] = spec.framework_spec_string
+    if micro_batch_size(spec) < local_batch(spec):
+        change |= {"micro_batch": micro_batch_size(spec), "batch": spec.batch}
+    if getattr(spec.strategy, "activation_checkpoint", "none") != "none":
+        change["gradient_checkpointing"] = True
+    return change
+
+
+def _settings_to_try(spec: RunSpec) -> Iterator[Change]:
+    """Yield the changes that save memory and leave the gradient as it is."""
+    recipe = spec.workload.recipe
+    framework = spec.framework_profile.name
+    can_shard = recipe.optimizer != "adamw8bit" and (recipe.trainer_can_shard or framework != "transformers")
+    if spec.ranks > 1 and spec.strategy.effect == "exact" and can_shard:
+        stage = LAYOUTS_BY_FRAMEWORK.get(framework, LayoutSearchSpace()).shardings[0]
+        yield use_strategy(spec, "fsdp" if stage == "zero3" and framework != "deepspeed" else stage)
+    if micro_batch_size(spec) > 1 and not recipe.is_contrastive:
+        yield {"micro_batch": math.ceil(local_batch(spec) / _MAX_SUGGESTED_MICROBATCHES), "batch": spec.batch}
+    if recipe.trainer_can_checkpoint or framework not in TRAINER_FRAMEWORKS:
+        yield {"gradient_checkpointing": True}
+    if can_fuse_loss(spec.workload, spec.framework_spec_string):
+        yield {"fused_loss": True}
+
+
+def _add_fewest_settings(spec: RunSpec, required: Sequence[Change]) -> MemoryRemedy | None:
+    start = _predict_changed(spec, required)
+    if start is None:
+        return None
+    settings = list(_settings_to_try(start.spec))
+    for count in range(len(settings) + 1):
+        fitting = []
+        for chosen in combinations(settings, count):
+            changes = [*required, *chosen]
+            while (prediction := _predict_changed(spec, changes)) and _has_room(prediction):
+                fitting.append((prediction.step_time, changes))
+                larger = [_with_larger_micro_batch(change, local_batch(start.spec)) for change in changes]
+                if larger == changes:
+                    break
+                changes = larger
+        if fitting:
+            return predict_path(spec, min(fitting, key=itemgetter(0))[1])
+    return None
+
+
+def _with_larger_micro_batch(change: Change, samples: int) -> Change:
+    if next(iter(change)) != "micro_batch":
+        return change
+    larger = [size for size in divisors(samples) if size > change["micro_batch"]]
+    return {**change, "micro_batch": min(larger, default=samples)}
+
+
+def _has_room(prediction: Prediction) -> bool:
+    is_rented = find_device_preset(prediction.spec.cluster.name) is not None
+    return prediction.verdict == "fits" and fits_host_memory(prediction, is_rented)
+
+
+def fits_host_memory(prediction: Prediction, is_rented: bool) -> bool:
+    """Return whether CPU-offloaded state fits in host memory. A rented GPU gets only its share of the host's."""
     spec = prediction.spec
-    if not spec.strategy.has_analytical_model:
+    memory = prediction.peak_memory
+    if memory.host_limit is None:
+        return sum(memory.host.values()) <= _ASSUMED_HOST_TO_DEVICE_MEMORY_RATIO * (memory.limit or 0)
+    fraction = min(1, spec.ranks / spec.cluster.nodes[0].devices_per_node) if is_rented else 1
+    return sum(memory.host.values()) <= memory.host_limit * fraction
+
+
+def predict_path(spec: RunSpec, changes: Sequence[Change]) -> MemoryRemedy:
+    """Predict the run as it is, and after each of `changes` in turn."""
+    steps = []
+    for count in range(len(changes) + 1):
+        if prediction := _predict_changed(spec, changes[:count]):
+            label = f"batch {micro_batch_size(spec)} per device"
+            if count:
+                labels = _TRAINER_LABELS if prediction.spec.framework_profile.name in TRAINER_FRAMEWORKS else _LABELS
+                name, value = next(iter(changes[count - 1].items()))
+                label = f"{'with' if count == 1 else 'and'} {labels[name].format(value)}"
+            steps.append(FitStep(label, prediction.peak_memory.required, prediction.verdict, prediction.step_time))
+    options = dict(ChainMap(*map(dict, reversed(changes))))
+    if "workers" in options and find_device_preset(spec.cluster.name):
+        options = {"gpu": f"{options.pop('workers')}x{spec.cluster.name}", **options}
+    return MemoryRemedy(tuple(steps), options)
+
+
+def _predict_changed(spec: RunSpec, changes: Sequence[Change]) -> Prediction | None:
+    """Predict the run with all `changes`, or return None if that is invalid or needs a simulation."""
+    options = ChainMap(*map(dict, reversed(changes)))
+    tuning = next((name for name in ("qlora", "lora") if name in options), None)
+    traced = {"tuning": tuning, "seq_len": options.get("seq_len"), "optimizer": options.get("optimizer")}
+    try:
+        spec = replace(spec, batch=options.get("batch", spec.batch), framework=options.get("framework", spec.framework))
+        if "workers" in options:
+            spec = replace(spec, ranks=options["workers"], cluster=with_unlimited_nodes(spec.cluster))
+        if "strategies" in options:
+            spec = replace(spec, strategy=parse(options["strategies"]))
+        if any(traced.values()):
+            name = with_workload_options(spec.workload.name, **traced)
+            spec = replace(spec, workload=get_workload(name, *(group.device for group in spec.cluster.nodes)))
+        if tuning and spec.framework is None:  # it has become a fine-tune
+            spec = replace(spec, framework=trainer_framework(spec.strategy))
+        spec = with_settings(spec, *map(options.get, ("micro_batch", "gradient_checkpointing", "fused_loss")))
+        return predict(spec) if spec.strategy.has_analytical_model else None
+    except (ConfigurationError, ModuleNotFoundError):  # a new trace needs PyTorch
         return None
-    variants = []
-    for strategy in _memory_saving_strategies(spec):
-        # Name the framework, or another strategy would be predicted with its own default.
-        variant = accumulate_until_fit(replace(spec, strategy=strategy, framework=spec.framework_spec_string))
-        if variant is not None:
-            variants.append(variant)
-    best = min(variants, key=lambda variant: variant.step_time, default=None)
-    if best is None and not prediction.fits:
-        best = _shard_over_more_devices(spec)
-    if best is None:
-        return None
-    return MemoryRemedy(
-        strategy=str(best.spec.strategy),
-        ranks=best.spec.ranks,
-        batch=best.spec.batch,
-        framework=best.spec.framework_spec_string,
-        step_time=best.step_time,
-        memory_required=best.peak_memory.required,
-    )
-
-
-def _memory_saving_strategies(spec: RunSpec) -> Iterator[Strategy]:
-    """Yield the run's strategy and more sharded ones, each with every checkpointing mode that its framework has."""
-    strategy = spec.strategy
-    yield strategy
-    bases = [strategy]
-    if strategy.effect == "exact":
-        if spec.ranks > 1:
-            bases += _sharded_strategies(spec)
-        if not isinstance(strategy, Parallel | ParallelPreset):
-            bases.append(Parallel())
-    for base, mode in product(dict.fromkeys(bases), _layouts_supported_by_framework(spec).checkpoints):
-        with suppress(ConfigurationError):  # the strategy has no such option
-            yield with_options(base, {"activation_checkpoint": mode})
-
-
-def _layouts_supported_by_framework(spec: RunSpec) -> LayoutSearchSpace:
-    return LAYOUTS_BY_FRAMEWORK.get(spec.framework_profile.name, LayoutSearchSpace())
-
-
-def _sharded_strategies(spec: RunSpec) -> list[Strategy]:
-    """Return those of the strategies ZeRO-1 and FSDP that the run's training framework supports, in this order."""
-    dtype = getattr(spec.strategy, "param_dtype", None)
-    by_stage = {"zero1": ZeRO1(param_dtype=dtype), "zero3": FSDP(param_dtype=dtype)}
-    supported = _layouts_supported_by_framework(spec).shardings
-    return [strategy for stage, strategy in by_stage.items() if stage in supported]
 
 
 def accumulate_until_fit(spec: RunSpec) -> Prediction | None:
@@ -118,15 +251,3 @@ def accumulate_until_fit(spec: RunSpec) -> Prediction | None:
     except ConfigurationError:
         return None
     return prediction
-
-
-def _shard_over_more_devices(spec: RunSpec) -> Prediction | None:
-    """Predict the run with FSDP and activation checkpointing, on the fewest devices whose memory is sufficient."""
-    cluster = with_unlimited_nodes(spec.cluster)
-    strategy = with_options(_sharded_strategies(spec)[-1], {"activation_checkpoint": "full"})
-    sharded = replace(spec, cluster=cluster, strategy=strategy, framework=spec.framework_spec_string)
-    for ranks in larger_world_sizes(spec.ranks):
-        prediction = accumulate_until_fit(replace(sharded, ranks=ranks, batch=max(spec.batch, ranks)))
-        if prediction is not None:
-            return prediction
-    return None

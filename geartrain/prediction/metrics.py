@@ -25,7 +25,6 @@ _FULL_GPU_SLOWDOWN = 0.06
 
 _NO_NODE_POWER_NOTE = "energy counts the devices only: the cluster file gives no `power` for the rest of a node"
 _NO_IDLE_POWER_NOTE = "a waiting device is counted at full power: the cluster file gives no `idle_power`"
-ENERGY_NOTES = (_NO_NODE_POWER_NOTE, _NO_IDLE_POWER_NOTE)
 
 
 def loop_and_overlap_overhead(spec: RunSpec, placement: Placement, hidden: float, *, simulated: bool) -> float:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from itertools import groupby
 from operator import attrgetter
@@ -11,8 +11,8 @@ from typing import Any, Literal
 
 from rich.table import Table
 
-from geartrain.common.options import Option, join_options, on_command_line
-from geartrain.common.terminal_text import wrap_command
+from geartrain.common.options import on_command_line
+from geartrain.common.terminal_text import wrap_command, wrap_text
 from geartrain.common.units import format_memory, format_size
 from geartrain.display.number_format import format_dollars, format_duration, format_number
 from geartrain.display.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
@@ -26,14 +26,13 @@ from geartrain.prediction.bottleneck_types import BottleneckExplanation, MemoryR
 from geartrain.prediction.error_range import (
     CauseWeights,
     ErrorRange,
-    comparison_margin,
     error_range,
     load_error_widths,
     weigh_error_causes,
 )
-from geartrain.prediction.metrics import ENERGY_NOTES
 from geartrain.prediction.run_spec import RunSpec
 from geartrain.strategies import parse
+from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 
 Estimator = Literal["analytical model", "simulated"]
 
@@ -64,11 +63,8 @@ TABLE_LEGEND = (
     "Memory: the highest peak of any rank, including the CUDA context and allocator."
 )
 
-GENERAL_MEMORY_ADVICE = "try a smaller batch or more devices; `geartrain plan` searches all layouts"
-
 _STEP_TIME_PARTS = ("compute", "exposed_communication", "wait", "bubble", "codec")
 _TABLE_CELL_BY_VERDICT = {"fits": "yes", "tight": "tight", "does not fit": "no"}
-_MAX_NOTES_IN_SUMMARY = 2
 _NUM_STEPS_IN_DISPLAYED_PRICE = 1000
 """Number of steps that the price is shown for, since one step costs a fraction of a cent."""
 
@@ -99,7 +95,7 @@ class Prediction(Result):
         price: USD per step; None if the cluster gives no price.
         notes: Caveats.
         explanation: Bottleneck and possible improvements; None unless requested.
-        remedy: The cheapest change that fits with room to spare, if memory is short and one was found.
+        find_remedies: The search behind `remedies`, which runs only if they are read.
     """
 
     spec: RunSpec
@@ -124,7 +120,12 @@ class Prediction(Result):
     price: float | None
     notes: tuple[str, ...] = ()
     explanation: BottleneckExplanation | None = None
-    remedy: MemoryRemedy | None = None
+    find_remedies: Callable[[], Sequence[MemoryRemedy]] = field(default=tuple, compare=False)
+
+    @cached_property
+    def remedies(self) -> Sequence[MemoryRemedy]:
+        """The shortest ways to fit with room to spare, if memory is short."""
+        return () if self.verdict == "fits" else self.find_remedies()
 
     @cached_property
     def efficiency(self) -> float:
@@ -176,13 +177,6 @@ class Prediction(Result):
         communication = self.exposed_communication + self.hidden_communication
         at_full_speed = communication * self.spec.framework_profile.timing.collective_efficiency
         return min(1.0, max(self.mfu or 0.0, at_full_speed / self.step_time))
-
-    def margin_to(self, other: Prediction) -> float | None:
-        """Return the fraction by which this run and `other` must differ in time to be told apart, if it is known."""
-        if self.error_causes is None or other.error_causes is None:
-            return None
-        same_gpu = self.spec.cluster.nodes[0].device.name == other.spec.cluster.nodes[0].device.name
-        return comparison_margin(self.error_causes, other.error_causes, same_gpu=same_gpu)
 
     @property
     def step_time_range(self) -> tuple[float, float] | None:
@@ -252,7 +246,7 @@ class Prediction(Result):
             "memory_required_high": self.peak_memory.required_high,
             "fits": self.fits,
             "verdict": self.verdict,
-            "remedy": asdict(self.remedy) if self.remedy else None,
+            "remedies": [asdict(remedy) for remedy in self.remedies],
             **assumptions.assumptions_as_json(spec, self.error_range),
             "energy": self.energy,
             "price": self.price,
@@ -288,67 +282,38 @@ def prediction_display_items(
         yield from _compare_predictions(predictions, details)
     else:
         yield Paragraph("No run could be predicted.", "bold")
-    yield from assumptions.assumption_paragraphs([(run.spec, run.error_range) for run in predictions])
+    fields = []
+    for run in predictions:
+        fields.append(Paragraph(assumptions.describe_assumptions(run.spec), label="Assumes"))
+        fields += [Paragraph(text, "yellow", label="Caveat") for text in assumptions.list_caveats(run.spec)]
+        if details:
+            fields.append(Paragraph(assumptions.describe_accuracy(run.spec, run.error_range), label="Accuracy"))
+            fields.append(Paragraph(f"{run.estimator}; kernel times: {run.spec.compute_model}", label="Method"))
+            fields += [Paragraph(f"{run.spec.strategy.name}: {note}", "dim", label="Note") for note in run.notes]
+        elif isinstance(run.spec.strategy, LayoutSearch) and run.notes:
+            fields.append(Paragraph(run.notes[0], label="Layout"))
+    yield from sorted(dict.fromkeys(fields), key=attrgetter("label"))
     for problem in failed:
         yield Paragraph(problem, "red", label="Failed")
-    yield from _note_paragraphs(predictions, details)
     if details and len(predictions) > 1:
         yield Paragraph(TABLE_LEGEND, "dim", label="Columns")
 
 
-def _note_paragraphs(predictions: Sequence[Prediction], details: bool) -> Iterator[Paragraph]:
-    omitted: set[str] = set()
-    notes: list[str] = []
-    for prediction in predictions:
-        omitted.update(assumptions.list_caveats(prediction.spec))  # they are shown with the assumptions
-        notes.extend(prediction.notes)
-    if not details:
-        omitted.update(ENERGY_NOTES)  # the summary shows no energy
-    notes = [note for note in dict.fromkeys(notes) if note not in omitted]
-    shown = notes if details else notes[:_MAX_NOTES_IN_SUMMARY]
-    for note in shown:
-        sources = [prediction.spec for prediction in predictions if note in prediction.notes]
-        if len(sources) == 1 and len(predictions) > 1:
-            note = f"{sources[0]}: {note}"
-        yield Paragraph(note, "dim", label="Note")
-    if len(shown) < len(notes):
-        yield Paragraph(f"{Option('details')} shows {len(notes) - len(shown)} more note(s)", "dim", label="Note")
-
-
 def _compare_predictions(predictions: Sequence[Prediction], details: bool) -> Iterator[DisplayItem]:
-    """Yield a report on several predicted runs: the fastest, its bottleneck, a table, and advice on memory."""
+    """Yield a report on several predicted runs: the fastest with its bottleneck, or else how the first would fit."""
     fastest = max((run for run in predictions if run.fits), key=lambda run: run.throughput, default=None)
-    short_of_memory = [run for run in predictions if run.verdict != "fits"]
-    closest = min(short_of_memory, key=lambda run: (run.fits, run.peak_memory.required, -run.spec.ranks), default=None)
-    if fastest:
-        headline = f"Fastest is {fastest.spec}: {format_number(fastest.throughput)} samples/s"
-        if unchecked := describe_unchecked_host_memory(fastest):
-            headline += f"\n{unchecked}"
-        yield Paragraph(f"{headline}\n", "bold")
-    elif closest:
-        yield Paragraph(f"No run fits in memory: the smallest {_describe_memory_shortage(closest)}\n", "bold")
-    yield predictions_table(predictions, details)
-    yield Paragraph("")
-    if fastest:
-        yield from _describe_close_second(fastest, predictions)
-    if fastest and len({str(run.spec.strategy) for run in predictions}) > 1:
-        for text in convergence_warnings([fastest]):
-            yield Paragraph(text, label="Inexact")
-    for run in predictions:
-        if run.explanation and (details or run is fastest or run is closest):
-            yield Paragraph(f"{run.spec}: {run.explanation.sentence}", label="Limit")
-            yield from _describe_memory_remedy(run)
-
-
-def _describe_close_second(fastest: Prediction, predictions: Sequence[Prediction]) -> Iterator[Paragraph]:
-    others = [run for run in predictions if run.fits and run is not fastest]
-    if not others:
+    if fastest is None:
+        yield from _summarize_prediction(predictions[0], details)
+        yield from (predictions_table(predictions, details), Paragraph(""))
         return
-    second = max(others, key=lambda run: run.throughput)
-    gap = fastest.throughput / second.throughput - 1
-    margin = fastest.margin_to(second)
-    if margin is not None and gap < margin:
-        yield Paragraph(assumptions.describe_close_call(str(second.spec), gap, margin, "time"), label="Close")
+    yield Paragraph(f"Fastest is {fastest.spec}: {format_number(fastest.throughput)} samples/s\n", "bold")
+    yield from (predictions_table(predictions, details), Paragraph(""))
+    yield from (Paragraph(text, "yellow") for text in memory_warnings(fastest))
+    if len({str(run.spec.strategy) for run in predictions}) > 1:
+        yield from (Paragraph(text, label="Inexact") for text in convergence_warnings([fastest]))
+    for run in predictions:
+        if run.explanation and (details or run is fastest):
+            yield Paragraph(f"{run.spec}: {run.explanation.sentence}", label="Limit")
 
 
 def convergence_warnings(winners: Iterable[Prediction]) -> list[str]:
@@ -359,9 +324,19 @@ def convergence_warnings(winners: Iterable[Prediction]) -> list[str]:
     ]
 
 
-def _describe_memory_shortage(prediction: Prediction) -> str:
+def describe_fit(prediction: Prediction) -> str:
+    """Return the verdict on memory as the start of an answer, such as "Fits in 12.1 of 24 GiB"."""
     usage = prediction.peak_memory.limiting_usage
-    return f"needs {format_memory(usage.required)}, but {usage.location} has {format_memory(usage.capacity)}"
+    verdict = {"fits": "Fits in", "tight": "May not fit: needs", "does not fit": "Does not fit: needs"}
+    place = " of host memory" if usage.on_host else ""
+    return f"{verdict[prediction.verdict]} {format_memory_use(prediction)}{place}"
+
+
+def format_memory_use(prediction: Prediction) -> str:
+    """Return the need and the capacity of the fullest device, such as "12.1 of 24 GiB"."""
+    usage = prediction.peak_memory.limiting_usage
+    capacity = format_memory(usage.capacity)
+    return f"{format_memory(usage.required).removesuffix(' ' + capacity.split()[1])} of {capacity}"
 
 
 def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Paragraph]:
@@ -370,38 +345,35 @@ def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Par
         prediction.step_time, prediction.step_time_range, format_duration
     )
     if prediction.fits:
-        headline = f"A step takes {step_time}; memory: {prediction.verdict}"
-        if unchecked := describe_unchecked_host_memory(prediction):
-            headline += f"\n{unchecked}"
+        yield Paragraph(f"{describe_fit(prediction)}. A step takes {step_time}.\n", "bold")
     else:
-        headline = f"Does not fit in memory: a rank {_describe_memory_shortage(prediction)}"
-        if assumptions.has_unquantized_experts(spec.workload):
-            headline += "\nIts experts stay in 16 bits; quantize_experts=true stores them in 4"
-    yield Paragraph(f"{headline}\n", "bold")
-    yield from _describe_memory_remedy(prediction)
-    yield Paragraph(_table_title([prediction]), label="Model")
-    yield Paragraph(f"{spec.strategy} with {spec.ranks} worker(s), global batch {spec.batch}", label="Run")
+        yield Paragraph(f"{describe_fit(prediction)} on {spec.cluster.name} with {spec.ranks} worker(s)\n", "bold")
+    yield from _describe_remedies(prediction)
+    if not (prediction.fits or details):
+        return
+    yield from (Paragraph(text, "yellow") for text in memory_warnings(prediction))
+    yield Paragraph(f"{spec}, global batch {spec.batch}", label="Run")
     yield Paragraph(describe_time_breakdown(prediction), label="Step")
     yield Paragraph(_describe_speed(prediction), label="Speed")
-    memory = describe_memory(prediction)
-    if details:
-        memory += f" ({describe_memory_breakdown(prediction)})"
-    yield Paragraph(memory, label="Memory")
+    yield Paragraph(describe_memory_breakdown(prediction), label="Memory")
     if details:
         yield Paragraph(", ".join(_describe_resource_use(prediction)), label="Uses")
     if prediction.explanation:
         yield Paragraph(prediction.explanation.sentence, label="Limit")
 
 
-def _describe_speed(prediction: Prediction) -> str:
+def format_speed(prediction: Prediction) -> str:
+    """Return the tokens per second, or the samples for a model that reads no text."""
     seq_len = prediction.spec.workload.recipe.seq_len
-    if seq_len:
-        parts = [f"{format_number(prediction.throughput * seq_len)} tokens/s"]
-    else:
-        parts = [f"{format_number(prediction.throughput)} samples/s"]
+    return f"{format_number(prediction.throughput * (seq_len or 1))} {'tokens' if seq_len else 'samples'}/s"
+
+
+def _describe_speed(prediction: Prediction) -> str:
+    parts = [format_speed(prediction)]
     if prediction.mfu is not None:
         parts.append(f"{prediction.mfu:.0%} MFU")
-    parts.append(f"{prediction.efficiency:.0%} scaling efficiency")
+    if prediction.spec.ranks > 1:
+        parts.append(f"{prediction.efficiency:.0%} scaling efficiency")
     return ", ".join(parts)
 
 
@@ -414,25 +386,14 @@ def _describe_resource_use(prediction: Prediction) -> Iterator[str]:
         yield f"{format_dollars(prediction.price * steps)} per {steps} steps"
 
 
-def _describe_memory_remedy(prediction: Prediction) -> Iterator[Paragraph]:
-    """Yield the cheapest change that would make a run fit in memory, if it needs one."""
-    remedy = prediction.remedy
-    spec = prediction.spec
-    if remedy is not None:
-        options = [Option("strategies", remedy.strategy)]
-        if remedy.ranks != spec.ranks:
-            options += [Option("workers", remedy.ranks), Option("batch", remedy.batch)]
-        if spec.framework is None and remedy.framework != "eager" and "framework=" not in remedy.strategy:
-            options.append(Option("framework", remedy.framework))
-        result = f"needs {format_memory(remedy.memory_required)} and {format_duration(remedy.step_time)} per step"
-        yield Paragraph(f"with these options, it {result}:", "yellow", label="To fit")
-        indent = " " * 10
-        if on_command_line():
-            yield Paragraph(wrap_command(indent + join_options(options)), "code")
-        else:
-            yield Paragraph(",\n".join(f"{indent}{option}" for option in options), "code")
-    elif prediction.verdict != "fits":
-        yield Paragraph(GENERAL_MEMORY_ADVICE, "yellow", label="To fit")
+def _describe_remedies(prediction: Prediction) -> Iterator[Paragraph]:
+    for index, remedy in enumerate(prediction.remedies):
+        step_time = format_duration(remedy.steps[-1].step_time)
+        if index == 0:
+            yield Paragraph(f"{remedy}\n", "code")
+        yield Paragraph(f"{'Or' if index else 'It fits'}, at {step_time} per step, with:")
+        options = f"  {remedy.format_options()}"
+        yield Paragraph(f"{wrap_command(options) if on_command_line() else wrap_text(options)}\n", "code")
 
 
 def describe_time_breakdown(prediction: Prediction) -> str:
@@ -445,12 +406,15 @@ def describe_time_breakdown(prediction: Prediction) -> str:
     return ", ".join(parts)
 
 
-def describe_unchecked_host_memory(prediction: Prediction) -> str | None:
-    """Say that a run's verdict covers only its devices, if it offloads to hosts whose memory is unknown."""
-    nbytes = prediction.peak_memory.unchecked_host_bytes
-    if not nbytes:
-        return None
-    return f"Not checked: the host needs {format_memory(nbytes)} of memory per device"
+def memory_warnings(prediction: Prediction) -> Iterator[str]:
+    """Yield the conditions under which a run that is said to fit would not."""
+    memory = prediction.peak_memory
+    if prediction.verdict == "tight":
+        yield f"It may need {format_memory(memory.required_high)} {memory.uncertainty.reason}."
+    elif prediction.fits and memory.uncertainty.parameters:
+        yield f"prepare_model_for_kbit_training could raise the memory to {format_memory(memory.required_high)}."
+    if on_host := sum(memory.host.values()):
+        yield f"Offloading needs {format_memory(on_host)} of host memory per device."
 
 
 def describe_memory(prediction: Prediction) -> str:
@@ -464,11 +428,6 @@ def describe_memory(prediction: Prediction) -> str:
         text = f"{prediction.verdict}: {low} to {high}"
     if memory.limit:
         text += f" of {format_memory(memory.limit)}"
-    on_host = sum(memory.host.values())
-    if on_host:
-        text += f", and {format_memory(on_host)} of host memory per device"
-    if prediction.verdict == "tight":
-        text += f"; it may run out {memory.uncertainty.reason}"
     return text
 
 
@@ -509,7 +468,7 @@ def predictions_table(predictions: Sequence[Prediction], details: bool) -> Table
                 header = name.replace("exposed_communication", "comm.")
                 values[f"{header}\n{unit}"] = [format_number(time) for time in times]
         values |= _resource_columns(predictions)
-    return build_table(labels, values, _table_title(predictions), [(spec.cluster.name, spec.ranks) for spec in specs])
+    return build_table(labels, values, None, [(spec.cluster.name, spec.ranks) for spec in specs])
 
 
 def _resource_columns(predictions: Sequence[Prediction]) -> dict[str, list[str]]:
@@ -526,10 +485,3 @@ def _resource_columns(predictions: Sequence[Prediction]) -> dict[str, list[str]]
         for header, cell in cells.items():
             columns.setdefault(header, []).append(cell)
     return columns
-
-
-def _table_title(predictions: Sequence[Prediction]) -> str:
-    spec = predictions[0].spec
-    clusters = ", ".join(dict.fromkeys(prediction.spec.cluster.name for prediction in predictions))
-    estimators = " and ".join(dict.fromkeys(prediction.estimator for prediction in predictions))
-    return f"{spec.workload.name} on {clusters}, {estimators}, compute model: {spec.compute_model}"

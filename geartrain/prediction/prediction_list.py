@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 from geartrain.common.errors import GeartrainError
@@ -14,7 +15,7 @@ from geartrain.perf.trace.run_files import pretty_json
 from geartrain.perf.workload.spec import Workload
 from geartrain.prediction.analytical import predict
 from geartrain.prediction.bottleneck import explain_bottleneck
-from geartrain.prediction.memory_remedy import find_memory_remedy
+from geartrain.prediction.memory_remedy import find_memory_remedies
 from geartrain.prediction.prediction import Prediction, prediction_display_items
 from geartrain.prediction.run_spec import RunSpec
 from geartrain.prediction.simulated import simulate
@@ -135,10 +136,7 @@ def with_explanation(prediction: Prediction, others: Sequence[Prediction] = ()) 
         if other is not prediction and other.spec.cluster.name == spec.cluster.name and other.spec.ranks == spec.ranks:
             peers.append(other)
     explanation = explain_bottleneck(prediction, peers or _predict_alternative_strategies(spec))
-    remedy = None
-    if prediction.verdict != "fits":
-        remedy = find_memory_remedy(prediction)
-    return replace(prediction, explanation=explanation, remedy=remedy)
+    return replace(prediction, explanation=explanation, find_remedies=partial(find_memory_remedies, spec))
 
 
 def _predict_alternative_strategies(spec: RunSpec) -> list[Prediction]:

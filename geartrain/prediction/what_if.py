@@ -21,7 +21,6 @@ from pydantic import ValidationError
 
 from geartrain.common.errors import ClusterError, closest_name
 from geartrain.perf.cluster.measurements import nested_key_paths
-from geartrain.perf.cluster.overrides import NodeOverride
 from geartrain.perf.cluster.spec import Cluster, Matrix, TwoLevelTopology
 
 ClusterSetter = Callable[[Cluster, float], Cluster]
@@ -50,16 +49,6 @@ def with_unlimited_nodes(cluster: Cluster) -> Cluster:
     """Return `cluster` resized to the number of nodes that a run needs, using its last node type."""
     *others, last = cluster.nodes
     return cluster.model_copy(update={"nodes": (*others, last.model_copy(update={"count": "any"}))})
-
-
-def with_faster_devices(cluster: Cluster, factor: float) -> Cluster:
-    """Return a copy of `cluster` whose devices are `factor` times as fast under any compute model."""
-    nodes = [NodeOverride(node="all", speed=factor)]
-    for override in cluster.overrides.nodes:
-        if override.speed is not None:  # it replaces the speed of the override above, so it is scaled too
-            override = override.model_copy(update={"speed": override.speed * factor})
-        nodes.append(override)
-    return cluster.model_copy(update={"overrides": cluster.overrides.model_copy(update={"nodes": tuple(nodes)})})
 
 
 def _set_link_field(name: str, cluster: Cluster, value: float) -> Cluster:

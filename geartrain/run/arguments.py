@@ -150,8 +150,10 @@ def resolve_clusters(value: ClusterLike | Iterable[ClusterLike]) -> list[Cluster
     return [resolve_cluster(item) for item in _as_nonempty_list("cluster", value, "clusters")]
 
 
-def resolve_gpu_presets(value: str | Iterable[str], cluster: object = None) -> list[str]:
-    """Return the device presets for GPU names such as "h100,a100". Rejects a `cluster` that was given as well."""
+def resolve_gpus(
+    value: str | Iterable[str], cluster: object = None, workers: int | Iterable[int] | None = None
+) -> list[tuple[str, int | None]]:
+    """Return the device presets and counts of "8xh100,a100". A plain name gets each of `workers`, or None."""
     if cluster is not None:
         raise ConfigurationError(
             "{} assumes typical rented servers, and {} describes yours; give one of them",
@@ -159,7 +161,9 @@ def resolve_gpu_presets(value: str | Iterable[str], cluster: object = None) -> l
             Option("cluster"),
         )
     names = value.split(",") if isinstance(value, str) else _as_nonempty_list("gpu", value, "GPU names")
-    return list(dict.fromkeys(resolve_gpu_name(str(name).strip()) for name in names))
+    counts: Sequence[int | None] = [None] if workers is None else resolve_worker_counts(workers)
+    pairs = [split_gpu_count(str(name).strip(), count) for name in names for count in counts]
+    return list(dict.fromkeys((resolve_gpu_name(name), count) for name, count in pairs))
 
 
 def split_gpu_count(gpu: str, workers: int | None = None) -> tuple[str, int | None]:
@@ -179,7 +183,7 @@ def resolve_cluster_or_gpu(cluster: ClusterLike | None, gpu: str | None, ranks: 
     """Return the given cluster, typical servers for `ranks` GPUs of one type, or else this machine."""
     if gpu is None:
         return resolve_cluster(LOCAL_CLUSTER_NAME if cluster is None else cluster)
-    return typical_cluster(resolve_gpu_presets([gpu], cluster)[0], ranks)
+    return typical_cluster(resolve_gpus([gpu], cluster)[0][0], ranks)
 
 
 def resolve_worker_counts(value: int | Iterable[int]) -> list[int]:

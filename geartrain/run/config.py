@@ -197,8 +197,10 @@ def takes_fields_of(
             return function(config)
 
         entries = []
+        documented = {option.name for option in fields(cast("Any", config_class)) if option.metadata}
         for name in signature.parameters:
-            if spec := OPTION_SPECS.get(name):
+            if name in documented:
+                spec = OPTION_SPECS[name]
                 text = f"{name}: {spec.help} {spec.details}"
                 entries += textwrap.wrap(text, width=112, initial_indent=" " * 4, subsequent_indent=" " * 8)
         head, raises, tail = (inspect.getdoc(function) or "").partition("\n\nRaises:")

@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
-from typing import Any
 
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError, GeartrainError
 from geartrain.common.options import Option
 from geartrain.display.progress import ProgressOption, make_progress
 from geartrain.perf.cluster import typical_cluster
-from geartrain.perf.compute.models import ComputeModel
 from geartrain.prediction.prediction_list import Predictions, predict_all
 from geartrain.prediction.rescaling import rescale_to_measurement
 from geartrain.prediction.run_spec import RunSpec
+from geartrain.prediction.settings import is_fine_tune, trainer_framework, with_settings
 from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike
+from geartrain.run.arguments import StrategyLike
+from geartrain.run.config import takes_fields_of
+from geartrain.run.job import Job
 from geartrain.run.run import LOCAL_CLUSTER_NAME, expand_run_grid, to_run_specs
 from geartrain.strategies.model_parallel.framework_config import ParsedFrameworkConfig, read_framework_config
 from geartrain.strategies.model_parallel.osdp import OSDP
@@ -32,34 +33,31 @@ _MAX_SHORT_SEQ_LEN = 1024
 _DEFAULT_TOKENS_PER_WORKER = 8192
 
 
+@dataclass(frozen=True, kw_only=True)
+class PredictOptions(Job):
+    """The arguments of `predict`."""
+
+    strategies: StrategyLike | Iterable[StrategyLike] | None = None
+    batch_per_worker: int | None = None
+    batch_split: str | None = None
+    measured_step_time: str | float | None = None
+    simulate: bool = False
+    progress: ProgressOption = None
+
+
 @accepts_ranks
-def predict(
-    *,
-    workload: WorkloadLike | None = None,
-    task: TaskLike | None = None,
-    cluster: ClusterLike | Iterable[ClusterLike] | None = None,
-    gpu: str | Iterable[str] | None = None,
-    strategies: StrategyLike | Iterable[StrategyLike] | None = None,
-    workers: int | Iterable[int] | None = None,
-    batch: int | None = None,
-    batch_per_worker: int | None = None,
-    compute: str | ComputeModel | None = None,
-    batch_split: str | None = None,
-    framework: str | None = None,
-    measured_step_time: str | float | None = None,
-    simulate: bool = False,
-    progress: ProgressOption = False,
-) -> Predictions:
+@takes_fields_of(PredictOptions)
+def predict(job: PredictOptions) -> Predictions:
     """Predict and explain the cost of a step for each cluster, worker count and strategy, without training.
 
+    It takes the fields of `geartrain.Job`, where `workers` defaults to 1, 2, 4 and 8, and these:
+
     Args:
-        workload, task, cluster, strategies, workers, batch, compute, batch_split: See `geartrain.Run`. `cluster`,
-            `strategies` and `workers` also accept several values. `workers` defaults to 1, 2, 4 and 8. A strategy may
-            be the path of a DeepSpeed or Accelerate config, which then sets the default worker count and batch size.
-        gpu: GPU types such as "h100", in typical servers, as an alternative to `cluster`.
-        batch_per_worker: Local batch size, as an alternative to `batch`. Default: 32, or about 8,192 tokens
-            if a workload's sequences are longer than 1,024. For a workload, `osdp` searches its fastest.
-        framework: Training framework to predict for; see `geartrain.Run`.
+        strategies: One or several; see `geartrain.Run`. The path of a DeepSpeed or Accelerate config also sets the
+            default worker count and batch size.
+        batch_split: See `geartrain.Run`.
+        batch_per_worker: Local batch size, as an alternative to `batch`. Default: `micro_batch`, 32, or about 8,192
+            tokens if a workload's sequences are longer than 1,024. For a workload, `osdp` searches its fastest.
         measured_step_time: Your measurement of the first run, in seconds or like "850 ms". All times are scaled to
             match it. Pass a result's `spec.framework` as `framework` to reuse the scale.
         simulate: Simulate a few steps on meta tensors instead of using the analytical models.
@@ -73,56 +71,50 @@ def predict(
         >>> two.verdict, four.efficiency < two.efficiency
         ('fits', True)
     """
-    specs = build_prediction_specs(
-        workload=workload,
-        task=task,
-        cluster=cluster,
-        gpu=gpu,
-        strategies=strategies,
-        workers=workers,
-        batch=batch,
-        batch_per_worker=batch_per_worker,
-        compute=compute,
-        batch_split=batch_split,
-        framework=framework,
-    )
-    scaled = rescale_to_measurement(specs, measured_step_time)
-    with make_progress(progress, len(scaled)) as reporter:
-        return predict_all(scaled, simulated=simulate, progress=reporter)
+    with job.suggesting_simulation():
+        specs = build_prediction_specs(job)
+    with make_progress(job.progress or False, len(specs)) as reporter:
+        return predict_all(specs, simulated=job.simulate, progress=reporter)
 
 
-def build_prediction_specs(
-    *,
-    cluster: ClusterLike | Iterable[ClusterLike] | None,
-    gpu: str | Iterable[str] | None,
-    strategies: StrategyLike | Iterable[StrategyLike] | None,
-    workers: int | Iterable[int] | None,
-    **options: Any,
-) -> list[RunSpec]:
-    """Return the runs that the arguments of `predict` describe. `options` are passed to `expand_run_grid`."""
+def build_prediction_specs(job: PredictOptions) -> Sequence[RunSpec]:
+    """Return the runs that the arguments of `predict` describe."""
+    specs = _expand_grid(job)
+    # Strategies are compared under the Trainer only if it can run all of them.
+    if job.framework is None and is_fine_tune(specs[0].workload) and not job.simulate:
+        for_trainer = [replace(spec, framework=trainer_framework(spec.strategy)) for spec in specs]
+        if all(spec.framework for spec in for_trainer):
+            specs = for_trainer
+    specs = [with_settings(spec, job.micro_batch, job.gradient_checkpointing, job.fused_loss) for spec in specs]
+    return rescale_to_measurement(specs, job.measured_step_time)
+
+
+def _expand_grid(job: PredictOptions) -> list[RunSpec]:
+    names = ("task", "batch", "batch_per_worker", "compute", "batch_split", "framework")
+    options = {name: getattr(job, name) for name in names} | {"workload": job.configured_workload()}
+    strategies = job.strategies
     if isinstance(strategies, Iterable) and not isinstance(strategies, str):
         strategies = list(strategies)
     configs = _read_framework_configs(strategies)
-    if workers is None:
-        workers = [config.ranks for config in configs if config.ranks] or _DEFAULT_WORKER_COUNTS
+    default_counts = [config.ranks for config in configs if config.ranks] or _DEFAULT_WORKER_COUNTS
     if options["batch"] is None and options["batch_per_worker"] is None:
         batches = {(config.batch, config.batch_per_worker) for config in configs} - {(None, None)}
         if len(batches) > 1:
             raise ConfigurationError(
                 "the config files have different batch sizes; give {}, or one file at a time", Option("batch")
             )
-        options["batch"], options["batch_per_worker"] = next(iter(batches), (None, None))
-    if gpu is None:
-        cluster = LOCAL_CLUSTER_NAME if cluster is None else cluster
+        options["batch"], options["batch_per_worker"] = next(iter(batches), (None, job.micro_batch))
+    if job.gpu is None:
+        cluster = LOCAL_CLUSTER_NAME if job.cluster is None else job.cluster
+        workers = default_counts if job.workers is None else job.workers
         runs = expand_run_grid(cluster=cluster, strategies=strategies, workers=workers, **options)
     else:
         runs = []
         node_size = next((config.gpus_per_node for config in configs if config.gpus_per_node), None)
-        for name, count in product(
-            arguments.resolve_gpu_presets(gpu, cluster), arguments.resolve_worker_counts(workers)
-        ):
-            servers = typical_cluster(name, count, gpus_per_node=node_size)
-            runs += expand_run_grid(cluster=servers, strategies=strategies, workers=count, **options)
+        for name, given in arguments.resolve_gpus(job.gpu, job.cluster, job.workers):
+            for count in [given] if given else dict.fromkeys(default_counts):
+                servers = typical_cluster(name, count, gpus_per_node=node_size)
+                runs += expand_run_grid(cluster=servers, strategies=strategies, workers=count, **options)
     specs = to_run_specs(runs)
     _warn_if_node_sizes_differ(configs, specs)
     has_default_batch = all(options[key] is None for key in ("task", "batch", "batch_per_worker"))

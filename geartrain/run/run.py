@@ -42,7 +42,8 @@ class Run:
         workload: A model for timing only, without weights or data: "resnet50", "gpt2:dtype=bf16", "hf:ID",
             "FILE.py:FUNCTION", a `geartrain.Model`, or a module with an `example_input_array`.
         task: A model with data to actually train, instead of a workload: "digits", "FILE.py:NAME", or a `Task`.
-        cluster: A preset ("ethernet-10g"), a TOML file, or a `Cluster`.
+        cluster: A preset ("ethernet-10g"), a TOML file, or a `Cluster`. Default: this machine.
+        gpu: Instead of `cluster`, typical servers of a GPU, such as "h100". "8xh100" also gives `workers`.
         strategy: For example "dasgd:period=4" or `geartrain.DaSGD(period=4)`. Default: "ddp", or "single" for
             one worker.
         workers: Number of training ranks, not counting servers.
@@ -76,10 +77,11 @@ class Run:
     def __init__(
         self,
         *,
-        workers: int,
+        workers: int | None = None,
         workload: WorkloadLike | None = None,
         task: TaskLike | None = None,
-        cluster: ClusterLike = LOCAL_CLUSTER_NAME,
+        cluster: ClusterLike | None = None,
+        gpu: str | None = None,
         strategy: StrategyLike | None = None,
         batch: int | None = None,
         engine: str = "simulated",
@@ -95,8 +97,12 @@ class Run:
                 Option("task", "digits"),
                 Option("workload", "resnet50"),
             )
+        if gpu is not None:
+            gpu, workers = arguments.split_gpu_count(gpu, workers)
+        if workers is None:
+            raise ConfigurationError("give {}, or a count like {}", Option("workers"), Option("gpu", "8xh100"))
         workers = arguments.resolve_worker_count(workers)
-        cluster = arguments.resolve_cluster(cluster, batch_split)
+        cluster = arguments.resolve_cluster(arguments.resolve_cluster_or_gpu(cluster, gpu, workers), batch_split)
         batch_per_worker = DEFAULT_BATCH_PER_WORKER
         if task is not None:
             task = arguments.resolve_task(task)

@@ -2,29 +2,22 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 import geartrain
-from geartrain.cli.flags import (
-    ComputeModelFlag,
-    DetailsFlag,
-    FrameworkFlag,
-    JsonFlag,
-    OverwriteFlag,
-    TaskFlag,
-    reject_flags,
-)
+from geartrain.cli.flags import DetailsFlag, JsonFlag, OverwriteFlag, reject_other_flags
+from geartrain.cli.job_flags import pop_models, with_job_flags
 from geartrain.cli.output import (
     print_notes,
     print_result,
     try_write,
 )
 from geartrain.cli.startup import import_with_gc_paused, long_lived_objects
-from geartrain.cli.world_sizes import parse_int_list, parse_worker_counts
-from geartrain.common.errors import ConfigurationError
+from geartrain.cli.world_sizes import parse_int_list
 from geartrain.common.output_files import (
     check_not_user_files,
     check_output_files,
@@ -35,57 +28,19 @@ from geartrain.common.output_files import (
 if TYPE_CHECKING:
     from geartrain.planning.result import PlanResult
 
-_COMMON_SEQ_LEN = 2048  # of fine-tuning data, which is usually shorter than the model's context
-
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain plan --workload llama3-8b --gpu h100 --workers 64 --tokens 100B\n\n"
-    "geartrain plan --workload llama3-8b:tuning=lora,seq_len=2048 --tokens 50M --emit accelerate\n\n"
-    "geartrain plan --workload qwen3-8b:tuning=lora --data chats.jsonl --epochs 3 --budget 50\n\n"
-    "geartrain plan --workload timm:convnext_base --examples 1.28M --epochs 90 --max-time 2d\n\n"
-    "geartrain plan --workload hf:openai/whisper-small --examples 200k --epochs 3 --budget 20\n\n"
-    "geartrain plan --workload qwen3-32b --gpu h100,b200 --workers 32,64 --price h100=2.5\n\n"
-    "geartrain plan --workload resnet50 --cluster ethernet-10g --workers 16 --details"
+    "geartrain plan Qwen/Qwen3-8B --lora --seq-len 4096 --gpu 1x4090\n\n"
+    "geartrain plan Qwen/Qwen3-8B --lora --data chats.jsonl --epochs 3 --budget 50 --out job\n\n"
+    "geartrain plan llama3-8b --gpu 64xh100 --tokens 100B --emit torchtitan\n\n"
+    "geartrain plan timm:convnext_base --examples 1.28M --epochs 90 --max-time 2d\n\n"
+    "geartrain plan resnet50 --cluster ethernet-10g --workers 16 --details"
 )
 
 
+@with_job_flags
 def plan(
     context: typer.Context,
-    workload: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME",
-            help="A built-in model (geartrain list workloads), NAME:tuning=lora,seq_len=2048, hf:ID, timm:NAME or "
-            "FILE.py:FUNCTION. Repeat it to schedule several trials on the same GPUs.",
-        ),
-    ] = None,
-    task: TaskFlag = None,
-    gpu: Annotated[
-        str | None,
-        typer.Option(
-            metavar="LIST", help="GPU types to rent, like h100,a100, or all. (default with tokens or a length: all)"
-        ),
-    ] = None,
-    cluster: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME|FILE",
-            help="Instead of --gpu: a preset (geartrain list clusters) or a TOML file. (default for other models: "
-            "ethernet-10g)",
-        ),
-    ] = None,
-    workers: Annotated[
-        str | None,
-        typer.Option(
-            metavar="LIST",
-            help="Numbers of GPUs; with --cluster, upper limits. (default: the cheapest count; with --cluster, its "
-            "size rounded down to a multiple of 8, or 8 if it has no fixed size)",
-        ),
-    ] = None,
-    batch: Annotated[
-        int | None,
-        typer.Option(metavar="N", help="Global batch size, in samples or sequences. (default: chosen by the plan)"),
-    ] = None,
     tokens: Annotated[str | None, typer.Option(metavar="N", help="Size of the dataset, like 50M or 1.5T.")] = None,
     examples: Annotated[
         str | None, typer.Option(metavar="N", help="Instead of --tokens: images, clips or full sequences, like 1.28M.")
@@ -123,7 +78,6 @@ def plan(
             "--out, by default plan-NAME.",
         ),
     ] = None,
-    framework: FrameworkFlag = None,
     min_efficiency: Annotated[
         float,
         typer.Option(metavar="X", help="Lowest accepted scaling efficiency, 0 to 1: fewer workers are used if needed."),
@@ -136,15 +90,18 @@ def plan(
             "of compare --target-loss (or --target-metric) --out.",
         ),
     ] = None,
-    compute: ComputeModelFlag = None,
     details: DetailsFlag = False,
     out: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Write the page plan.html there, and the plan as JSON and code.")
+        Path | None,
+        typer.Option(metavar="DIR", help="Write the files that start the job there, and the page plan.html."),
     ] = None,
     overwrite: OverwriteFlag = False,
     as_json: JsonFlag = False,
+    **job: Any,
 ) -> None:
     """Find the fastest way to train a model, how long it takes, what it costs, and which GPUs are cheapest.
+
+    It chooses the GPUs and the settings that you leave out. Several models are scheduled on the same GPUs.
 
     Exit code 2 if the request is invalid, nothing fits into memory, or every plan exceeds --max-time or --budget.
     """
@@ -152,38 +109,23 @@ def plan(
     from geartrain.planning.emit.registry import EMIT_TARGETS
     from geartrain.planning.result import PLAN_FILES
 
-    if len(workload or ()) > 1 or completed_steps is not None:
-        if not workload:
-            raise ConfigurationError("a schedule of trials needs --workload")
-        single_plan_options = [
-            "task",
-            "cluster",
-            "examples",
-            "data",
-            "epochs",
-            "max_time",
-            "budget",
-            "price",
-            "emit",
-            "min_efficiency",
-            "statistics",
-            "details",
-        ]
-        reject_flags(context, single_plan_options, "this is a schedule of trials on one set of GPUs")
-        options = {"gpu": gpu, "batch": batch, "tokens": tokens, "framework": framework, "compute": compute}
+    models = pop_models(job)
+    if len(models) > 1 or completed_steps is not None:
+        allowed = {*job, "model", "workload", "tokens", "completed_steps", "out", "overwrite", "as_json"}
+        reject_other_flags(context, allowed, "this is a schedule of trials on one set of GPUs")
         steps = None if completed_steps is None else parse_int_list("completed_steps", completed_steps, "900,0")
-        _print_trial_schedule(workload, workers, {**options, "completed_steps": steps}, out, overwrite, as_json)
+        with output_folder(out, PLAN_FILES, overwrite=overwrite):
+            schedule = geartrain.plan_many(models, tokens=tokens, completed_steps=steps, **job)
+            print_result(schedule, as_json, details=False)
+            if out is not None:
+                write_files_into_folder(out, schedule.files())
         return
     if out is None and emit in EMIT_TARGETS:
         out = Path(f"plan-{emit}")
     with output_folder(out, PLAN_FILES, overwrite=overwrite), long_lived_objects():
         result = geartrain.plan(
-            workload=workload[0] if workload else None,
-            task=task,
-            gpu=gpu,
-            cluster=cluster,
-            workers=None if workers is None else parse_worker_counts(workers),
-            batch=batch,
+            models[0] if models else None,
+            **job,
             tokens=tokens,
             examples=examples,
             data=data,
@@ -191,50 +133,36 @@ def plan(
             max_time=max_time,
             budget=budget,
             price=price,
-            framework=framework,
             emit=emit,
             min_efficiency=min_efficiency,
             statistics=statistics,
-            compute=compute,
         )
         print_result(result, as_json, details)
-        if not as_json:
-            if out is None and not details:
-                print_notes("\n--details says why, --out DIR writes a page, --emit NAME a config file")
-            if result.plan.request.gpu and result.job.length and not (workers or max_time or budget):
-                print_notes("to finish sooner on more GPUs, give --max-time or --workers")
-            if workload and data is None:
-                _suggest_shorter_sequences(result, workload[0])
+        if out is None and not (as_json or details):
+            flag = "--out DIR" if result.config_files else "--emit NAME"
+            print_notes(f"\nWrite the files that start it with {flag}. --details says why.")
         written = out is None or try_write(lambda: _write_plan_files(result, out, overwrite))
         print_notes(*result.plan.request.compute_model.report())
     raise typer.Exit(0 if written else 1)
 
 
-def _suggest_shorter_sequences(result: PlanResult, workload: str) -> None:
-    recipe = result.plan.request.workload.recipe
-    if recipe.tuning != "full" and recipe.seq_len > _COMMON_SEQ_LEN and "seq_len=" not in workload:
-        print_notes(f"shorter sequences cost less: set yours, like {workload},seq_len={_COMMON_SEQ_LEN}")
-
-
-def _print_trial_schedule(
-    workloads: list[str], workers: str | None, options: dict[str, Any], out: Path | None, overwrite: bool, as_json: bool
-) -> None:
-    from geartrain.planning.result import PLAN_FILES
-
-    counts = parse_worker_counts(workers) if workers else ()
-    if len(counts) != 1 or not options["gpu"]:
-        raise ConfigurationError("several workloads share one set of GPUs; give it like --gpu a100 --workers 8")
-    with output_folder(out, PLAN_FILES, overwrite=overwrite):
-        result = geartrain.plan_many(workloads, workers=counts[0], **options)
-        print_result(result, as_json, details=False)
-        if out is not None:
-            write_files_into_folder(out, result.files())
-
-
 def _write_plan_files(result: PlanResult, out: Path, overwrite: bool) -> None:
+    from geartrain.planning.emit.hf_trainer import required_packages
+
     check_not_user_files(out, result.config_files)
     check_output_files([out / name for name in result.config_files], overwrite)
     write_files_into_folder(out, result.files())
-    print_notes(*(f"wrote {out / name}" for name in result.config_files))
     write_files_into_folder(out, result.figure_files())
-    print_notes(f"wrote {out / 'plan.html'}")
+    print_notes(f"\nWrote {', '.join(['plan.html', *result.config_files])} to {out}")
+    start = shlex.join(["sh", str(out / "train.sh")])
+    if "train.py" in result.config_files:
+        request = result.plan.request
+        hardware = f"--gpu {request.gpu}" if request.gpu else f"--cluster {shlex.quote(result.names.cluster)}"
+        print_notes(
+            f"Start it, with {', '.join(required_packages(result.job))} installed:",
+            f"  {start}" if result.names.data else f"  {start} --data FILE",
+            "Or try it without GPUs, weights or data:",
+            f"  geartrain simulate --shapes-only {hardware} -- {start} --dry-run",
+        )
+    elif result.config_files:
+        print_notes(f"Start it with `{start}`. Its first lines say what to add.")

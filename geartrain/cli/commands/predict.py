@@ -10,21 +10,17 @@ import typer
 
 import geartrain
 from geartrain.cli.flags import (
-    BatchFlag,
     BatchPerWorkerFlag,
     BatchSplitFlag,
-    ComputeModelFlag,
     DetailsFlag,
-    FrameworkFlag,
     JsonFlag,
     OverwriteFlag,
     SimulateFlag,
-    TaskFlag,
-    WorkloadFlag,
     drop_unset,
     reject_flags,
     reject_other_flags,
 )
+from geartrain.cli.job_flags import pop_models, with_job_flags
 from geartrain.cli.output import (
     print_notes,
     print_result,
@@ -32,7 +28,6 @@ from geartrain.cli.output import (
     try_write,
 )
 from geartrain.cli.startup import import_with_gc_paused
-from geartrain.cli.world_sizes import parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.common.output_files import (
@@ -49,49 +44,31 @@ _SWEEP_FILES = ("index.html", "curves.svg", "map.svg", "sweep.json", "sweep.csv"
 
 HELP_EPILOG = (
     "Examples:\n\n"
-    "geartrain predict --workload llama3-8b --gpu h100 --workers 8 --batch 8 --strategies fsdp\n\n"
-    "geartrain predict --workload bert-large --cluster ethernet-10g --workers 1,2,8,16\n\n"
-    "geartrain predict --workload resnet50 --cluster ethernet-10g,ethernet-100g --workers 16 "
+    "geartrain predict Qwen/Qwen3-8B --lora --gpu 1xh100 --micro-batch 1 --vary seq_len=1024..8192\n\n"
+    "geartrain predict llama3-8b --gpu 8xh100 --batch 8 --strategies fsdp\n\n"
+    "geartrain predict bert-large --cluster ethernet-10g --workers 1,2,8,16\n\n"
+    "geartrain predict resnet50 --cluster ethernet-10g,ethernet-100g --workers 16 "
     "--strategies ddp,dear,parameter_server:servers=4 --json\n\n"
     "geartrain predict --task digits --workers 2,4 --simulate\n\n"
-    "geartrain predict --workload vgg16 --strategies ddp,parameter_server:servers=4,dear "
+    "geartrain predict vgg16 --strategies ddp,parameter_server:servers=4,dear "
     "--vary links.bandwidth=1Gbit/s..100Gbit/s --workers 16 --out runs/vgg16\n\n"
-    "geartrain predict --workload resnet50 --vary links.bandwidth=1Gbit/s..100Gbit/s:12 --vary workers=2..256"
+    "geartrain predict resnet50 --vary links.bandwidth=1Gbit/s..100Gbit/s:12 --vary workers=2..256"
 )
 
 
+@with_job_flags
 def predict(
     context: typer.Context,
-    workload: WorkloadFlag = None,
-    task: TaskFlag = None,
-    cluster: Annotated[
-        str | None,
-        typer.Option(
-            metavar="LIST",
-            help="Presets (geartrain list clusters), TOML or nccl-tests files. (default: local; "
-            "ethernet-10g with --vary, which takes only one)",
-        ),
-    ] = None,
-    gpu: Annotated[
-        str | None, typer.Option(metavar="LIST", help="Instead of --cluster: typical servers of these GPUs, like h100.")
-    ] = None,
     strategies: Annotated[
         str | None,
         typer.Option(
             metavar="LIST",
             help="Strategies, or DeepSpeed or Accelerate config files, comma-separated. "
-            "(default: ddp; one worker alone: single; with --vary: ddp, parameter_server and dear)",
+            "(default: ddp; one worker alone: single; with --vary on a cluster: ddp, parameter_server and dear)",
         ),
     ] = None,
-    workers: Annotated[
-        str | None,
-        typer.Option(metavar="LIST", help="Numbers of workers; servers are extra. (default: 1,2,4,8; 8 with --vary)"),
-    ] = None,
-    batch: BatchFlag = None,
     batch_per_worker: BatchPerWorkerFlag = None,
-    compute: ComputeModelFlag = None,
     batch_split: BatchSplitFlag = None,
-    framework: FrameworkFlag = None,
     measured_step_time: Annotated[
         str | None,
         typer.Option(metavar="TIME", help="Your measurement of the first run, like 1.2s. All times are scaled to it."),
@@ -106,7 +83,7 @@ def predict(
         list[str] | None,
         typer.Option(
             metavar="KEY=VALUES",
-            help="Show which strategy wins as this varies; give it once or twice: links.bandwidth=1Gbit/s..100Gbit/s "
+            help="Vary any flag of the job, once or twice: seq_len=1024,4096, links.bandwidth=1Gbit/s..100Gbit/s "
             "(25 values; :N for N of them), workers=2..64 (doubled), batch=32,64, strategy.OPTION=..., or any key "
             "of a cluster file.",
         ),
@@ -121,6 +98,7 @@ def predict(
     overwrite: OverwriteFlag = False,
     details: DetailsFlag = False,
     as_json: JsonFlag = False,
+    **job: Any,
 ) -> None:
     """Predict step time, memory, energy and price, what limits the step, and which upgrade helps most.
 
@@ -133,38 +111,25 @@ def predict(
         reject_other_flags(context, ["runs", "as_json"], "--runs takes every setting from the table")
         raise typer.Exit(_predict_runs(runs, as_json))
 
-    counts = None if workers is None else parse_worker_counts(workers)
+    models = pop_models(job)
+    if len(models) > 1:
+        raise ConfigurationError("predict takes one model; give {}", Option("vary", f"model={','.join(models)}"))
     options = drop_unset(
-        workload=workload,
-        task=task,
-        cluster=cluster,
+        workload=models[0] if models else None,
+        **job,
         strategies=strategies,
-        batch=batch,
         batch_per_worker=batch_per_worker,
-        compute=compute,
         batch_split=batch_split,
-        framework=framework,
+        measured_step_time=measured_step_time,
         simulate=simulate,
     )
     if vary:
-        reject_flags(context, ["gpu"], "--vary needs one --cluster")
-        reject_flags(context, ["measured_step_time"], "--vary takes a scale only as --framework")
-        if counts is not None:
-            if len(counts) > 1:
-                raise ConfigurationError(
-                    "{} takes one number of workers; for several, give {}",
-                    Option("vary"),
-                    Option("vary", f"workers={workers}"),
-                )
-            options["workers"] = counts[0]
         raise typer.Exit(_sweep(vary, options, out, overwrite, as_json, details))
 
     reject_flags(context, ["out", "overwrite"], "files are written only with --vary")
     import_with_gc_paused("geartrain.run.predictions")
     with print_warnings_plainly():
-        predictions = geartrain.predict(
-            **options, gpu=gpu, workers=counts, measured_step_time=measured_step_time, progress=simulate
-        )
+        predictions = geartrain.predict(**options, progress=simulate)
     if measured_step_time is not None and predictions:
         print_notes(f"to reuse this scale in plan or with --vary, give --framework {predictions[0].spec.framework}")
     print_result(predictions, as_json, details)

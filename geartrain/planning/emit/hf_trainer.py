@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
+from importlib import resources
 from typing import Any
 
-from geartrain.models.workload_options import target_name
+from geartrain.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
+from geartrain.models.hf_config_file import read_hf_config
+from geartrain.models.hf_download import find_config_file
+from geartrain.models.workload_options import parse_workload_name, target_name
+from geartrain.models.workloads import HF_PREFIX, find_preset
 from geartrain.perf.workload.low_precision import BITSANDBYTES_QUANTIZERS
 from geartrain.perf.workload.spec import Workload
 from geartrain.planning.emit.target import (
+    HF_KEY_BY_MODEL_OPTION,
     LAUNCH_SCRIPT,
     MASTER_ADDR_ARGUMENT,
     NODE_RANK_ARGUMENT,
@@ -20,6 +27,7 @@ from geartrain.planning.emit.target import (
 )
 from geartrain.planning.export import ModelAndClusterNames
 from geartrain.planning.rental_cost import JobEstimate
+from geartrain.prediction.settings import can_fuse_loss, with_fused_loss
 from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, CandidateLayout
 
 _LOADER_WORKERS_PER_GPU = 8
@@ -54,7 +62,7 @@ def _render_accelerate_files(job: JobEstimate, names: ModelAndClusterNames) -> d
         command += [f"--machine_rank {NODE_RANK_ARGUMENT}", f"--main_process_ip {MASTER_ADDR_ARGUMENT}"]
     import yaml
 
-    return {"accelerate.yaml": yaml.safe_dump(config), **_render_trainer_files(job, arguments, command)}
+    return {"accelerate.yaml": yaml.safe_dump(config), **_render_trainer_files(job, names, arguments, command)}
 
 
 def _accelerate_fsdp_settings(layout: CandidateLayout) -> dict[str, Any]:
@@ -76,12 +84,17 @@ def _accelerate_fsdp_settings(layout: CandidateLayout) -> dict[str, Any]:
     return settings
 
 
+def zero_stage(layout: CandidateLayout) -> int:
+    """Return the stage with which DeepSpeed runs a layout."""
+    if layout.dp_shard == 1:  # the plan offloads parameters too, which only stage 3 can
+        return 3 if layout.cpu_offload else 0
+    return int(layout.sharding.removeprefix("zero"))
+
+
 def _render_deepspeed_files(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, str]:
     layout = planned_layout(job)
     dtype = job.plan.request.workload.dtype
-    stage = int(layout.sharding.removeprefix("zero"))
-    if layout.dp_shard == 1:  # the plan offloads parameters too, which only stage 3 can
-        stage = 3 if layout.cpu_offload else 0
+    stage = zero_stage(layout)
     zero: dict[str, Any] = {"stage": stage, "overlap_comm": True}
     if stage == 3:
         zero["stage3_gather_16bit_weights_on_model_save"] = True
@@ -99,20 +112,48 @@ def _render_deepspeed_files(job: JobEstimate, names: ModelAndClusterNames) -> di
         "zero_optimization": zero,
     }
     arguments = _training_arguments(job) | {"deepspeed": "deepspeed.json"}
-    return {"deepspeed.json": _format_json(config), **_render_trainer_files(job, arguments, torchrun_command(job))}
+    return {
+        "deepspeed.json": _format_json(config),
+        **_render_trainer_files(job, names, arguments, torchrun_command(job)),
+    }
 
 
-def _training_arguments(job: JobEstimate) -> dict[str, Any]:
-    """Return the keyword arguments of `transformers.TrainingArguments` for the planned configuration."""
+def planned_arguments(job: JobEstimate) -> dict[str, Any]:
+    """Return those arguments of `transformers.TrainingArguments` that the planner chooses."""
     layout = planned_layout(job)
-    dtype = job.plan.request.workload.dtype
     arguments: dict[str, Any] = {
         "per_device_train_batch_size": layout.microbatch_size,
         "gradient_accumulation_steps": layout.num_microbatches,
         "gradient_checkpointing": layout.activation_checkpoint == "full",
-        "bf16": dtype == "bf16",
-        "fp16": dtype == "fp16",
     }
+    if "loss" in job.plan.request.framework_profile.fused:
+        arguments["use_liger_kernel"] = True
+    if job.plan.request.workload.recipe.optimizer == "adamw8bit":
+        arguments["optim"] = "adamw_bnb_8bit"
+    return arguments
+
+
+def required_packages(job: JobEstimate) -> list[str]:
+    """Return what train.py needs besides geartrain."""
+    recipe = job.plan.request.workload.recipe
+    framework = job.plan.request.framework_profile
+    is_needed = {
+        "peft": recipe.lora is not None,
+        "bitsandbytes": recipe.tuning == "qlora" or recipe.optimizer == "adamw8bit",
+        "liger-kernel": "loss" in framework.fused,
+        "deepspeed": framework.name == "deepspeed",
+    }
+    return ["transformers", "accelerate", "datasets", *filter(is_needed.get, is_needed)]
+
+
+def _training_arguments(job: JobEstimate) -> dict[str, Any]:
+    request = job.plan.request
+    dtype = request.workload.dtype
+    arguments = planned_arguments(job) | {"bf16": dtype == "bf16", "fp16": dtype == "fp16"}
+    if "use_liger_kernel" in arguments:
+        with_fused_loss(request.workload, "transformers")  # raises if the Trainer would ignore it
+        # Only the loss was predicted as fused.
+        arguments["liger_kernel_config"] = dict.fromkeys(("rope", "rms_norm", "layer_norm", "swiglu", "geglu"), False)
     if job.length:
         arguments["max_steps"] = job.num_steps
     if not job.seq_len:  # by default, the GPU would wait while the training process decodes each image or clip
@@ -139,9 +180,47 @@ def _lora_configs(workload: Workload) -> dict[str, dict[str, Any]]:
     return configs
 
 
-def _render_trainer_files(job: JobEstimate, arguments: dict[str, Any], command: list[str]) -> dict[str, str]:
+def _script_settings(job: JobEstimate, names: ModelAndClusterNames) -> dict[str, Any] | None:
+    """Return what train.py needs to know about a causal language model of Transformers, or None for other models."""
+    workload = job.plan.request.workload
+    name, options = parse_workload_name(workload.name)
+    model = name.removeprefix(HF_PREFIX)
+    if (preset := find_preset(name)) in NAMED_CONFIGS:
+        model = NAMED_CONFIGS[preset].hub_names[-1]
+    known = find_builtin_hf_config(model)
+    if known is None and not name.startswith(HF_PREFIX):
+        return None
+    config = known.config if known else read_hf_config(find_config_file(model))
+    classes = "".join(config.get("architectures") or ())
+    is_causal = "ForCausalLM" in classes or "LMHead" in classes or can_fuse_loss(workload, "transformers")
+    if not (is_causal or (known and job.seq_len and config["model_type"] not in ("bert", "t5"))):
+        return None
+    if os.path.exists(model):
+        model = str(find_config_file(model).parent.absolute())
+    sizes = {HF_KEY_BY_MODEL_OPTION.get(key, key): value for key, value in options.model_options.items()}
+    sizes.pop("seq_len", None)
+    attention = sizes.pop("attention", None)
+    return {
+        "model": None if sizes else model,  # a resized model has no checkpoint
+        "data": names.data,
+        "seq_len": job.seq_len,
+        "dtype": _TORCH_DTYPE_NAMES[workload.dtype if workload.recipe.lora else "fp32"],
+        "attention": "eager" if attention == "explicit" else None,
+        "config": {**config, **sizes},
+    }
+
+
+def _render_trainer_files(
+    job: JobEstimate, names: ModelAndClusterNames, arguments: dict[str, Any], command: list[str]
+) -> dict[str, str]:
     workload = job.plan.request.workload
     configs = {"training_args.json": arguments, **_lora_configs(workload)}
+    files = {name: _format_json(config) for name, config in configs.items()}
+    if settings := _script_settings(job, names):
+        files["job.json"] = _format_json(settings)
+        files["train.py"] = resources.files(__package__).joinpath("trainer_script.py").read_text("utf-8")
+        usage = f"Usage: sh {LAUNCH_SCRIPT} [--data FILE] [--model NAME] [--dry-run]"
+        return files | {LAUNCH_SCRIPT: render_launch_script(job, usage, [*command, '"$here/train.py"'])}
     uses = " and ".join(f"{name} to {_CLASS_BY_CONFIG_FILE[name]}" for name in configs)
     usage = f"Usage, in this folder: sh {LAUNCH_SCRIPT} SCRIPT.py [ARGS]. The script must pass the values in {uses}."
     lora = workload.recipe.lora
@@ -155,7 +234,6 @@ def _render_trainer_files(job: JobEstimate, arguments: dict[str, Any], command: 
         usage += " It must not call prepare_model_for_kbit_training, which needs more memory."
     if planned_layout(job).activation_checkpoint == "full" and not arguments["gradient_checkpointing"]:
         usage += " Leave gradient_checkpointing off: FSDP checkpoints the activations."
-    files = {name: _format_json(config) for name, config in configs.items()}
     return files | {LAUNCH_SCRIPT: render_launch_script(job, usage, command)}
 
 
@@ -165,6 +243,7 @@ def _format_json(config: dict[str, Any]) -> str:
 
 ACCELERATE_TARGET: TargetFramework = TargetFramework(
     framework="transformers",
+    optimizers=("adamw", "adam", "adamw8bit"),
     layout_space=lambda workload: LAYOUTS_BY_FRAMEWORK["transformers"],
     render=_render_accelerate_files,
 )

@@ -12,6 +12,7 @@ from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.perf.graph.model_structure import analyze_structure
 from geartrain.perf.workload.spec import Workload
 from geartrain.planning.emit.target import (
+    HF_KEY_BY_MODEL_OPTION,
     LAUNCH_SCRIPT,
     TargetFramework,
     count_layers_per_chunk,
@@ -29,12 +30,6 @@ _FLAGS_BY_PRECISION: Mapping[str, dict[str, Any]] = {
     "fp8": {"bf16": True, "fp8-format": "hybrid", "fp8-recipe": "tensorwise"},
     "mxfp8": {"bf16": True, "fp8-format": "e4m3", "fp8-recipe": "mxfp8"},
     "nvfp4": {"bf16": True, "fp4-format": "e2m1", "fp4-recipe": "nvfp4"},
-}
-_HF_KEY_BY_MODEL_OPTION = {
-    "num_layers": "num_hidden_layers",
-    "num_heads": "num_attention_heads",
-    "num_kv_heads": "num_key_value_heads",
-    "tie_embeddings": "tie_word_embeddings",
 }
 _LLAMA_LIKE_MODEL_TYPES = ("llama", "mixtral", "qwen3", "qwen3_moe")
 _REQUIRED_CONFIG_KEYS = {"num_hidden_layers", "hidden_size", "num_attention_heads", "num_key_value_heads", "vocab_size"}
@@ -116,7 +111,7 @@ def _find_llama_like_config(workload: Workload) -> Mapping[str, Any] | None:
     recipe = workload.recipe
     config: dict[str, Any] = {"model_type": "llama" if recipe.model_type == "mistral" else recipe.model_type}
     for option, value in recipe.model_options.items():
-        config[_HF_KEY_BY_MODEL_OPTION.get(option, option)] = value
+        config[HF_KEY_BY_MODEL_OPTION.get(option, option)] = value
     if config["model_type"] not in _LLAMA_LIKE_MODEL_TYPES or not config.keys() >= _REQUIRED_CONFIG_KEYS:
         return None
     if config.get("attention_bias") or config.get("mlp_bias") or config.get("sliding_window"):

@@ -13,6 +13,9 @@ from geartrain.planning.emit.megatron import MEGATRON_TARGET
 from geartrain.planning.emit.target import TargetFramework
 from geartrain.planning.emit.torchtitan import TORCHTITAN_TARGET
 from geartrain.planning.emit.train_command import GEARTRAIN_TARGET
+from geartrain.planning.export import ModelAndClusterNames
+from geartrain.planning.rental_cost import JobEstimate
+from geartrain.prediction.settings import TRAINER_FRAMEWORKS
 
 EMIT_TARGETS: Mapping[str, TargetFramework] = {
     "geartrain": GEARTRAIN_TARGET,
@@ -36,7 +39,9 @@ def framework_for_target(emit: str, framework: str | None) -> str:
         return own
     options = parse_key_values(framework.partition(":")[2].replace(":", ","), framework, ConfigurationError)
     merged = with_framework_options(own, **options)
-    if load_framework(framework).name != load_framework(own).name or load_framework(merged) != load_framework(own):
+    writable = [own, f"{own}:fused=loss"] if own in TRAINER_FRAMEWORKS else [own]
+    is_same_framework = load_framework(framework).name == load_framework(own).name
+    if not is_same_framework or load_framework(merged) not in map(load_framework, writable):
         raise ConfigurationError(
             "{} writes files for {}, not for {}\n  leave out {}, or change only its timing, such as time_scale",
             Option("emit", emit),
@@ -45,3 +50,17 @@ def framework_for_target(emit: str, framework: str | None) -> str:
             Option("framework"),
         )
     return merged
+
+
+def render_config_files(emit: str | None, job: JobEstimate, names: ModelAndClusterNames) -> Mapping[str, str]:
+    """Return the files for the target `emit`. Without one, return the Trainer's if they can express the plan."""
+    if emit:
+        return EMIT_TARGETS[emit].render(job, names)
+    request = job.plan.request
+    emit = "deepspeed" if request.framework_profile.name == "deepspeed" else "accelerate"
+    try:
+        framework_for_target(emit, request.framework or "eager")
+        EMIT_TARGETS[emit].check_workload(emit, request.workload)
+        return EMIT_TARGETS[emit].render(job, names)
+    except ConfigurationError:  # naming the target shows the reason
+        return {}

@@ -17,6 +17,12 @@ from geartrain.prediction.assumptions import describe_training_settings
 from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace
 
 LAUNCH_SCRIPT = "train.sh"
+HF_KEY_BY_MODEL_OPTION = {
+    "num_layers": "num_hidden_layers",
+    "num_heads": "num_attention_heads",
+    "num_kv_heads": "num_key_value_heads",
+    "tie_embeddings": "tie_word_embeddings",
+}
 NODE_RANK_ARGUMENT = '"${NODE_RANK:?set it to the index of this node}"'
 MASTER_ADDR_ARGUMENT = '"${MASTER_ADDR:?set it to the address of node 0}"'
 
@@ -27,7 +33,7 @@ class TargetFramework:
 
     Attributes:
         framework: The framework profile that predicts the written configuration.
-        precisions, tunings: The values of the workload options `dtype` and `tuning` that can be written.
+        precisions, tunings, optimizers: The values of `dtype`, `tuning` and `optimizer` that can be written.
         layout_space: Returns the layouts that the framework supports for a model.
         render: Returns the text of each file, by file name.
     """
@@ -35,6 +41,7 @@ class TargetFramework:
     framework: str
     precisions: tuple[str, ...] = ("bf16_mixed", "fp16_mixed", "fp32")
     tunings: tuple[str, ...] = ("full", "lora", "qlora")
+    optimizers: tuple[str, ...] = ("adamw", "adam")
     layout_space: Callable[[Workload], LayoutSearchSpace]
     render: Callable[[JobEstimate, ModelAndClusterNames], Mapping[str, str]]
 
@@ -46,7 +53,7 @@ class TargetFramework:
             ("tuning", recipe.tuning, self.tunings),
         ]
         if self.framework != "eager":
-            settings.append(("optimizer", recipe.optimizer, ("adamw", "adam")))
+            settings.append(("optimizer", recipe.optimizer, self.optimizers))
         unsupported = []
         replacements = []
         for option, value, supported in settings:

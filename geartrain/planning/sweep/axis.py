@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 
 from geartrain.common.errors import ConfigurationError, UnitError, closest_name
 from geartrain.common.option_strings import parse_float, parse_int
@@ -30,6 +30,7 @@ from geartrain.common.units import (
 )
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.prediction.what_if import CLUSTER_SETTERS, with_cluster_value
+from geartrain.run.job import Job
 
 AxisValue = float | int | str
 
@@ -38,8 +39,10 @@ DEFAULT_NUM_VALUES = 25
 
 MAX_NUM_VALUES = 10_000
 
-SWEEPABLE_RUN_PARAMETERS = ("ranks", "batch", "batch_per_worker")
-"""Keys of the integer run parameters that can be swept."""
+SWEEPABLE_RUN_PARAMETERS = ("ranks", "batch", "batch_per_worker", "micro_batch", "seq_len", "lora_rank")
+"""Keys of the integer fields of a job. Its other fields take words."""
+
+JOB_KEYS = frozenset({*SWEEPABLE_RUN_PARAMETERS, *(field.name for field in fields(Job))})
 
 STRATEGY_OPTION_PREFIX = "strategy."
 """Prefix of the keys that sweep a strategy option."""
@@ -60,7 +63,7 @@ class SweepAxis:
     """One swept parameter and its values.
 
     Attributes:
-        key: One of `SWEEPABLE_RUN_PARAMETERS`, "strategy.OPTION", or the path of a field in the cluster file.
+        key: One of `JOB_KEYS`, "strategy.OPTION", or the path of a field in the cluster file.
         values: Strings, or numbers in ascending order and in SI units.
         quantity: Physical quantity of the values, or None for plain numbers and strings.
     """
@@ -118,9 +121,10 @@ def parse_sweep_axis(text: str) -> SweepAxis:
         raise ConfigurationError(
             "{} has no values; write it like links.bandwidth=1Gbit/s..100Gbit/s", Option("vary", text)
         )
-    if key == "workers":
-        key = "ranks"  # its name in results
+    key = {"workers": "ranks", "model": "workload"}.get(key, key.replace("-", "_"))  # their names in results
     _check_parameter_name(key)
+    if key in JOB_KEYS and key not in SWEEPABLE_RUN_PARAMETERS:  # "4090" is a name
+        return SweepAxis(key, tuple(dict.fromkeys(part.strip() for part in rest.split(","))))
     if ".." in rest:
         return _parse_range(key, rest)
     parsed = [_parse_value(part.strip(), key) for part in rest.split(",")]
@@ -134,7 +138,7 @@ def parse_sweep_axis(text: str) -> SweepAxis:
 
 def check_axis(axis: SweepAxis, cluster: Cluster) -> None:
     """Raise `ConfigurationError` if the swept field does not exist in `cluster` or has a different unit."""
-    if axis.key in SWEEPABLE_RUN_PARAMETERS or axis.key.startswith(STRATEGY_OPTION_PREFIX):
+    if axis.key in JOB_KEYS or axis.key.startswith(STRATEGY_OPTION_PREFIX):
         return
     quantity = _cluster_field_quantity(cluster, axis.key)
     if axis.key not in CLUSTER_SETTERS and quantity and quantity != axis.quantity:
@@ -157,7 +161,7 @@ def _cluster_field_quantity(cluster: Cluster, key: str) -> QuantityName | None:
 
 
 def _check_parameter_name(key: str) -> None:
-    known = (*SWEEPABLE_RUN_PARAMETERS, *CLUSTER_SETTERS)
+    known = (*sorted(JOB_KEYS), *CLUSTER_SETTERS)
     if key in known or key.startswith(STRATEGY_OPTION_PREFIX) or "." in key:
         return
     suggestion = closest_name(key, known)

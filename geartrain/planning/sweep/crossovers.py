@@ -22,6 +22,7 @@ from geartrain.planning.sweep.grid import (
 from geartrain.prediction.analytical import predict
 from geartrain.prediction.prediction import Prediction
 from geartrain.prediction.run_spec import RunSpec
+from geartrain.run.predictions import PredictOptions
 
 _MAX_BISECTIONS = 20
 
@@ -29,20 +30,19 @@ _BISECTION_STOP_RATIO = 1.0005
 """Bisection stops when the ratio of the upper to the lower bound falls below this value."""
 
 
-def find_crossovers(grid: SweepGrid, base_specs: Sequence[RunSpec], weak_scaling: bool) -> Iterator[StrategyCrossover]:
+def find_crossovers(grid: SweepGrid, jobs: Sequence[PredictOptions]) -> Iterator[StrategyCrossover]:
     """Yield the values of the first swept parameter at which a strategy overtakes another, or a single node.
 
     Each is located by bisecting the analytical model between adjacent sweep points. The parameter must be numeric.
 
     Args:
         grid: The evaluated sweep.
-        base_specs: The run to vary, once for each strategy.
-        weak_scaling: Whether the global batch size grows with the number of ranks.
+        jobs: The job to vary, once for each strategy.
     """
     if not grid.axes[0].is_numeric:
         return
     for fixed, points in grid.curves():
-        curve = _Curve(grid, base_specs, fixed, weak_scaling)
+        curve = _Curve(grid, jobs, fixed)
         for before, after in pairwise(points):
             yield from curve.strategy_crossovers(before, after)
         for index in range(len(grid.strategies)):
@@ -55,9 +55,8 @@ class _Curve:
     """The runs along the first axis, at the value `fixed` of the other. Strategies go by their index."""
 
     grid: SweepGrid
-    base_specs: Sequence[RunSpec]
+    jobs: Sequence[PredictOptions]
     fixed: Mapping[str, AxisValue]
-    weak_scaling: bool
 
     @property
     def axis(self) -> SweepAxis:
@@ -65,7 +64,7 @@ class _Curve:
 
     def spec_at(self, index: int, value: AxisValue) -> RunSpec:
         coords = {self.axis.key: value, **self.fixed}
-        return apply_sweep_values(self.base_specs[index], self.grid.axes, coords, self.weak_scaling)
+        return apply_sweep_values(self.jobs[index], self.grid.axes, coords)
 
     def strategy_crossovers(
         self, before: SweepPoint, after: SweepPoint, found: tuple[int, ...] = ()
@@ -83,7 +82,7 @@ class _Curve:
         # Where these two are equal, a third may beat both.
         found = (*found, first, second)
         coords = {self.axis.key: int(position) if self.axis.is_integer else position, **self.fixed}
-        middle = evaluate_point(self.base_specs, self.grid.axes, coords, predict, self.weak_scaling)
+        middle = evaluate_point(self.jobs, self.grid.axes, coords, predict)
         if middle.winner_index is not None and middle.winner_index not in found and coords != after.coords:
             yield from self.strategy_crossovers(before, middle, found)
             yield from self.strategy_crossovers(middle, after, found)
@@ -112,7 +111,7 @@ class _Curve:
         """Return the baseline's throughput at `value`, with the strategy that `evaluate_point` chose for `neighbor`."""
         for index, prediction in enumerate(neighbor.predictions):
             if isinstance(prediction, Prediction):
-                baseline = predict_one_node(self.spec_at(index, value), self.weak_scaling)
+                baseline = predict_one_node(self.spec_at(index, value), self.jobs[index].batch is None)
                 if baseline is not None:
                     return baseline.throughput
         raise ConfigurationError("no strategy runs on one node")

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from geartrain.common.errors import GeartrainError
-from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis
+from geartrain.planning.sweep.axis import JOB_KEYS, STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis
 from geartrain.prediction.analytical import predict
 from geartrain.prediction.bottleneck import single_node_spec
 from geartrain.prediction.prediction import Prediction
 from geartrain.prediction.run_spec import RunSpec
 from geartrain.prediction.what_if import with_cluster_value
+from geartrain.run.predictions import PredictOptions, build_prediction_specs
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import with_options
 
@@ -109,30 +111,24 @@ class SweepGrid:
             yield {other.key: value}, [point for point in self.points if point.coords[other.key] == value]
 
 
-def apply_sweep_values(
-    spec: RunSpec, axes: Sequence[SweepAxis], coords: Mapping[str, AxisValue], weak_scaling: bool
-) -> RunSpec:
-    """Return the run `spec` with the swept parameters set to the values in `coords`.
+def job_at(job: PredictOptions, coords: Mapping[str, AxisValue]) -> PredictOptions:
+    """Return `job` with those of the swept values that are its fields."""
+    changes: dict[str, Any] = {}
+    for key in JOB_KEYS & coords.keys():
+        value = {"true": True, "false": False}.get(str(coords[key]).lower(), coords[key])
+        changes["workers" if key == "ranks" else key] = value
+    return replace(job, **changes)
 
-    The number of ranks is set first, because the global batch size depends on it.
-    """
-    for axis in sorted(axes, key=lambda axis: axis.key != "ranks"):
-        spec = _apply_sweep_value(spec, axis, coords[axis.key], weak_scaling)
+
+def apply_sweep_values(job: PredictOptions, axes: Sequence[SweepAxis], coords: Mapping[str, AxisValue]) -> RunSpec:
+    """Return the run of `job` at `coords`. A strategy option that it lacks is ignored."""
+    spec = build_prediction_specs(job_at(job, coords))[0]
+    for axis in axes:
+        if axis.key.startswith(STRATEGY_OPTION_PREFIX):
+            spec = _apply_strategy_option(spec, axis, coords[axis.key])
+        elif axis.key not in JOB_KEYS:
+            spec = replace(spec, cluster=with_cluster_value(spec.cluster, axis.key, coords[axis.key]))
     return spec
-
-
-def _apply_sweep_value(spec: RunSpec, axis: SweepAxis, value: AxisValue, weak_scaling: bool) -> RunSpec:
-    """Return the run `spec` with one swept parameter set. A strategy option that it lacks is ignored."""
-    if axis.key == "ranks":
-        batch = spec.batch * int(value) // spec.ranks if weak_scaling else spec.batch
-        return replace(spec, ranks=int(value), batch=batch)
-    if axis.key == "batch":
-        return replace(spec, batch=int(value))
-    if axis.key == "batch_per_worker":
-        return replace(spec, batch=int(value) * spec.ranks)
-    if axis.key.startswith(STRATEGY_OPTION_PREFIX):
-        return _apply_strategy_option(spec, axis, value)
-    return replace(spec, cluster=with_cluster_value(spec.cluster, axis.key, value))
 
 
 def _apply_strategy_option(spec: RunSpec, axis: SweepAxis, value: AxisValue) -> RunSpec:
@@ -143,23 +139,19 @@ def _apply_strategy_option(spec: RunSpec, axis: SweepAxis, value: AxisValue) -> 
 
 
 def evaluate_point(
-    base_specs: Sequence[RunSpec],
-    axes: Sequence[SweepAxis],
-    coords: Mapping[str, AxisValue],
-    predict_fn: PredictFn,
-    weak_scaling: bool,
+    jobs: Sequence[PredictOptions], axes: Sequence[SweepAxis], coords: Mapping[str, AxisValue], predict_fn: PredictFn
 ) -> SweepPoint:
     """Predict every strategy at `coords`. The baseline is that of the first strategy that also runs on one node."""
     predictions: list[Prediction | str] = []
     baseline: Prediction | None = None
-    for spec in base_specs:
+    for job in jobs:
         try:
-            point_spec = apply_sweep_values(spec, axes, coords, weak_scaling)
+            point_spec = apply_sweep_values(job, axes, coords)
             predictions.append(predict_fn(point_spec))
         except GeartrainError as error:
             predictions.append(str(error))
         else:
-            baseline = baseline or predict_one_node(point_spec, weak_scaling)
+            baseline = baseline or predict_one_node(point_spec, weak_scaling=job.batch is None)
     return SweepPoint(coords, tuple(predictions), baseline)
 
 

@@ -12,7 +12,7 @@ from geartrain.planning.sweep.grid import SweepGrid
 from geartrain.planning.sweep.page import sweep_html
 from geartrain.planning.sweep.summary import summarize_sweep
 from geartrain.planning.sweep.table import TABLE_FOOTNOTE, sweep_table
-from geartrain.prediction.prediction import GENERAL_MEMORY_ADVICE, Prediction
+from geartrain.prediction.prediction import Prediction
 
 MAX_PRINTED_ROWS = 60
 """Maximum number of points for which the table is printed without `details`."""
@@ -25,7 +25,7 @@ class Sweep(Result):
     Attributes:
         grid: The predictions at all points, the crossover points and the warnings.
         title: Names of the workload and the cluster.
-        setup: Sentence that describes the cluster, the batch size and the estimator.
+        setup: Sentence that describes the cluster, the batch size and the settings.
         estimator: "analytical model" or "simulated".
     """
 
@@ -42,10 +42,10 @@ class Sweep(Result):
         yield Paragraph(answer, "bold")
         yield from map(Paragraph, others)
         if details or len(self.grid.points) <= MAX_PRINTED_ROWS:
-            yield from (Paragraph(""), sweep_table(self.grid, f"{self.title}, {self.estimator}"), Paragraph(""))
-            yield Paragraph(TABLE_FOOTNOTE, "dim")
-        if any(not record["fits"] for record in self.records()):
-            yield Paragraph(GENERAL_MEMORY_ADVICE, "yellow", label="To fit")
+            yield from (Paragraph(""), sweep_table(self.grid), Paragraph(""))
+            if len(self.grid.strategies) > 1:
+                yield Paragraph(TABLE_FOOTNOTE, "dim")
+        yield Paragraph(self.setup, "dim")
         yield from (Paragraph(line, "red") for line in dict.fromkeys(self._error_messages()))
 
     def _error_messages(self) -> list[str]:

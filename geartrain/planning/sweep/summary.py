@@ -51,7 +51,7 @@ def _summarize_curve(grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Se
         return
     others = [point for point in points if point.fastest is None or point.fastest.fits]
     verdict = _describe_fastest_strategies(grid, others, between_strategies)
-    if too_large:
+    if too_large and len(grid.strategies) > 1:
         verdict += f"; but nothing fits in memory at {len(too_large)} of {len(points)} values"
     num_slower = sum(_is_slower_than_one_node(point) for point in others)
     if num_slower:
@@ -81,6 +81,11 @@ def _describe_fastest_strategies(
     axis = grid.axes[0]
     if all(point.fastest is None for point in points):
         return "nothing could be predicted"
+    if len(grid.strategies) == 1:
+        values = [axis.format_value(point.coords[axis.key]) for point in points if point.fastest is not None]
+        where = "every value" if len(values) == len(axis.values) else ", ".join(values)
+        is_tight = any(point.fastest and point.fastest.verdict == "tight" for point in points)
+        return f"{'may fit' if is_tight else 'fits'} with {axis.key} at {where}"
     tied = []
     for position, name in enumerate(grid.strategies):
         if all(_is_about_fastest(point, position) for point in points):

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from geartrain.common.aliases import accepts_ranks
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
-from geartrain.display.progress import ProgressOption, make_progress
-from geartrain.perf.compute.models import ComputeModel
+from geartrain.common.terminal_text import expand_plural_markers
+from geartrain.display.progress import make_progress
 from geartrain.planning.sweep.axis import STRATEGY_OPTION_PREFIX, AxisValue, SweepAxis, check_axis, parse_sweep_axis
+from geartrain.planning.sweep.grid import job_at
 from geartrain.planning.sweep.result import Sweep
 from geartrain.planning.sweep.runner import run_sweep
 from geartrain.prediction.analytical import predict
+from geartrain.prediction.assumptions import describe_assumptions
 from geartrain.prediction.run_spec import RunSpec
 from geartrain.prediction.simulated import simulate as predict_by_simulation
 from geartrain.run import arguments
-from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike
-from geartrain.run.run import expand_run_grid, to_run_specs
+from geartrain.run.arguments import WorkloadLike
+from geartrain.run.config import takes_fields_of
+from geartrain.run.predictions import PredictOptions, build_prediction_specs
 from geartrain.training.core.strategy_format import format_options
 from geartrain.training.core.strategy_parser import split_name_and_options
 
@@ -31,36 +34,25 @@ MAX_POINTS = 20_000
 """Maximum points in a sweep, chosen as about what a plot can show and half an hour can compute."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class _SweepOptions(PredictOptions):
+    vary: str | list[str] | Mapping[str, str | Iterable[AxisValue]] = field(kw_only=False)
+    workload: WorkloadLike | None = None
+
+
 @accepts_ranks
-def sweep(
-    vary: str | list[str] | Mapping[str, str | Iterable[AxisValue]],
-    *,
-    workload: WorkloadLike | None = None,
-    task: TaskLike | None = None,
-    cluster: ClusterLike = "ethernet-10g",
-    strategies: StrategyLike | Iterable[StrategyLike] = DEFAULT_STRATEGIES,
-    workers: int | None = None,
-    batch: int | None = None,
-    batch_per_worker: int | None = None,
-    compute: str | ComputeModel | None = None,
-    batch_split: str | None = None,
-    framework: str | None = None,
-    simulate: bool = False,
-    progress: ProgressOption = None,
-) -> Sweep:
-    """Predict the performance of each strategy while varying one or two parameters, such as the bandwidth.
+@takes_fields_of(_SweepOptions)
+def sweep(options: _SweepOptions) -> Sweep:
+    """Predict a job while varying one or two parameters, such as the sequence length or the bandwidth.
+
+    It takes the arguments of `geartrain.predict`, for one set of hardware. Without `gpu`, that is by default 8 workers
+    on ethernet-10g, where three strategies are compared unless the job is for another framework.
 
     Args:
         vary: Maps one or two parameters to their values, e.g. `{"links.bandwidth": "1Gbit/s..100Gbit/s", "workers": [2,
             8, 32]}`. A range has 25 values, or N with the suffix ":N"; integer ranges double at each step. Keys are
-            "workers", "batch", "batch_per_worker", "strategy.OPTION", "links.bandwidth", "device.flops", or any other
-            key of a cluster file. One or two strings like "workers=2..64" work too.
-        workload, task, cluster, strategies, workers, batch, compute, batch_split: Values for the parameters that are
-            not varied; see `geartrain.Run`. The default is 8 workers.
-        batch_per_worker: Local batch size, as an alternative to `batch`. Default: 32.
-        framework: Training framework to predict for; see `geartrain.Run`.
-        simulate: Simulate each point on meta tensors instead of using the analytical models.
-        progress: See `geartrain.compare`.
+            the fields of `geartrain.Job`, "batch_per_worker", "strategy.OPTION", "links.bandwidth", "device.flops",
+            or any other key of a cluster file. One or two strings like "workers=2..64" work too.
 
     Example:
         >>> vary = {"links.bandwidth": ["1Gbit/s", "100Gbit/s"]}
@@ -68,62 +60,63 @@ def sweep(
         >>> len(found.grid.points)
         2
     """
-    if workers is not None:
-        workers = arguments.resolve_worker_count(workers)
-    axes = [parse_sweep_axis(text) for text in _format_sweep_axes(vary)]
-    _check_axes(axes, batch, batch_per_worker)
-    if workers is None:
-        workers = DEFAULT_WORKERS
-    elif any(axis.key == "ranks" for axis in axes):
-        raise ConfigurationError("the number of workers is varied: leave out {}", Option("workers"))
-    runs = expand_run_grid(
-        workload=workload,
-        task=task,
-        cluster=cluster,
-        strategies=strategies,
-        workers=workers,
-        batch=batch,
-        batch_per_worker=batch_per_worker,
-        compute=compute,
-        batch_split=batch_split,
-        framework=framework,
-    )
-    base_specs = to_run_specs(runs)
-    if len({spec.cluster.name for spec in base_specs}) > 1:
-        raise ConfigurationError("a sweep takes one {}; vary its values with {}", Option("cluster"), Option("vary"))
-    for axis in axes:
-        check_axis(axis, base_specs[0].cluster)
-        _check_swept_option(axis, base_specs)
-
-    with make_progress(progress, _num_points(axes)) as bar:
-        grid = run_sweep(
-            base_specs,
-            axes,
-            predict_fn=predict_by_simulation if simulate else predict,
-            weak_scaling=batch is None,
-            on_point_done=lambda: bar.done(""),
-        )
+    axes = [parse_sweep_axis(text) for text in _format_sweep_axes(options.vary)]
+    _check_axes(axes, options)
+    with options.suggesting_simulation():
+        jobs = _job_for_each_strategy(options, axes)
+    with make_progress(options.progress, _num_points(axes)) as bar:
+        predict_fn = predict_by_simulation if options.simulate else predict
+        grid = run_sweep(jobs, axes, predict_fn=predict_fn, on_point_done=lambda: bar.done(""))
+    last = {axis.key: axis.values[-1] for axis in axes}
+    specs = [build_prediction_specs(job_at(job, last))[0] for job in jobs]
     task_warnings = []
-    for run in runs:
-        if run.task is not None:
-            task_warnings += [f"for {run.strategy}, {line}." for line in run.strategy.warnings_for_task(run.task)]
-    first = base_specs[0]
+    if options.task is not None:
+        task = arguments.resolve_task(options.task)
+        for spec in specs:
+            task_warnings += [f"for {spec.strategy}, {line}." for line in spec.strategy.warnings_for_task(task)]
     return Sweep(
         replace(grid, task_warnings=tuple(task_warnings)),
-        title=f"{first.workload.name} on {first.cluster.name}",
-        setup=_describe_setup(first, batch, simulate),
-        estimator="simulated" if simulate else "analytical model",
+        title=f"{specs[0].workload.name} on {specs[0].cluster.name}",
+        setup=_describe_setup(specs[0], options.batch),
+        estimator="simulated" if options.simulate else "analytical model",
     )
 
 
-def _describe_setup(spec: RunSpec, batch: int | None, simulated: bool) -> str:
-    estimator = "simulated on meta tensors" if simulated else "by the analytical model"
-    samples = f"{spec.batch // spec.ranks} samples each" if batch is None else f"a global batch of {batch}"
-    return (
-        f"{spec.workload.name} on {spec.cluster.name} ({spec.cluster.summary or spec.cluster.source}), "
-        f"{spec.ranks} workers with {samples} unless that is varied; "
-        f"{estimator}, compute model: {spec.compute_model}."
-    )
+def _job_for_each_strategy(job: PredictOptions, axes: Sequence[SweepAxis]) -> list[PredictOptions]:
+    """Return the jobs to vary. Their defaults are those of the last point, so that only the axes change."""
+    last = {axis.key: axis.values[-1] for axis in axes}
+    if job.gpu is None and "gpu" not in last:
+        job = replace(job, cluster=job.cluster or "ethernet-10g", workers=job.workers or DEFAULT_WORKERS)
+        if job.strategies is None and build_prediction_specs(job_at(job, last))[0].framework is None:
+            job = replace(job, strategies=DEFAULT_STRATEGIES)
+    strategies = arguments.resolve_strategies("ddp" if job.strategies is None else job.strategies)
+    specs = build_prediction_specs(job_at(replace(job, strategies=strategies), last))
+    if len({spec.cluster.name for spec in specs}) > 1:
+        raise ConfigurationError("a sweep takes one {}; vary its values with {}", Option("cluster"), Option("vary"))
+    first = specs[0]
+    for axis in axes:
+        check_axis(axis, first.cluster)
+        _check_swept_option(axis, specs)
+
+    if not any(getattr(job_at(job, last), name) for name in ("batch", "batch_per_worker", "micro_batch")):
+        job = replace(job, batch_per_worker=first.batch // first.ranks)
+    if last.keys().isdisjoint({"workload", "task", "gpu", "cluster"}):  # load, trace and measure only once
+        job = replace(job, compute=first.compute_model, cluster=None if job.gpu else first.cluster)
+        if not isinstance(job.workload, str) and not any(strategy.task_kind for strategy in strategies):
+            job = replace(job, task=None, workload=first.workload)
+    jobs = []
+    for strategy, spec in zip(strategies, specs, strict=False):
+        framework = spec.framework_spec_string
+        if "fused_loss" in last:
+            framework = job.framework or spec.framework_profile.name
+        jobs.append(replace(job, strategies=strategy, framework=framework))
+    return jobs
+
+
+def _describe_setup(spec: RunSpec, batch: int | None) -> str:
+    samples = f"{spec.batch // spec.ranks} sample(s) each" if batch is None else f"a global batch of {batch}"
+    hardware = f"{spec.ranks} worker(s) on {spec.cluster.name} with {samples}"
+    return expand_plural_markers(f"Unless varied: {hardware}; {describe_assumptions(spec)}.")
 
 
 def _format_sweep_axes(vary: str | list[str] | Mapping[str, str | Iterable[AxisValue]]) -> list[str]:
@@ -145,7 +138,7 @@ def _num_points(axes: Sequence[SweepAxis]) -> int:
     return math.prod(len(axis.values) for axis in axes)
 
 
-def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: int | None) -> None:
+def _check_axes(axes: Sequence[SweepAxis], job: PredictOptions) -> None:
     """Raise `ConfigurationError` if a sweep has too many parameters or points, or conflicting ones.
 
     Swept parameters may conflict with each other or with a fixed batch size.
@@ -161,7 +154,17 @@ def _check_axes(axes: Sequence[SweepAxis], batch: int | None, batch_per_worker: 
             f"{values} are {_num_points(axes):,} points, and a sweep has at most {MAX_POINTS:,}\n"
             f"  give fewer values, like {keys[0]}=...:20 for 20 of them"
         )
-    if (batch is not None or batch_per_worker is not None) and any(key.startswith("batch") for key in keys):
+    if job.measured_step_time is not None:
+        raise ConfigurationError(
+            "a sweep takes a scale only in its framework; leave out {}", Option("measured_step_time")
+        )
+    if job.workers is not None and "ranks" in keys:
+        raise ConfigurationError("the number of workers is varied: leave out {}", Option("workers"))
+    if job.workers is not None and len(arguments.resolve_worker_counts(job.workers)) > 1:
+        raise ConfigurationError(
+            "a sweep takes one number of workers; for several, give {}", Option("vary", "workers=2,4")
+        )
+    if (job.batch is not None or job.batch_per_worker is not None) and any(key.startswith("batch") for key in keys):
         raise ConfigurationError(
             "the batch is varied: leave out {} and {}", Option("batch"), Option("batch_per_worker")
         )

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from rich.table import Table
 
-from geartrain.display.number_format import format_number
+from geartrain.display.number_format import format_duration, format_number
+from geartrain.perf.trace.table_format import table_from_rows
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, SweepGrid
-from geartrain.prediction.prediction import Prediction
+from geartrain.prediction.prediction import Prediction, format_memory_use, format_speed
 
 TABLE_FOOTNOTE = "Samples per second. *: fastest; !: does not fit in memory; -: no prediction."
 """Explanation of the units and symbols, printed below the table."""
 
 
-def sweep_table(grid: SweepGrid, title: str) -> Table:
+def sweep_table(grid: SweepGrid) -> Table:
     """Return a table of samples per second with one row per point and one column per strategy."""
-    table = Table(title=title)
+    if len(grid.strategies) == 1:
+        return _time_and_memory_table(grid)
+    table = Table()
     for axis in grid.axes:
         table.add_column(axis.key)
     for name in grid.strategies:
@@ -28,6 +31,18 @@ def sweep_table(grid: SweepGrid, title: str) -> Table:
             cells.append(("* " if index == point.winner_index else "") + format_throughput(prediction))
         table.add_row(*cells, *([format_throughput(point.single_node_baseline)] if has_baseline else ()))
     return table
+
+
+def _time_and_memory_table(grid: SweepGrid) -> Table:
+    rows = []
+    for point in grid.points:
+        cells = [axis.format_value(point.coords[axis.key]) for axis in grid.axes]
+        if run := point.fastest:
+            rows.append(
+                [*cells, format_duration(run.step_time), format_speed(run), format_memory_use(run), run.verdict]
+            )
+    headers = [*(axis.key for axis in grid.axes), "step", "speed", "memory", "verdict"]
+    return table_from_rows(headers, rows, num_labels=len(grid.axes))
 
 
 def format_throughput(prediction: Prediction | str | None) -> str:

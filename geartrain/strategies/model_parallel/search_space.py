@@ -122,7 +122,7 @@ class CandidateLayout:
 
     def describe_mesh(self) -> str:
         """Return the parallel degrees as text, such as "DP 4 x FSDP 8 x TP 2"."""
-        sharded = {"zero1": "ZeRO-1 over", "zero2": "ZeRO-2 over"}.get(self.sharding, "FSDP")
+        sharded = {"zero1": "ZeRO-1 DP", "zero2": "ZeRO-2 DP"}.get(self.sharding, "FSDP")
         degrees = {"DP": self.dp_replicate, sharded: self.dp_shard, "TP": self.tp, "CP": self.cp, "PP": self.pp}
         mesh = " x ".join(f"{name} {degree}" for name, degree in degrees.items() if degree > 1)
         text = mesh or "one device"
@@ -159,6 +159,7 @@ class LayoutSearchSpace:
         uneven_batches: Whether data-parallel ranks may get different numbers of samples.
         shards_state: Whether data-parallel ranks may shard the training state.
         microbatches: Whether a rank's batch may be split into micro-batches, which pipelines need.
+        microbatch_size: The only size that micro-batches may have, if any.
         per_layer_plans: Whether a layout may refer to the workload's modules by name.
         supports: Returns whether the framework accepts a combination of these options.
     """
@@ -170,6 +171,7 @@ class LayoutSearchSpace:
     uneven_batches: bool = True
     shards_state: bool = True
     microbatches: bool = True
+    microbatch_size: int | None = None
     per_layer_plans: bool = True
     supports: Callable[[CandidateLayout], bool] = lambda layout: True
 

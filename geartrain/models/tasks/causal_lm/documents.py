@@ -19,7 +19,9 @@ _CHARS_PER_TOKENIZER_CALL = 2**20  # a tokenizer needs over 100 bytes of memory 
 _SHAREGPT_ROLES = {"human": "user", "gpt": "assistant"}
 _ROLES = frozenset({"system", "developer", "user", "assistant", "tool", "ipython"})
 
-_EXPECTED_FIELDS = 'give "messages", or "prompt" and "completion", or "text"'
+_EXPECTED_FIELDS = 'give "messages", or "prompt" and "completion", or "instruction" and "output", or "text"'
+
+PREFERENCE_NOTE = "preference pairs are read for supervised training on the chosen answers"
 
 
 @dataclass(frozen=True)
@@ -60,10 +62,13 @@ def load_documents(pattern: str, tokenizer: Any, seq_len: int) -> tuple[list[Doc
     num_truncated = 0
     num_unanswered = 0
     longest = 0
+    has_preferences = False
     for file in find_files(pattern):
-        for number, record in enumerate(read_records(file), start=1):
+        for number, row in enumerate(read_records(file), start=1):
             num_records += 1
+            has_preferences = has_preferences or "chosen" in row
             try:
+                record = _in_standard_format(row, tokenizer.chat_template is not None)
                 if _is_plain_text(record):
                     pieces = _split_text(record["text"], tokenizer, seq_len)
                     num_labels += sum(piece.num_labels for piece in pieces)
@@ -81,7 +86,7 @@ def load_documents(pattern: str, tokenizer: Any, seq_len: int) -> tuple[list[Doc
             documents.append(document[:seq_len])
 
     documents = [document for document in documents if document.num_labels]
-    notes = []
+    notes = [PREFERENCE_NOTE] if has_preferences else []
     if num_truncated:
         lost = 1 - sum(document.num_labels for document in documents) / num_labels
         notes.append(
@@ -94,6 +99,32 @@ def load_documents(pattern: str, tokenizer: Any, seq_len: int) -> tuple[list[Doc
         reason = "; ".join(notes) or "it is empty"
         raise TaskError(f"causal-lm: {pattern!r} has no tokens to train on: {reason}")
     return documents, notes
+
+
+def _in_standard_format(record: dict[str, Any], as_chat: bool) -> dict[str, Any]:
+    """Return an Alpaca record, or the chosen side of a preference pair, as messages, a completion or a text."""
+    answer = record.get("chosen", record.get("output", record.get("response")))
+    if "completion" in record or answer is None or not ("chosen" in record or "instruction" in record):
+        return record
+    if isinstance(answer, dict):
+        answer = [answer]
+    if isinstance(answer, list) and _as_messages("chosen", answer)[0]["role"] != "assistant":
+        return {"messages": answer}  # it repeats the prompt
+    turns = record.get("conversations", record.get("messages", record.get("prompt")))
+    if not isinstance(turns, list):
+        parts = ("instruction", "input", "context") if "instruction" in record else ("prompt", "question", "input")
+        question = "\n\n".join(str(record[part]) for part in parts if record.get(part))
+        if not question:
+            return {"text": answer}
+        turns = [{"role": "system", "content": record["system"]}] if record.get("system") else []
+        for pair in record.get("history") or ():
+            turns += [{"role": role, "content": text} for role, text in zip(("user", "assistant"), pair, strict=False)]
+        turns.append({"role": "user", "content": question})
+        if not as_chat and isinstance(answer, str):
+            return {"prompt": "".join(f"{turn['content']}\n\n" for turn in turns), "completion": answer}
+    if not isinstance(answer, list):
+        answer = [{"role": "assistant", "content": answer}]
+    return {"prompt": turns, "completion": answer}
 
 
 def _is_plain_text(record: dict[str, Any]) -> bool:

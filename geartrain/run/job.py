@@ -1,0 +1,116 @@
+"""`Job`, the description of a training job that `plan`, `predict` and `sweep` share."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
+from geartrain.common.options import Option
+from geartrain.common.resource_limits import check_int_range
+from geartrain.perf.compute.models import ComputeModel
+from geartrain.prediction.settings import with_workload_options
+from geartrain.run import arguments
+from geartrain.run.arguments import ClusterLike, TaskLike, WorkloadLike
+
+_OPTIMIZER_BY_TRAINER_NAME = {
+    **dict.fromkeys(("adamw_torch", "adamw_torch_fused"), "adamw"),
+    **dict.fromkeys(("adamw_8bit", "adamw_bnb_8bit", "paged_adamw_8bit"), "adamw8bit"),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Job:
+    """What is trained, how, and on which hardware. The fields are the arguments of `plan`, `predict` and `sweep`.
+
+    `plan` chooses the settings that are None, and `predict` leaves them off.
+
+    Attributes:
+        workload: The model: a name on the Hugging Face Hub, a folder, a preset, or another form of `geartrain.Run`.
+        task: A model with data, instead of `workload`.
+        lora, qlora: Train adapters on frozen weights of 16 or 4 bits.
+        lora_rank: The rank of the adapters. Default: 16.
+        seq_len: Tokens per sequence. Default: the model's.
+        dtype: Such as "bf16_mixed", the default of transformers, or "bf16" without fp32 master weights.
+        optimizer: "adamw", "adamw8bit", "sgd" or "momentum". The Trainer's names for AdamW work too.
+        micro_batch: Samples per device and forward pass, the Trainer's `per_device_train_batch_size`.
+        gradient_checkpointing: Recompute the activations of each block in backward.
+        fused_loss: Never hold all logits, as with the Trainer's `use_liger_kernel`.
+        framework: Such as "deepspeed" or "torchtitan:compile=true". Default: "transformers" for a fine-tune, which is
+            a job with adapters or a Hugging Face model. Otherwise "eager", as geartrain trains.
+        gpu: GPUs in typical servers, such as "8xh100", or several choices, such as "1x4090,a100".
+        cluster: Your own machines, instead of `gpu`.
+        workers: Numbers of GPUs, for types that have no count, or for the cluster.
+        batch: Global batch size.
+        compute: See `geartrain.Run`.
+    """
+
+    workload: WorkloadLike | None = field(default=None, kw_only=False)
+    task: TaskLike | None = None
+    lora: bool = False
+    qlora: bool = False
+    lora_rank: int | None = None
+    seq_len: int | None = None
+    dtype: str | None = None
+    optimizer: str | None = None
+    micro_batch: int | None = None
+    gradient_checkpointing: bool | None = None
+    fused_loss: bool | None = None
+    framework: str | None = None
+    gpu: str | Iterable[str] | None = None
+    cluster: ClusterLike | Iterable[ClusterLike] | None = None
+    workers: int | Iterable[int] | None = None
+    batch: int | None = None
+    compute: str | ComputeModel | None = None
+
+    def __post_init__(self) -> None:
+        if self.batch is not None:
+            arguments.validate_batch_size(self.batch)
+        for name in ("lora_rank", "seq_len", "micro_batch"):
+            if getattr(self, name) is not None:
+                check_int_range(Option(name), arguments.require_int(name, getattr(self, name)), minimum=1)
+        for name in ("lora", "qlora", "gradient_checkpointing", "fused_loss"):
+            if getattr(self, name) not in (None, True, False):
+                raise arguments.argument_type_error(name, getattr(self, name), "true or false")
+
+    def configured_workload(self) -> WorkloadLike | None:
+        """Return `workload` with the fields that change its trace. They replace the options that follow its name."""
+        if not isinstance(self.workload, str):
+            for name in ("lora", "qlora", "lora_rank", "seq_len", "dtype", "optimizer"):
+                if getattr(self, name):
+                    raise ConfigurationError("{} needs the name of a model, like Qwen/Qwen3-8B", Option(name))
+            return self.workload
+        if self.workload.endswith((".yaml", ".yml", ".sh")):
+            raise TaskError("{} is another trainer's file, not a model", self.workload)
+        tuning = "lora" if self.lora else None
+        return with_workload_options(
+            self.workload,
+            tuning="qlora" if self.qlora else tuning,
+            lora_rank=self.lora_rank,
+            seq_len=self.seq_len,
+            dtype=self.dtype,
+            optimizer=_OPTIMIZER_BY_TRAINER_NAME.get(str(self.optimizer), self.optimizer),
+        )
+
+    def simulate_command(self) -> str:
+        """Return the command that runs the user's own program on the first of the job's GPUs."""
+        gpu = self.gpu.split(",")[0] if isinstance(self.gpu, str) and self.gpu != "all" else "h100"
+        gpu, count = arguments.split_gpu_count(gpu)
+        count = count or arguments.resolve_worker_counts(self.workers or 1)[0]
+        name = self.workload if isinstance(self.workload, str) else ""
+        program = [name if name.endswith((".py", ".sh")) else "YOUR_SCRIPT.py"]
+        if name.endswith((".yaml", ".yml")):
+            program = ["--", "YOUR_TRAINER", "train", name]
+        return f"geartrain simulate --shapes-only --gpu {shlex.join([f'{count}x{gpu}', *program])}"
+
+    @contextmanager
+    def suggesting_simulation(self) -> Iterator[None]:
+        """Add the `simulate` command to errors about a model, a method or a trainer that cannot be predicted."""
+        try:
+            yield
+        except (UnknownNameError, TaskError) as error:
+            if self.workload is not None and getattr(error, "kind", "") not in ("device", "cluster"):
+                error.add_note(f"  For any other model, method or trainer, run:\n  {self.simulate_command()}")
+            raise
