@@ -11,6 +11,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.planning.plan import PlanOptions
 from geartrain.planning.search import plan
 from geartrain.planning.types import Plan, PlanRequest
+from geartrain.run.job import Job
 
 # Without pruning, deep models and large clusters take minutes each.
 WORKLOADS = (
@@ -44,15 +45,12 @@ class Answer:
 
 def random_question(generator: random.Random) -> PlanRequest:
     workers = generator.choice(WORKERS)
-    options = PlanOptions(
+    job = Job(
         workload=generator.choice(WORKLOADS),
-        task=None,
         batch=workers * generator.choice(SAMPLES_PER_WORKER),
-        length=None,
         framework=generator.choice(FRAMEWORKS),
-        compute=None,
     )
-    return options.build_request(generator.choice(GPUS), workers, uniform_only=False)
+    return PlanOptions(job=job).build_request(generator.choice(GPUS), workers, uniform_only=False)
 
 
 def answer(request: PlanRequest) -> Answer:

@@ -27,6 +27,7 @@ from geartrain.planning.sweep.runner import run_sweep
 from geartrain.prediction.analytical import predict
 from geartrain.prediction.run_spec import RunSpec
 from geartrain.prediction.what_if import with_cluster_value
+from geartrain.run.predictions import PredictOptions
 from geartrain.strategies import parse
 from geartrain.training.core.context import Context
 from geartrain.training.trainer import Trainer
@@ -125,12 +126,12 @@ def prepare_predictions(count: int) -> Callable[[], object]:
 
 
 def prepare_sweep(max_ranks: int) -> Callable[[], object]:
-    specs = [
-        RunSpec(workload=get_workload("vgg16"), cluster=CLUSTER, strategy=parse(strategy), ranks=16, batch=16 * 32)
+    jobs = [
+        PredictOptions(get_workload("vgg16"), cluster=CLUSTER, strategies=parse(strategy), batch_per_worker=32)
         for strategy in ("ddp", "parameter_server:servers=4", "dear")
     ]
     axes = [parse_sweep_axis("links.bandwidth=1Gbit/s..100Gbit/s:20"), parse_sweep_axis(f"ranks=2..{max_ranks}")]
-    return lambda: run_sweep(specs, axes)
+    return lambda: run_sweep(jobs, axes)
 
 
 def prepare_llama_405b(ranks: int) -> Callable[[], object]:

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from geartrain.common.errors import PlacementError
-from geartrain.common.options import Option
 from geartrain.common.units import format_bandwidth, format_memory, format_size
 from geartrain.display.number_format import format_duration, format_number
 from geartrain.perf.cluster.placement import Placement
 from geartrain.planning import scaling_bounds
-from geartrain.planning.batch_size import (
-    BatchPlan,
-    strategy_for_batch_search,
-)
-from geartrain.planning.conv_algorithms import applicable_algorithms, iter_convolutions, select_algorithms
+from geartrain.planning.batch_size import BatchPlan, strategy_for_batch_search
 from geartrain.planning.predictor import Predictor
-from geartrain.planning.search_space import accumulation_steps
 from geartrain.planning.types import PlanCandidate
 from geartrain.prediction.prediction import Prediction
 from geartrain.strategies import parse
-
-_MIN_REPORTED_ERROR = 0.02
-"""Smallest relative gap between simulation and analytical model that is reported."""
 
 
 def overhead_to_compute_ratio(prediction: Prediction) -> float:
@@ -65,11 +55,10 @@ def plan_notes(
     """
     if predict.request.batch is None:
         yield from _explain_batch_size(predict, best, tried)
-    yield from _suggest_faster_convolutions(best)
     yield from _explain_worker_count(best, best_with_all)
     yield from _explain_server_count(predict, best)
-    yield from _convergence_notes(predict, best)
-    yield from _simulation_notes(best)
+    if predict.request.statistics:
+        yield f"learning: {predict.request.statistics.provenance}"
     if predict.gathers_for_update(best.strategy, best.ranks):
         yield "Muon gathers each matrix for its update. The step time leaves that out, so training will be slower."
     yield from dict.fromkeys(best.analytical.notes)
@@ -95,27 +84,6 @@ def _explain_batch_size(predict: Predictor, best: PlanCandidate, tried: Sequence
         yield f"{prefix}; more were not tried"
 
 
-def _suggest_faster_convolutions(best: PlanCandidate) -> Iterator[str]:
-    """Yield a note if the free memory would allow faster convolution algorithms."""
-    spec = best.analytical.spec
-    memory = best.analytical.peak_memory
-    layers = list(iter_convolutions(spec.workload, -(-best.batch // best.ranks)))
-    if not layers or memory.limit is None:
-        return
-    device = spec.placement().device(memory.rank)
-    algorithms = [applicable_algorithms(conv, device, spec.compute_model) for conv in layers]
-    solution = select_algorithms(algorithms, memory.limit - memory.required)
-    if not solution.memory:
-        return
-    gemm_time = sum(options[0].seconds for options in algorithms)
-    counts = Counter(choice.name for choice in solution.choices)
-    text = ", ".join(f"{name} {count}" for name, count in counts.most_common())
-    yield (
-        f"convolutions: faster algorithms fit in memory ({text}; {format_memory(solution.memory)}), saving "
-        f"up to {format_duration(gemm_time - solution.seconds)} in forward; the step time does not include this"
-    )
-
-
 def _explain_worker_count(best: PlanCandidate, best_with_all: PlanCandidate) -> Iterator[str]:
     if best.ranks < best_with_all.ranks:
         yield (
@@ -124,15 +92,8 @@ def _explain_worker_count(best: PlanCandidate, best_with_all: PlanCandidate) -> 
             f"and {format_number(best_with_all.analytical.throughput)} samples "
             f"per second instead of {format_number(best.analytical.throughput)}"
         )
-    if best.ranks == 1:
-        return
-    ratio = overhead_to_compute_ratio(best.analytical)
-    text = f"workers: {best.analytical.efficiency:.0%} efficiency with {best.ranks}"
-    if ratio > 0 and not (best.layout or best.found_by):  # a layout's overhead depends on its mesh
-        efficiency = scaling_bounds.amdahl_efficiency(best.ranks, ratio)
-        twice = scaling_bounds.amdahl_efficiency(2 * best.ranks, ratio) / efficiency
-        text += f"; twice as many on the same batch would have {twice:.0%} of that efficiency by Amdahl's law"
-    yield text
+    if best.ranks > 1:
+        yield f"workers: {best.analytical.efficiency:.0%} efficiency with {best.ranks}"
 
 
 def _explain_server_count(predict: Predictor, best: PlanCandidate) -> Iterator[str]:
@@ -149,30 +110,3 @@ def _explain_server_count(predict: Predictor, best: PlanCandidate) -> Iterator[s
         f"{format_duration(best.analytical.compute)} of compute takes {count} "
         f"servers at {format_bandwidth(bandwidth)}{warning}"
     )
-
-
-def _convergence_notes(predict: Predictor, best: PlanCandidate) -> Iterator[str]:
-    if best.relative_step_count != 1.0 or predict.request.statistics:
-        assert predict.request.statistics is not None, "a factor is measured"
-        yield f"learning: {predict.request.statistics.provenance}"
-    if predict.request.batch is None:
-        yield f"learning: the plan ignores how the batch size changes the number of steps; set {Option('batch')}"
-
-
-def _simulation_notes(best: PlanCandidate) -> Iterator[str]:
-    if best.simulated is None:
-        return
-    if not best.fully_simulated:
-        messages = best.analytical.messages_per_rank * best.ranks
-        simulated_spec = best.simulated.spec
-        simulated_count = accumulation_steps(simulated_spec.strategy) or 1
-        full_count = accumulation_steps(best.strategy) or 1
-        fewer = ""
-        if simulated_count < full_count:
-            fewer = f", and {simulated_count} of {full_count} micro-batches"
-        yield (
-            f"simulated with {simulated_spec.ranks} of {best.ranks} workers{fewer}: a full step has {messages:,.0f} "
-            "messages"
-        )
-    if abs(best.simulated_time_ratio - 1) > _MIN_REPORTED_ERROR:
-        yield f"simulation: a step takes {best.simulated_time_ratio:.3g} times as long as the analytical model predicts"

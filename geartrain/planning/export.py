@@ -1,13 +1,12 @@
-"""Export a planned training configuration as a command line, TOML or JSON."""
+"""Export a planned training configuration as a command line or JSON."""
 
 from __future__ import annotations
 
 import shlex
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from geartrain.planning.types import Plan
-from geartrain.training.core.strategy import Strategy
 from geartrain.training.core.strategy_format import format_options
 
 
@@ -53,31 +52,6 @@ def format_command(command: str, plan: Plan, names: ModelAndClusterNames, *optio
     return shlex.join(argv)
 
 
-def as_toml(plan: Plan, names: ModelAndClusterNames) -> str:
-    """Return the planned training configuration as TOML. `from_table` can parse its strategy table."""
-    import tomlkit
-
-    best = plan.best
-    document = tomlkit.document()
-    document[names.kind] = names.model_name
-    document["gpu" if plan.request.gpu else "cluster"] = names.cluster
-    if plan.request.framework:
-        document["framework"] = plan.request.framework
-    document["ranks"] = best.ranks
-    document["batch"] = best.batch
-    if names.batch_split:
-        document["batch_split"] = names.batch_split
-    table = tomlkit.table()
-    table["name"] = best.strategy.name
-    for name in _non_default_options(best.strategy):
-        value = getattr(best.strategy, name)
-        # Sizes with units and None are written as strings.
-        is_native = isinstance(value, bool | float) or format_options(best.strategy)[name] == repr(value)
-        table[name] = value if is_native else format_options(best.strategy)[name]
-    document["strategy"] = table
-    return tomlkit.dumps(document)
-
-
 def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
     """Return the best configuration, its runners-up and the notes on the search as plain values."""
     best = plan.best
@@ -100,7 +74,6 @@ def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
         "analytical": best.analytical.as_json(),
         "simulated": best.simulated.as_json() if best.simulated else None,
         "command": as_command(plan, names),
-        "toml": as_toml(plan, names),
         "why": list(plan.explanations),
         "runners_up": [
             {
@@ -126,12 +99,3 @@ def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
         "rejected": [{"candidate": candidate, "reason": reason} for candidate, reason in plan.rejected],
         "notes": list(plan.notes),
     }
-
-
-def _non_default_options(strategy: Strategy) -> list[str]:
-    """Return the names of the options that differ from their defaults."""
-    return [
-        field.name
-        for field in fields(strategy)  # type: ignore[arg-type]  # every strategy is a dataclass
-        if getattr(strategy, field.name) != field.default
-    ]

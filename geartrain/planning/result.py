@@ -22,7 +22,7 @@ from geartrain.prediction.bottleneck_types import MemoryRemedy
 from geartrain.prediction.prediction import describe_fit
 from geartrain.run.run import Run
 
-PLAN_FILES = ("plan.html", "plan.json", "plan.toml")
+PLAN_FILES = ("plan.html", "plan.json")
 _NUM_ROWS_IN_SUMMARY = 5
 _MIN_REPORTED_SAVING = 0.05
 
@@ -201,7 +201,6 @@ class PlanResult(Result):
 
     def files(self) -> Mapping[str, bytes]:
         files = {name: text.encode() for name, text in self.config_files.items()}
-        files["plan.toml"] = export.as_toml(self.plan, self.names).encode()
         files["plan.json"] = pretty_json(self.as_json())
         return files
 

@@ -39,7 +39,7 @@ def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:
         raise ConfigurationError(
             "a step of {} takes no time by {}; give another {}", str(spec), str(spec.compute_model), Option("compute")
         )
-    joules, notes = metrics.energy_per_step(placement, step_time, compute + cost.codec, cost.exposed_communication)
+    joules = metrics.energy_per_step(placement, step_time, compute + cost.codec)
     workers = cost.sent[: placement.num_workers]
     samples = cost.samples or spec.batch
     return Prediction(
@@ -63,12 +63,7 @@ def predict(spec: RunSpec, costs: CostCache | None = None) -> Prediction:
         memory_pressure=memory_pressure,
         energy=joules,
         price=metrics.price_per_step(placement, step_time),
-        notes=(
-            *cost.notes,
-            *metrics.batch_split_notes(spec, placement),
-            *metrics.compute_estimate_caveats(spec),
-            *notes,
-        ),
+        notes=(*cost.notes, *metrics.batch_split_notes(spec, placement), *metrics.compute_estimate_caveats(spec)),
     )
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.common.units import format_bandwidth, format_memory
+from geartrain.common.units import format_bandwidth
 from geartrain.display.number_format import round_to_digits
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.prediction.analytical import predict
@@ -43,6 +43,7 @@ _BOTTLENECK_MESSAGE_TEMPLATES: Mapping[Bottleneck, str] = {
     "latency": "network latency: {share:.0%} of the step is exposed communication",
     "wait": "waiting for other ranks: {share:.0%} of the step",
     "bubble": "pipeline bubble: {share:.0%} of the step",
+    "memory": "memory: it needs {share:.0%} of a device",
     "codec": "encoding and decoding: {share:.0%} of the step",
 }
 
@@ -65,12 +66,11 @@ def explain_bottleneck(prediction: Prediction, others: Sequence[Prediction] = ()
         improvements.append(_gain_from_other_strategy(base, other))
     improvements = [item for item in improvements if item.gain >= _MIN_REPORTED_TIME_SAVING]
     improvements.sort(key=lambda item: -item.gain)
-    if bound == "memory":
-        return BottleneckExplanation(bound, fraction, _describe_memory_shortage(prediction), tuple(improvements))
     sentence = _BOTTLENECK_MESSAGE_TEMPLATES[bound].format(share=fraction)
     if bound in ("bandwidth", "latency"):
         sentence += _describe_best_alternative(base, analytical) + _describe_break_even_bandwidth(base)
-    sentence += _describe_best_improvement(improvements)
+    if prediction.fits:
+        sentence += _describe_best_improvement(improvements)
     return BottleneckExplanation(bound, fraction, sentence, tuple(improvements))
 
 
@@ -268,13 +268,3 @@ def _describe_best_alternative(base: Prediction, others: Sequence[Prediction]) -
     if best.step_time >= base.step_time * (1 - _MIN_REPORTED_TIME_SAVING):
         return ""
     return f" ({best.exposed_communication / best.step_time:.0%} with {best.spec.strategy})"
-
-
-def _describe_memory_shortage(prediction: Prediction) -> str:
-    worst = prediction.peak_memory
-    usage = worst.limiting_usage
-    kinds = worst.host if usage.on_host else worst.kinds
-    kind, largest = max(kinds.items(), key=lambda item: item[1])
-    excess = format_memory(usage.required - usage.capacity)
-    needs = f"{worst.role} {worst.rank} needs {format_memory(usage.required)}, {excess} more than {usage.location} has"
-    return f"memory: {needs}; most of it is {kind}, {format_memory(largest)}"

@@ -23,9 +23,6 @@ from geartrain.prediction.run_spec import RunSpec
 _MEMORY_PRESSURE_RANGE = (0.88, 0.94)
 _FULL_GPU_SLOWDOWN = 0.06
 
-_NO_NODE_POWER_NOTE = "energy counts the devices only: the cluster file gives no `power` for the rest of a node"
-_NO_IDLE_POWER_NOTE = "a waiting device is counted at full power: the cluster file gives no `idle_power`"
-
 
 def loop_and_overlap_overhead(spec: RunSpec, placement: Placement, hidden: float, *, simulated: bool) -> float:
     """Return the seconds per step lost to the training loop and to communication that slows down compute.
@@ -112,10 +109,8 @@ def _masked_attention_flop(workload: Workload) -> float:
     return sum(kernel.count * kernel.flop[1] for kernel in kernels if kernel.causal) / 2
 
 
-def energy_per_step(
-    placement: Placement, step_time: float, computing: float, exposed: float
-) -> tuple[float | None, tuple[str, ...]]:
-    """Return the joules per step of all used nodes, and caveats. The energy is None if power is unknown.
+def energy_per_step(placement: Placement, step_time: float, computing: float) -> float | None:
+    """Return the joules per step of all used nodes, or None if power is unknown.
 
         step_time * sum over nodes (power of the node + sum over its devices (busy * power + (1 - busy) * idle_power))
 
@@ -124,27 +119,22 @@ def energy_per_step(
     count only if `idle_power` is known.
 
     Args:
-        computing, exposed: Seconds per step that a worker computes, and blocks on communication.
+        computing: Seconds per step that a worker computes.
     """
     workers_by_node = Counter(node for node, _ in placement.worker_devices)
     busy = min(1.0, computing / step_time) if step_time else 0.0
     joules = 0.0
-    notes = dict[str, None]()
     for node in _used_nodes(placement):
         group, _ = placement.cluster.node(node)
         device = group.device
         if device.power is None:
-            return None, ()
-        if group.power is None:
-            notes[_NO_NODE_POWER_NOTE] = None
+            return None
         idle = device.power if device.idle_power is None else device.idle_power
-        if device.idle_power is None and exposed:
-            notes[_NO_IDLE_POWER_NOTE] = None
         used = workers_by_node[node]
         watts = (group.power or 0.0) + used * (busy * device.power + (1 - busy) * idle)
         watts += (group.devices_per_node - used) * (device.idle_power or 0.0)
         joules += step_time * watts
-    return joules, tuple(notes)
+    return joules
 
 
 def batch_split_notes(spec: RunSpec, placement: Placement) -> tuple[str, ...]:

@@ -66,7 +66,7 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
     overhead += metrics.memory_pressure_overhead(spec, memory, mean.step_time)
     compute = mean.compute + overhead
     step_time = mean.step_time + overhead
-    joules, notes = metrics.energy_per_step(placement, step_time, compute, mean.exposed_communication)
+    joules = metrics.energy_per_step(placement, step_time, compute)
     samples: float = spec.batch
     if spec.strategy.requirements.dynamic_batch_size:
         samples = mean_step_samples(record, breakdown, warmup, period)

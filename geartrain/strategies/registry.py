@@ -13,11 +13,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from pydantic import PositiveInt
-from typing_extensions import TypedDict
-
 from geartrain.common.errors import StrategyError, UnknownNameError
-from geartrain.common.input_files import read_toml, record_input_file, validate_data
+from geartrain.common.input_files import read_toml, record_input_file
 from geartrain.common.plugins import PluginRegistry
 from geartrain.common.usercode.loader import load_user_class
 from geartrain.training.core.strategy import Strategy
@@ -178,25 +175,11 @@ def general_strategies() -> dict[str, StrategyEntry]:
     return {name: entry for name, entry in STRATEGY_REGISTRY.items() if entry.kind.task_kind is None}
 
 
-class _PlanFile(TypedDict, total=False):
-    """Schema of the plan.toml file that `geartrain plan` writes. Strategy options are validated separately."""
-
-    strategy: dict[str, Any]
-    task: str
-    workload: str
-    cluster: str
-    ranks: PositiveInt
-    batch: PositiveInt
-    batch_split: str
-    gpu: str
-    framework: str
-
-
 def parse(text: str) -> Strategy:
     """Parse a strategy from `name:key=value,...` or `path/to/file.py:ClassName:key=value,...`.
 
-    The name may also be the path of a TOML file. The file holds the table that `from_table` reads, either at the top
-    level or under `[strategy]`, as `geartrain plan` writes it. Options after the path override those in the file.
+    The name may also be the path of a TOML file. The file holds the table that `from_table` reads.
+    Options after the path override those in the file.
     A JSON or YAML file is read as a DeepSpeed or Accelerate config. The names in `STRATEGY_ALIASES` work too.
 
     Raises:
@@ -262,15 +245,7 @@ def check_strategy_name(name: str) -> None:
 def _strategy_from_toml_file(path: Path, options: Mapping[str, str]) -> Strategy:
     table = read_toml(path, "strategy file", StrategyError)
     record_input_file(path)
-    if "strategy" in table:
-        validate_data(_PlanFile, table, repr(str(path)), "plan", StrategyError)
     try:
-        if "strategy" in table:
-            known_keys = _PlanFile.__optional_keys__
-            unknown_keys = sorted(table.keys() - known_keys)
-            if unknown_keys:
-                raise UnknownNameError("top-level key of a plan file", unknown_keys[0], known_keys - {"strategy"})
-            table = table["strategy"]
         return from_table({**table, **options})
     except (StrategyError, UnknownNameError) as error:
         raise StrategyError(f"{path} describes no strategy: {error}") from error

@@ -21,6 +21,7 @@ CLI_ONLY = {
     "json",
     "list",
     "memory_snapshot",
+    "model",
     "out",
     "overwrite",
     "plot",
@@ -87,7 +88,7 @@ def test_every_public_function_with_workers_accepts_ranks():
 
 
 def test_run_uses_the_names_of_compare():
-    assert set(inspect.signature(gt.Run).parameters) - option_names("compare") == {"strategy", "framework"}
+    assert set(inspect.signature(gt.Run).parameters) - option_names("compare") == {"strategy", "framework", "gpu"}
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,7 @@ def out(finished, tmp_path, monkeypatch):
     ],
 )
 def test_results_are_not_replaced_by_default(out, command):
-    for name in ("plan.toml", "index.html", "reproduction.json", "steps.csv", "loss.png"):
+    for name in ("plan.toml", "plan.json", "index.html", "reproduction.json", "steps.csv", "loss.png"):
         (out / name).write_text("earlier")
     before = contents(out)
     with pytest.raises(TaskError) as error:

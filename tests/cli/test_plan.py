@@ -3,9 +3,6 @@
 import json
 import re
 import shlex
-import subprocess
-import sys
-import tomllib
 
 import pytest
 
@@ -36,34 +33,14 @@ def test_saved_plan_runs_unchanged(tmp_path, capsys):
     found = json.loads(output.out)
     assert found["task"] == "digits"
     assert found["simulated"]["step_time"] == pytest.approx(found["step_time"])
-    assert set(path.name for path in (tmp_path / "plan").iterdir()) >= {"plan.py", "plan.toml", "plan.sh", "plan.json"}
+    assert set(path.name for path in (tmp_path / "plan").iterdir()) >= {"plan.html", "plan.json"}
 
-    command = (tmp_path / "plan" / "plan.sh").read_text().strip()
-    assert command == found["command"]
+    command = found["command"]
     code, output = run([*shlex.split(command)[1:], "--steps", "3", "--json"], capsys)
     assert code == 0
     (ran,) = json.loads(output.out)["runs"]
     assert (ran["strategy"], ran["workers"], ran["steps"]) == (found["strategy"], found["ranks"], 3)
     assert ran["final_loss"] > 0
-
-    plan = tmp_path / "plan" / "plan.toml"
-    assert tomllib.loads(plan.read_text())["batch"] == 1024
-    assert (
-        run(["predict", "--task", "digits", "--strategies", str(plan), "--workers", str(found["ranks"])], capsys)[0]
-        == 0
-    )
-
-
-@pytest.mark.extended
-@pytest.mark.multi
-def test_generated_python_script_trains(tmp_path, capsys):
-    given = ["plan", "--task", "digits", "--cluster", "ethernet-100g", "--workers", "2", "--batch", "1024"]
-    assert run([*given, "--compute", "measured", "--out", str(tmp_path)], capsys)[0] == 0
-    done = subprocess.run([sys.executable, str(tmp_path / "plan.py")], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert re.search(r"Trained digits for 50 steps: accuracy 0\.[5-9]", done.stdout)
-    # Measured times decide the strategy, and its name decides where the line wraps.
-    assert re.search(r"global\s+batch\s+1024", done.stdout) and "(real)" in done.stdout
 
 
 @pytest.mark.extended
@@ -71,7 +48,7 @@ def test_explanation_ends_with_the_command(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")
     code, output = run(["plan", "--task", "digits", "--cluster", "ethernet-1g", "--workers", "2", "--details"], capsys)
     assert code == 0
-    workers = re.match(r"digits on ethernet-1g with (\d) workers?: ", output.out)[1]
+    workers = re.match(r"About .*? on ethernet-1g with (\d) worker", unwrapped(output.out))[1]
     strategy = re.search(r"^Layout +(\S+)", output.out, re.MULTILINE)[1]
     command = f"geartrain compare --task digits --cluster ethernet-1g --workers {workers} --batch 64"
     assert f"{command} --strategies {strategy}" in unwrapped(output.out.replace("\\\n", ""))

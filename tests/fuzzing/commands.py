@@ -143,7 +143,7 @@ def one_strategy(random, folder):
 
 
 def strategy_file(random, folder):
-    text = 'ranks = 4\nbatch = 128\n[strategy]\nname = "ddp"\nbucket_size = "25 MiB"\noverlap = false\n'
+    text = 'name = "ddp"\nbucket_size = "25 MiB"\noverlap = false\n'
     (folder / "plan.toml").write_text(mutations.text(random, text), encoding="utf-8")
     return ["predict", "--workload", _model(folder), "--workers", "2", "--strategies", str(folder / "plan.toml")]
 

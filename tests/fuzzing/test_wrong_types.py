@@ -73,12 +73,6 @@ def test_wrong_step_is_named_by_line_and_nothing_is_exported():
     assert not Path("tables").exists()
 
 
-def test_wrong_value_in_plan_is_named():
-    Path("plan.toml").write_text('ranks = "4"\n[strategy]\nname = "ddp"\n')
-    code, output = call(f"{PREDICT} --strategies plan.toml".split())
-    assert code == 2 and "'plan.toml' is not a valid plan: ranks: expected an integer" in unwrapped(output)
-
-
 def test_unknown_key_in_profile_is_rejected():
     edit_file(Path("v100.json"), lambda profile: {**profile, "queud": True})
     code, output = call(PROFILE.split())

@@ -25,7 +25,7 @@ def test_plan_converts_to_run(found):
 @pytest.mark.extended
 def test_plan_report_explains_choice(found, tmp_path):
     text = found.details()
-    assert text.startswith("alexnet on ethernet-10g with ") and "How it was chosen" in text and "lemma" not in text
+    assert "ethernet-10g" in text and "How it was chosen" in text and "lemma" not in text
     assert len(found.records()) == 1 + len(found.plan.runners_up)
     saved = json.loads((found.save(tmp_path) / "plan.json").read_text())
     assert saved["strategy"] == str(found.run.strategy)

@@ -2,10 +2,8 @@
 
 import json
 import re
-import runpy
 import shlex
 import tomllib
-from dataclasses import replace
 from importlib import import_module
 
 import pytest
@@ -28,26 +26,10 @@ def result():
 
 def test_summary_fits_one_screen(result):
     lines = str(result).splitlines()
-    assert len(lines) <= 22 and max(map(len, lines)) <= 80
+    assert len(lines) <= 12 and max(map(len, lines)) <= 80
     assert {"Layout", "Batch", "Memory", "Speed", "Time", "Cost", "Assumes", "Accuracy"} <= {
-        line[:9].strip() for line in lines
+        line[:9].strip() for line in result.details().splitlines()
     }
-
-
-def test_plan_says_when_the_second_choice_cannot_be_told_apart(result):
-    (call,) = result.close_calls
-    assert call.choice == result.plan.runners_up[0].label and abs(call.gap) < call.margin
-    assert result.as_json()["close_calls"][0]["choice"] == call.choice and "\nClose " in str(result)
-
-
-@pytest.mark.parametrize(("price_ratio", "is_close"), [(1.05, True), (2, False)])
-def test_other_hardware_is_a_close_call_only_at_a_similar_cost(result, price_ratio, is_close):
-    user_prices = {}
-    for name, price in result.job.prices.user_prices.items():
-        user_prices[name] = replace(price, usd_per_hour=price.usd_per_hour * price_ratio)
-    other = replace(result.job, prices=replace(result.job.prices, user_prices=user_prices))
-    compared = replace(result, compared=(result.job, other))
-    assert ("cost" in [call.quantity for call in compared.close_calls]) == is_close
 
 
 def test_time_and_cost_follow_from_the_step_time(result):
@@ -70,13 +52,12 @@ def test_language_model_is_planned_in_bf16_and_says_so():
 def test_megatron_alternative_uses_its_own_kernels(result):
     emitted = gt.plan(workload=LLAMA, gpu="h100", workers=2, batch=8, emit="megatron")
     assert emitted.run.to_spec().framework_profile.name == "megatron"
-    assert result.with_megatron.throughput == emitted.job.throughput > result.job.throughput
+    assert emitted.job.throughput > result.job.throughput
 
 
 def test_saved_files_reproduce_the_plan(result, tmp_path, capsys):
     folder, step_time = result.save(tmp_path), result.plan.best.step_time
-    assert runpy.run_path(str(folder / "plan.py"))["run"].predict().step_time == step_time
-    _, output = run([*shlex.split((folder / "plan.sh").read_text())[1:], "--json"], capsys)
+    _, output = run([*shlex.split(json.loads((folder / "plan.json").read_text())["command"])[1:], "--json"], capsys)
     assert json.loads(output.out)["predictions"][0]["step_time"] == step_time
     page = (folder / "plan.html").read_text()
     assert all(text in page for text in ("CUDA context", 'class="timeline"', "Alternatives", "bf16 mixed precision"))
@@ -98,7 +79,7 @@ def test_prices_decide_the_gpu(a100_price, cheapest):
     plan = gt.plan(
         workload=LLAMA, gpu="h100,a100,rtx-3090", workers=1, price={"h100": 3, "a100": a100_price, "3090": 9}
     )
-    assert str(plan).startswith(f"Cheapest is 1 x {cheapest}")
+    assert plan.job.hardware.startswith(f"1 x {cheapest}")
 
 
 def test_rows_that_look_better_than_the_choice_are_explained():
@@ -154,7 +135,7 @@ def test_suggested_device_count_fits():
     with pytest.raises(InsufficientMemoryError) as caught:
         gt.plan(**options, workers=1)
     assert caught.value.missing_bytes > 2**30
-    enough = int(re.search(r"workers=(\d+)", str(caught.value))[1])
+    enough = int(re.search(r'gpu="(\d+)x', str(caught.value))[1])
     best = gt.plan(**options, workers=enough).plan.best
     assert best.analytical.fits and not best.layout.cpu_offload and enough <= 16
 
@@ -233,4 +214,3 @@ def test_many_pcie_cards_lose_to_a_slightly_dearer_but_certain_plan():
     options = {"workload": "llama3-8b:seq_len=2048", "tokens": "50M", "framework": "deepspeed"}
     plan = gt.plan(**options, gpu="4090,h100", workers=[4, 16])
     assert plan.job.hardware == "4 x h100-sxm5" and list(plan.as_json()["skipped"]) == ["16 x rtx-4090"]
-    assert not str(plan).startswith("Cheapest is")

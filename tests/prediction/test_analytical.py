@@ -69,7 +69,7 @@ def test_energy_matches_power_draw(per_node, power, idle, node, watts):
     prediction = predict(make_spec(cluster=machines))
     expected = prediction.step_time * eval(watts, {"busy": COMPUTE / prediction.step_time})
     assert prediction.energy == pytest.approx(expected)
-    assert any("gives no `idle_power`" in note for note in prediction.notes) == (idle is None)
+
     assert any("gives no `power` for the rest of a node" in note for note in prediction.notes) == (node is None)
 
 

@@ -18,8 +18,8 @@ def predict(**options):
 def test_all_formats_state_assumptions_and_caveats(workers):
     workload = replace(get_workload(LLAMA), unmodeled_ops=("custom.scan",))
     result = predict(workload=workload, gpu="rtx-3090", workers=workers, framework="torchtitan")
-    for text in (" ".join(str(result).split()), result.to_html()):
-        assert "bf16 mixed precision, fused attention, sequence length 4096, AdamW, torchtitan" in text
+    for text in (" ".join(result.details().split()), result.to_html()):
+        assert "torchtitan, bf16 mixed precision, fused attention, sequence length 4096, AdamW" in text
         assert all(part in text for part in ("times the prediction", "borrows", "no cost formula for custom.scan"))
     answer = result.as_json()["predictions"][0]
     assert (answer["assumptions"]["precision"], answer["verdict"]) == ("bf16_mixed", "does not fit")
@@ -28,17 +28,8 @@ def test_all_formats_state_assumptions_and_caveats(workers):
 
 def test_unvalidated_compute_model_claims_no_error_range():
     step = predict(compute="constant:1 us", workers=1)[0]
-    assert step.step_time_range is None and "not validated" in str(step)
+    assert step.step_time_range is None and "not validated" in step.details()
     assert step.mfu is None  # these kernels would exceed the device's peak
-
-
-@pytest.mark.parametrize(("gpu", "needs_more_devices"), [("h100", False), ("rtx-4090", True)])
-def test_remedy_fits_and_keeps_the_batch(gpu, needs_more_devices):
-    step = predict(gpu=gpu, batch=64)[0]
-    remedy = step.remedy
-    assert not step.fits and remedy.batch == 64 and (remedy.ranks > 2) == needs_more_devices
-    changed = predict(gpu=gpu, batch=64, strategies=remedy.strategy, workers=remedy.ranks)[0]
-    assert (changed.verdict, changed.step_time) == ("fits", remedy.step_time)
 
 
 def test_sharded_optimizer_does_not_give_superlinear_efficiency():

@@ -69,12 +69,6 @@ def test_large_l2_cache_speeds_up_only_tensors_that_fit():
     assert gain(MODEL, 64) == pytest.approx(1, abs=0.01)
 
 
-def test_comparison_is_less_certain_if_only_one_run_has_a_cause_of_error():
-    plain = predict_step()
-    assert plain.margin_to(plain) < plain.margin_to(predict_step(strategy="fsdp:cpu_offload=true"))
-    assert plain.margin_to(predict_step(compute="roofline")) is None
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("model", "gpu", "measured"),

@@ -4,12 +4,10 @@ import pytest
 
 from geartrain.common.errors import ClusterError
 from geartrain.perf.cluster import LinkSpec, Matrix, TwoLevelTopology, load_cluster
-from geartrain.perf.cluster.overrides import NodeOverride
 from geartrain.prediction.what_if import (
     CLUSTER_SETTERS,
     get_cluster_value,
     with_cluster_value,
-    with_faster_devices,
 )
 from tests.prediction.toy_setup import cluster
 
@@ -73,9 +71,3 @@ def test_invalid_key_or_value_raises(key, value, text):
 def test_oversubscription_below_one_raises():
     with pytest.raises(ClusterError, match="below 1"):
         with_cluster_value(TWO_LEVEL, "core.oversubscription", 0.5)
-
-
-def test_faster_devices_keep_relative_speeds():
-    overrides = TWO_LEVEL.overrides.model_copy(update={"nodes": (NodeOverride(node=1, speed=0.5),)})
-    twice = with_faster_devices(TWO_LEVEL.model_copy(update={"overrides": overrides}), 2.0)
-    assert [(one.node, one.speed) for one in twice.overrides.nodes] == [("all", 2.0), (1, 1.0)]

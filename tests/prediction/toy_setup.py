@@ -3,6 +3,7 @@
 from geartrain.perf.cluster import Cluster, Device, LinkSpec, NodeGroup, Star
 from geartrain.perf.workload.spec import Layer, ParameterSpec, Workload
 from geartrain.prediction.run_spec import RunSpec
+from geartrain.run.predictions import PredictOptions
 from geartrain.strategies import parse
 
 MEBI = 2**20
@@ -47,3 +48,10 @@ def make_spec(strategy="ddp:bucket_size=none,overlap=false", ranks=4, batch=None
     """Build a run spec, by default with one all-reduce after backward and no overlap."""
     given = {"workload": workload(), "cluster": cluster(), **more}
     return RunSpec(strategy=parse(strategy), ranks=ranks, batch=batch or 8 * ranks, **given)
+
+
+def make_job(strategy, weak_scaling=True, **more):
+    """Build the job of `make_spec`, for a sweep."""
+    spec = make_spec(strategy, **more)
+    batch = {"batch_per_worker": spec.batch // spec.ranks} if weak_scaling else {"batch": spec.batch}
+    return PredictOptions(spec.workload, cluster=spec.cluster, strategies=spec.strategy, workers=spec.ranks, **batch)

@@ -147,7 +147,7 @@ def test_from_table_builds_and_validates_strategy():
 
 def test_toml_path_parses_as_strategy(workdir):
     (workdir / "own.toml").write_text('name = "ddp"\noverlap = false\nbucket_size = "1 MiB"\n')
-    (workdir / "plan.toml").write_text('task = "digits"\nranks = 2\n[strategy]\nname = "local_sgd"\nperiod = 8\n')
+    (workdir / "plan.toml").write_text('name = "local_sgd"\nperiod = 8\n')
     own, planned = DDP(overlap=False, bucket_size=2**20), LocalSGD(period=8)
     assert str(parse("plan.toml")) == "local_sgd:period=8"
     assert parse_list(f"single,own.toml,{workdir}/plan.toml") == [Single(), own, planned]
@@ -165,7 +165,6 @@ def test_toml_path_parses_as_strategy(workdir):
         ('name = "ddp"\noverlp = true', "plan.toml describes no strategy.*did you mean 'overlap'"),
         ('name = "ddpp"', "plan.toml describes no strategy.*did you mean 'ddp'"),
         ('cluster = "local"', "plan.toml describes no strategy.*needs a name"),
-        ('rank = 2\n[strategy]\nname = "single"', "unknown top-level key 'rank' of a plan file.*did you mean 'ranks'"),
     ],
 )
 def test_invalid_files_raise(workdir, text, words):

@@ -157,7 +157,11 @@ def _write_plan_files(result: PlanResult, out: Path, overwrite: bool) -> None:
     start = shlex.join(["sh", str(out / "train.sh")])
     if "train.py" in result.config_files:
         request = result.plan.request
-        hardware = f"--gpu {request.gpu}" if request.gpu else f"--cluster {shlex.quote(result.names.cluster)}"
+        hardware = (
+            f"--gpu {result.plan.best.ranks}x{request.gpu}"
+            if request.gpu
+            else f"--cluster {shlex.quote(result.names.cluster)}"
+        )
         print_notes(
             f"Start it, with {', '.join(required_packages(result.job))} installed:",
             f"  {start}" if result.names.data else f"  {start} --data FILE",

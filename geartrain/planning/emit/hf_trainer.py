@@ -57,6 +57,8 @@ def _render_accelerate_files(job: JobEstimate, names: ModelAndClusterNames) -> d
         # By default the Trainer accumulates unsharded gradients, which takes far more memory.
         arguments["accelerator_config"] = {"gradient_accumulation_kwargs": {"sync_each_batch": True}}
     command = ['accelerate launch --config_file "$here/accelerate.yaml"']
+    if layout.ranks == 1:  # the Trainer would use every visible GPU, with DataParallel and a larger batch
+        command.insert(0, 'CUDA_VISIBLE_DEVICES=$(echo "${CUDA_VISIBLE_DEVICES:-0}" | cut -d, -f1)')
     if count_nodes(job) > 1:
         config["main_process_port"] = 29500
         command += [f"--machine_rank {NODE_RANK_ARGUMENT}", f"--main_process_ip {MASTER_ADDR_ARGUMENT}"]
@@ -154,7 +156,9 @@ def _training_arguments(job: JobEstimate) -> dict[str, Any]:
         with_fused_loss(request.workload, "transformers")  # raises if the Trainer would ignore it
         # Only the loss was predicted as fused.
         arguments["liger_kernel_config"] = dict.fromkeys(("rope", "rms_norm", "layer_norm", "swiglu", "geglu"), False)
-    if job.length:
+    if job.length and job.length.is_packed:  # the number of steps may rest on estimated tokens
+        arguments["num_train_epochs"] = job.length.epochs
+    elif job.length:
         arguments["max_steps"] = job.num_steps
     if not job.seq_len:  # by default, the GPU would wait while the training process decodes each image or clip
         arguments["dataloader_num_workers"] = _LOADER_WORKERS_PER_GPU
@@ -205,7 +209,7 @@ def _script_settings(job: JobEstimate, names: ModelAndClusterNames) -> dict[str,
         "data": names.data,
         "seq_len": job.seq_len,
         "dtype": _TORCH_DTYPE_NAMES[workload.dtype if workload.recipe.lora else "fp32"],
-        "attention": "eager" if attention == "explicit" else None,
+        "attention": {"explicit": "eager", "fused": "flash_attention_2"}.get(str(attention)),
         "config": {**config, **sizes},
     }
 

@@ -23,6 +23,8 @@ def load_model(job: dict[str, Any], name: str | None) -> Any:
     quantized = {}
     if settings := read_settings("quantization_config.json"):
         quantized["quantization_config"] = transformers.BitsAndBytesConfig(**settings)
+    elif name and job["config"]["model_type"] == "gpt_oss":  # its 4-bit kernels have no backward
+        quantized["quantization_config"] = transformers.Mxfp4Config(dequantize=True)
     if name:
         model = transformers.AutoModelForCausalLM.from_pretrained(name, **options, **quantized)
     else:

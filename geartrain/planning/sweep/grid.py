@@ -117,6 +117,8 @@ def job_at(job: PredictOptions, coords: Mapping[str, AxisValue]) -> PredictOptio
     for key in JOB_KEYS & coords.keys():
         value = {"true": True, "false": False}.get(str(coords[key]).lower(), coords[key])
         changes["workers" if key == "ranks" else key] = value
+    if "batch" in changes:
+        changes["batch_per_worker"] = None
     return replace(job, **changes)
 
 

@@ -26,13 +26,11 @@ class Sweep(Result):
         grid: The predictions at all points, the crossover points and the warnings.
         title: Names of the workload and the cluster.
         setup: Sentence that describes the cluster, the batch size and the settings.
-        estimator: "analytical model" or "simulated".
     """
 
     grid: SweepGrid
     title: str
     setup: str
-    estimator: str
 
     figure_file_names = ("index.html", "curves.svg", "map.svg")
 

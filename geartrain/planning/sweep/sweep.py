@@ -78,7 +78,6 @@ def sweep(options: _SweepOptions) -> Sweep:
         replace(grid, task_warnings=tuple(task_warnings)),
         title=f"{specs[0].workload.name} on {specs[0].cluster.name}",
         setup=_describe_setup(specs[0], options.batch),
-        estimator="simulated" if options.simulate else "analytical model",
     )
 
 

@@ -5,13 +5,15 @@ buffers the framework uses with these files.
 """
 
 import json
+import os
+import sys
 from dataclasses import dataclass
 from functools import cache
 
 import pytest
 
 import geartrain as gt
-from tests.planning.emit.launch import JOBS, accelerate_launch, capture_launch, simulate, torchrun_launch
+from tests.planning.emit.launch import JOBS, capture_launch, simulate, torchrun_launch
 from tests.user_scripts.frameworks.assets import write_assets
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.multi, pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(900)]
@@ -64,11 +66,9 @@ SLOW_CASES = ("accelerate-readme", "accelerate-fsdp", "deepspeed", "geartrain", 
 
 def simulate_files(folder, case):
     """Run train.sh with what a user has to add to it."""
-    trainer_job = str(JOBS / "trainer_job.py"), "config.json", str(SEQ_LEN)
-    if case.emit == "accelerate":
-        return simulate(folder, case.gpu, *accelerate_launch(folder, *trainer_job))
-    if case.emit == "deepspeed":
-        return simulate(folder, case.gpu, *torchrun_launch(folder, *trainer_job))
+    if case.emit in ("accelerate", "deepspeed"):  # the command that plan prints
+        env = {"PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])}
+        return simulate(folder, case.gpu, case.workers, ["--", "sh", "train.sh", "--dry-run"], env)
     if case.emit == "torchtitan":
         write_assets(folder)
         launch = torchrun_launch(folder, "--module", "torchtitan_job", "--config", "with_local_data")

@@ -14,7 +14,7 @@ from geartrain.common.errors import TaskError
 from geartrain.planning.sweep.axis import parse_sweep_axis
 from geartrain.planning.sweep.result import Sweep
 from geartrain.planning.sweep.runner import run_sweep
-from tests.prediction.toy_setup import cluster, make_spec
+from tests.prediction.toy_setup import cluster, make_job
 from tests.results.html_helpers import ParsedHtml
 
 STRATEGIES = ("ddp", "local_sgd:period=4", "single")  # the last one fails at every point
@@ -24,9 +24,9 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 def save_sweep(folder, *vary, names=STRATEGIES):
     grid = run_sweep(
-        [make_spec(name, cluster=cluster(latency=1e-4)) for name in names], [parse_sweep_axis(text) for text in vary]
+        [make_job(name, cluster=cluster(latency=1e-4)) for name in names], [parse_sweep_axis(text) for text in vary]
     )
-    Sweep(grid, "small", "on a machine", "analytical model").save(folder)
+    Sweep(grid, "small", "on a machine").save(folder)
     return grid
 
 
@@ -78,7 +78,7 @@ def test_curves_file_has_both_charts_and_a_legend(one_axis):
 def test_json_and_csv_agree(two_axes):
     grid, folder = two_axes
     exported = json.loads((folder / "sweep.json").read_text())
-    assert exported["format"] == 1 and exported["strategies"] == [str(make_spec(name).strategy) for name in STRATEGIES]
+    assert exported["format"] == 1 and exported["strategies"] == [str(make_job(name).strategy) for name in STRATEGIES]
     assert [axis["key"] for axis in exported["axes"]] == ["links.bandwidth", "ranks"]
     rows = list(csv.DictReader(io.StringIO((folder / "sweep.csv").read_text())))
     assert len(rows) == len(grid.points) * len(STRATEGIES)

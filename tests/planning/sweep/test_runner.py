@@ -11,7 +11,7 @@ from geartrain.planning.sweep.axis import parse_sweep_axis
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL
 from geartrain.planning.sweep.runner import run_sweep
 from geartrain.planning.sweep.summary import summarize_sweep
-from tests.prediction.toy_setup import FLOPS, MEBI, cluster, make_spec, workload
+from tests.prediction.toy_setup import FLOPS, MEBI, cluster, make_job, workload
 
 SIZE = 16 * MEBI
 COMPUTE = 8 * 4 * 3e9 / FLOPS
@@ -20,9 +20,8 @@ PLAIN = "ddp:overlap=false,bucket_size=none"
 
 def sweep_small_model(*vary, strategies=(PLAIN,), weak_scaling=True, **more):
     return run_sweep(
-        [make_spec(name, **more) for name in strategies],
+        [make_job(name, weak_scaling, **more) for name in strategies],
         [parse_sweep_axis(text) for text in vary],
-        weak_scaling=weak_scaling,
     )
 
 

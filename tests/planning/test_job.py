@@ -1,0 +1,151 @@
+"""One description of a job gives the same answers in `plan`, `predict` and sweeps, and all advice can be followed."""
+
+import json
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+import geartrain as gt
+from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from tests.cli.test_plan import run
+from tests.printed_text import unwrapped
+
+LORA = {"workload": "qwen3-8b", "lora": True, "seq_len": 2048}
+
+JOBS = st.fixed_dictionaries(
+    {
+        "workload": st.sampled_from(["llama3.2-1b", "qwen3-4b", "llama3-8b"]),
+        "seq_len": st.sampled_from([2048, 4096]),
+        "gpu": st.builds("{}x{}".format, st.sampled_from([1, 2, 3, 8]), st.sampled_from(["4090", "l40s", "h100"])),
+        "framework": st.sampled_from(["transformers", "deepspeed"]),
+    },
+    optional={
+        "lora": st.booleans(),
+        "qlora": st.booleans(),
+        "micro_batch": st.sampled_from([1, 2]),
+        "batch": st.just(48),
+        "gradient_checkpointing": st.booleans(),
+        "fused_loss": st.booleans(),
+    },
+)
+
+
+def assert_short(answer):
+    lines = str(answer).splitlines()
+    assert len(lines) <= 22 and max(map(len, lines)) <= 80
+
+
+@pytest.mark.extended
+@settings(max_examples=25, deadline=None, derandomize=True)
+@given(JOBS)
+def test_random_job_gets_an_answer_and_its_advice_holds(job):
+    (step,) = gt.predict(**job)
+    assert_short(step)
+    for remedy in step.remedies:
+        (changed,) = gt.predict(**job | remedy.options)
+        promised = remedy.steps[-1]
+        assert (changed.verdict, changed.peak_memory.required) == ("fits", promised.memory_required)
+        assert changed.step_time == pytest.approx(promised.step_time)
+    try:
+        result = gt.plan(**job)
+    except InsufficientMemoryError:
+        assert step.verdict != "fits" or "batch" not in job
+        return
+    assert_short(result)
+    json.dumps(result.as_json())
+    best = result.plan.best
+    chosen = {
+        "micro_batch": best.layout.microbatch_size,
+        "batch": best.batch,
+        "gradient_checkpointing": best.activation_checkpoint is not None,
+        "fused_loss": "use_liger_kernel" in result.config_files["training_args.json"],
+    }
+    assert all(job.get(name, value) == value for name, value in chosen.items())
+    if result.path:
+        assert result.path.steps[-1].memory_required == best.analytical.peak_memory.required
+
+
+def test_flags_arguments_and_workload_options_agree(capsys):
+    _, output = run(["predict", "qwen3-8b", "--lora", "--seq-len=2048", "--gpu=2xh100", "--batch=2", "--json"], capsys)
+    spelled_out = gt.Run(workload="qwen3-8b:tuning=lora,seq_len=2048", gpu="2xh100", batch=2, framework="transformers")
+    expected = spelled_out.predict().step_time
+    assert json.loads(output.out)["predictions"][0]["step_time"] == expected
+    assert gt.predict(**LORA, gpu="h100", workers=2, batch=2)[0].step_time == expected
+    assert gt.plan(**LORA, gpu="2xh100", batch=2).plan.best.step_time == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("seq_len", [2048, 4096]),
+        ("gpu", ["1x4090", "2xh100"]),
+        ("micro_batch", [1, 2]),
+        ("gradient_checkpointing", [False, True]),
+        ("fused_loss", [False, True]),
+        ("framework", ["transformers", "deepspeed"]),
+        ("workload", ["qwen3-4b", "llama3-8b"]),
+    ],
+)
+def test_point_of_a_sweep_is_the_prediction_of_that_job(name, values):
+    job = LORA | {"gpu": "1xh100", "batch": 2}
+    swept = [point.fastest.step_time for point in gt.sweep({name: values}, **job).grid.points]
+    assert swept == [gt.predict(**job | {name: value})[0].step_time for value in values]
+    assert swept[0] != swept[1]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("job", "argument", "ruled_out"),
+    [
+        ({"workload": "qwen3-14b", "qlora": True, "seq_len": 8192}, "use_liger_kernel", {"fused_loss": False}),
+        ({"workload": "Qwen/Qwen3-1.7B", "seq_len": 2048}, "optim", {"optimizer": "adamw"}),
+    ],
+)
+def test_search_turns_on_what_the_job_needs(job, argument, ruled_out):
+    assert argument in json.loads(gt.plan(**job, gpu="1x4090").config_files["training_args.json"])
+    with pytest.raises(InsufficientMemoryError):
+        gt.plan(**job, gpu="1x4090", **ruled_out)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("model", "flag"), [("Qwen/Qwen3-8B", "--lora"), ("Qwen/Qwen3-14B", "--qlora")])
+def test_each_way_out_of_a_failed_plan_leads_to_a_plan(model, flag, capsys):
+    command = ["plan", model, "--seq-len", "2048", "--gpu", "1x4090"]
+    code, output = run(command, capsys)
+    ways = [line.partition("fits with ")[2].split() for line in output.err.splitlines() if "fits with " in line]
+    assert code == 2 and [way[0] for way in ways] == [flag, "--gpu"]
+    assert [run([*command, *way], capsys)[0] for way in ways] == [0, 0]
+
+
+def test_faster_device_is_not_promised_to_a_step_that_waits_for_the_host():
+    (step,) = gt.predict("qwen3-0.6b", lora=True, seq_len=2048, gpu="1xh100", batch=1)
+    assert step.explanation.bound == "launches"
+    assert all(item.gain < 0.2 for item in step.explanation.helps if "devices" in item.change)
+
+
+@pytest.mark.parametrize("command", ["plan", "predict"])
+@pytest.mark.parametrize(
+    "words", ["gpt2 --dpo", "gpt2:tuning=grpo", "gpt2 --framework verl", "axolotl.yaml", "train.py", "./unet"]
+)
+def test_other_jobs_are_sent_to_simulate(command, words, workdir, capsys):
+    (workdir / "unet").mkdir()
+    (workdir / "unet/config.json").write_text('{"_class_name": "UNet2DConditionModel"}')
+    code, output = run([command, *words.split(), "--gpu", "1xh100"], capsys)
+    assert code == 2 and "geartrain simulate --shapes-only --gpu 1xh100 " in unwrapped(output.err)
+
+
+@pytest.mark.parametrize(
+    "job",
+    [
+        {**LORA, "gpu": "2xh100", "workers": 4},
+        {**LORA, "gpu": "0xh100"},
+        {**LORA, "micro_batch": 0},
+        {"task": "digits", "lora": True},
+        {"workload": "gpt2", "framework": "transformers", "fused_loss": True},  # Liger has no GPT-2
+    ],
+)
+def test_setting_that_cannot_apply_is_rejected(job):
+    for function in (gt.plan, gt.predict):
+        with pytest.raises(ConfigurationError):
+            function(**{"gpu": "1xh100", **job})
