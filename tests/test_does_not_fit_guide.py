@@ -1,5 +1,6 @@
 """Checks what the guide "My model does not fit" says about the techniques. tests/docs/ runs its commands."""
 
+import json
 import runpy
 
 import pytest
@@ -56,3 +57,15 @@ def test_technique_that_keeps_the_order_of_sums_equals_a_plain_loop_bitwise(stra
         model(batch).square().mean().backward()
         optimizer.step()
     torch.testing.assert_close(result.model.state_dict(), model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.multi
+@pytest.mark.parametrize(
+    "name",
+    ["float16", "sm3", "quantized_activations", "offloaded_activations", "sparse", "reversible", "background_loading"],
+)
+def test_listed_task_learns(name, tmp_path):
+    gt.train(f"{ROOT}/examples/memory_saving.py:{name}", steps=20, out=tmp_path)
+    losses = list(json.loads(next(tmp_path.rglob("run.json")).read_text())["losses"].values())
+    assert sum(losses[-5:]) < sum(losses[:5])

@@ -16,6 +16,7 @@ from geartrain.prediction.assumptions import format_prediction_interval
 
 Outcome = Literal["within", "not checked", "may exceed", "exceeds"]
 _OUTCOMES_BEST_FIRST: tuple[Outcome, ...] = ("within", "not checked", "may exceed", "exceeds")
+WIDE_RANGE_REASON = "it may be much slower than predicted"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -193,4 +194,4 @@ def _reason_to_skip(job: JobEstimate, chosen: JobEstimate, limits: Limits) -> st
         return f"no list price; give {Option('price')}"
     if job.is_memory_tight:
         return "memory is tight, for little gain"
-    return "it may be much slower than predicted"
+    return WIDE_RANGE_REASON

@@ -164,7 +164,7 @@ def _add_fewest_settings(spec: RunSpec, required: Sequence[Change]) -> MemoryRem
                     break
                 changes = larger
         if fitting:
-            return predict_path(spec, min(fitting, key=itemgetter(0))[1])
+            return predict_path(spec, min(reversed(fitting), key=itemgetter(0))[1])
     return None
 
 

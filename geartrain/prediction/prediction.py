@@ -349,7 +349,7 @@ def _summarize_prediction(prediction: Prediction, details: bool) -> Iterator[Par
     else:
         yield Paragraph(f"{describe_fit(prediction)} on {spec.cluster.name} with {spec.ranks} worker(s)\n", "bold")
     yield from _describe_remedies(prediction)
-    if not (prediction.fits or details):
+    if prediction.remedies and not (prediction.fits or details):
         return
     yield from (Paragraph(text, "yellow") for text in memory_warnings(prediction))
     yield Paragraph(f"{spec}, global batch {spec.batch}", label="Run")

@@ -96,7 +96,6 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
             *cost.notes,
             *metrics.batch_split_notes(spec, placement),
             *metrics.compute_estimate_caveats(spec),
-            *notes,
             *bubble_notes,
         ),
     )

@@ -12,6 +12,17 @@ import geartrain.cli.commands
 from geartrain.cli.app import app
 from tests.cli.calls import run_cli
 
+JOB_SETTINGS = [
+    "--dtype",
+    "--fused-loss",
+    "--gradient-checkpointing",
+    "--lora",
+    "--lora-rank",
+    "--micro-batch",
+    "--optimizer",
+    "--qlora",
+    "--seq-len",
+]
 FLAGS = {
     "": ["--install-completion", "--show-completion", "--version"],
     "calibrate": [
@@ -88,6 +99,7 @@ FLAGS = {
     "doctor": ["--device", "--json", "--out", "--ranks", "--train", "--workers"],
     "list": ["--details", "--json"],
     "plan": [
+        *JOB_SETTINGS,
         "--batch",
         "--budget",
         "--cluster",
@@ -114,6 +126,7 @@ FLAGS = {
         "--workload",
     ],
     "predict": [
+        *JOB_SETTINGS,
         "--batch",
         "--batch-per-worker",
         "--batch-split",

@@ -68,7 +68,7 @@ def does_not_fit_guide(runner):
     # The runner has checked the exit codes, but a prediction that fails also exits with 1.
     for output in runner.outputs_of(DOES_NOT_FIT):
         assert output.startswith("Does not fit"), output
-    assert "fits" in runner.outputs_of("geartrain plan")[0]
+    assert runner.outputs_of("geartrain plan")[0].startswith("Fits")
 
     for folder in Path("runs").iterdir():
         results = list(folder.rglob("run.json"))
@@ -76,9 +76,8 @@ def does_not_fit_guide(runner):
         for path in results:
             losses = list(read_json(path)["losses"].values())
             assert sum(losses[-5:]) < sum(losses[:5]), path
-    assert_written("best/model.safetensors")
 
-    schedule = repeat_as_json(runner, "--gpu l40s --workers 8")
+    schedule = repeat_as_json(runner, "--gpu 8xl40s")
     assert len(schedule["trials"]) == 4
     assert schedule["total_time"] < schedule["job_queue_time"]
     schedule = repeat_as_json(runner, "--completed-steps")

@@ -30,12 +30,8 @@ EXCEPTIONS = [
     ("how-to/install.md", ("python3 -m venv", ". .venv", "pip ", "uv "), "installs packages; see tests/test_wheel.py"),
     ("how-to/train.md", "pip ", "installs packages"),
     ("how-to/train.md", "tensorboard ", "serves a page until it is stopped"),
-    ("how-to/does-not-fit.md", "pip ", "installs packages"),
-    (
-        "how-to/does-not-fit.md",
-        "geartrain train --task examples/memory_saving.py:adamw_8bit",
-        "needs bitsandbytes; tests/test_memory_saving_examples.py trains this task",
-    ),
+    ("tutorials/plan.md", "geartrain simulate", "tests/planning/emit/test_simulated_plans.py runs it on fewer layers"),
+    ("tutorials/plan.md", "sh ", "needs a GPU; tests/planning/test_job.py trains a tiny model with its script"),
     (
         "how-to/on-a-cluster.md",
         (

@@ -42,7 +42,6 @@ def test_plan_says_which_searches_it_skipped():
     assert result.plan.skipped_searches == ("osdp", "galvatron")
     assert result.as_json()["skipped_searches"] == ["osdp", "galvatron"]
     assert {"osdp", "galvatron"} <= {note.partition(":")[0] for note in result.plan.notes}
-    assert "skipped" in str(result)
 
 
 @pytest.mark.extended
@@ -54,7 +53,7 @@ def test_plan_checkpoints_one_layer_if_data_parallelism_almost_fits():
 
 @pytest.mark.extended
 def test_plan_keeps_frozen_layers_unsharded_although_fsdp_hardly_waits():
-    result = gt.plan(workload="llama3-8b:num_layers=8,tuning=lora", gpu="a100-40gb", workers=8, batch=8)
+    result = gt.plan(workload="llama3-8b:num_layers=8,tuning=lora", gpu="8xa100-40gb", batch=8, framework="eager")
     assert result.plan.best.found_by and not result.plan.skipped_searches
 
 

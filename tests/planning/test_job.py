@@ -1,6 +1,7 @@
 """One description of a job gives the same answers in `plan`, `predict` and sweeps, and all advice can be followed."""
 
 import json
+import runpy
 
 import pytest
 from hypothesis import given, settings
@@ -8,7 +9,9 @@ from hypothesis import strategies as st
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
+from geartrain.models.tasks.causal_lm.documents import load_documents
 from tests.cli.test_plan import run
+from tests.planning.test_job_length import LAYERS, write_records
 from tests.printed_text import unwrapped
 
 LORA = {"workload": "qwen3-8b", "lora": True, "seq_len": 2048}
@@ -72,7 +75,8 @@ def test_flags_arguments_and_workload_options_agree(capsys):
     expected = spelled_out.predict().step_time
     assert json.loads(output.out)["predictions"][0]["step_time"] == expected
     assert gt.predict(**LORA, gpu="h100", workers=2, batch=2)[0].step_time == expected
-    assert gt.plan(**LORA, gpu="2xh100", batch=2).plan.best.step_time == expected
+    one = LORA | {"gpu": "1xh100", "batch": 4, "micro_batch": 2, "gradient_checkpointing": True}
+    assert gt.plan(**one).plan.best.step_time == gt.predict(**one)[0].step_time
 
 
 @pytest.mark.parametrize(
@@ -149,3 +153,64 @@ def test_setting_that_cannot_apply_is_rejected(job):
     for function in (gt.plan, gt.predict):
         with pytest.raises(ConfigurationError):
             function(**{"gpu": "1xh100", **job})
+
+
+@pytest.fixture
+def tokenizer():
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = ["<end>", "user", "assistant", *"abcde"]
+    backend = Tokenizer(models.WordLevel({word: index for index, word in enumerate(words)}, "e"))
+    backend.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    template = "{% for m in messages %}{{ m.role }} {{ m.content }} <end> {% endfor %}"
+    template += "{% if add_generation_prompt %}assistant {% endif %}"
+    return PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<end>", chat_template=template)
+
+
+QUESTION = {"role": "user", "content": "a b"}
+ANSWER = {"role": "assistant", "content": "c"}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "record",
+    [
+        {"instruction": "a", "input": "b", "output": "c", "text": "d"},
+        {"instruction": "a b", "input": "", "chosen": "c", "rejected": "d"},
+        {"prompt": "a b", "chosen": "c", "rejected": "d"},
+        {"prompt": [QUESTION], "chosen": [ANSWER], "rejected": []},
+        {"prompt": "a b", "chosen": [QUESTION, ANSWER], "rejected": []},
+        {"conversations": [{"from": "human", "value": "a b"}], "chosen": {"from": "gpt", "value": "c"}},
+    ],
+)
+def test_alpaca_and_preference_records_are_read_as_their_conversation(record, tokenizer, tmp_path):
+    (document,), notes = load_documents(str(write_records(tmp_path, [record])), tokenizer, 64)
+    assert tokenizer.decode(document.tokens) == "user a b <end> assistant c <end>"
+    assert tokenizer.decode(document.tokens[document.trained]) == "c <end>"
+    assert bool(notes) == ("chosen" in record)
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore")
+def test_written_script_trains_the_planned_steps_and_keeps_its_result(tokenizer, tmp_path, monkeypatch):
+    from accelerate.state import AcceleratorState
+    from safetensors.torch import load_file
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    LlamaForCausalLM(LlamaConfig(**LAYERS, vocab_size=8)).save_pretrained(tmp_path)
+    tokenizer.save_pretrained(tmp_path)
+    data = write_records(tmp_path, [{"instruction": "a b", "output": "c"}] * 16)
+    result = gt.plan(str(tmp_path), lora=True, seq_len=16, dtype="fp32", data=data, epochs=2, batch=4, gpu="1xh100")
+    for name, text in result.config_files.items():
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr("sys.argv", ["train.py"])
+    main = runpy.run_path(str(tmp_path / "train.py"))["main"]
+    try:
+        main()
+    finally:
+        AcceleratorState._reset_state(reset_partial_state=True)
+    assert (tmp_path / f"trained/checkpoint-{result.job.num_steps}").is_dir()
+    assert all(weight.any() for weight in load_file(tmp_path / "trained/adapter_model.safetensors").values())
+    with pytest.raises(SystemExit):
+        main()

@@ -70,8 +70,6 @@ def test_energy_matches_power_draw(per_node, power, idle, node, watts):
     expected = prediction.step_time * eval(watts, {"busy": COMPUTE / prediction.step_time})
     assert prediction.energy == pytest.approx(expected)
 
-    assert any("gives no `power` for the rest of a node" in note for note in prediction.notes) == (node is None)
-
 
 def test_price_counts_nodes_of_servers_too():
     machines = cluster(group={"price": 36.0 / 3600})

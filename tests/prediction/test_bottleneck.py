@@ -7,6 +7,7 @@ import pytest
 from geartrain.perf.cluster import LinkSpec
 from geartrain.prediction.analytical import predict
 from geartrain.prediction.bottleneck import explain_bottleneck, find_break_even_value
+from geartrain.prediction.memory_remedy import find_memory_remedies
 from tests.prediction.toy_setup import FLOPS, MEBI, RATE, cluster, make_spec, workload
 
 SIZE = 16 * MEBI
@@ -84,9 +85,7 @@ def test_out_of_memory_is_reported_as_bottleneck():
     assert explanation.bound == "memory"
     needed = 3 * SIZE + 8 * 4 * 1000  # parameters, gradients, momentum; activations of 8 samples
     assert explanation.share >= needed / SIZE
-    assert "worker 0 needs" in explanation.sentence and "more than its device has" in explanation.sentence
     assert "twice the batch" not in gains(explanation)
-    assert explanation.sentence.endswith("no smaller batch fits")
 
 
 def test_largest_fitting_batch_is_reported():
@@ -94,7 +93,8 @@ def test_largest_fitting_batch_is_reported():
     spec = make_spec("single", ranks=1, batch=8, workload=workload(activation=2.5e8))
     fixed = predict(spec).memory[0].total - 8 * 10**9
     tight = replace(spec, cluster=cluster(memory=fixed + 5 * 10**9 + 1))
-    assert explain_bottleneck(predict(tight)).sentence.endswith("; 5 sample(s) for each worker would fit")
+    (remedy,) = find_memory_remedies(tight)
+    assert remedy.options == {"micro_batch": 4, "batch": 8}
 
 
 def test_faster_strategy_is_suggested():

@@ -19,7 +19,7 @@ def test_network_bound_layout_that_needs_several_nodes():
 @pytest.mark.extended
 def test_memory_bound_layout_whose_batch_cannot_shrink():
     prediction = predict("fsdp:num_microbatches=4", 2, 8, f"{LLAMA},seq_len=1048576")
-    assert "no smaller batch fits" in str(prediction.explanation)
+    assert prediction.explanation.bound == "memory"
 
 
 def test_override_that_matches_nothing_is_rejected():

@@ -5,7 +5,6 @@ import os
 import subprocess
 import sys
 from pathlib import Path
-from unittest import mock
 
 JOBS = Path(__file__).with_name("jobs")
 REPOSITORY = Path(__file__).parents[3]
@@ -35,20 +34,6 @@ def torchrun_launch(folder, *arguments):
     if args.module:
         command.insert(0, "-m")
     return int(args.nnodes) * int(args.nproc_per_node), command, env
-
-
-def accelerate_launch(folder, *arguments):
-    """Return the same for `accelerate launch`, which passes its config on in environment variables."""
-    from accelerate.commands import launch
-
-    words, env = capture_launch(folder, "accelerate", *arguments)
-    with mock.patch.dict(os.environ, clear=True):
-        args = launch._validate_launch_command(launch.launch_command_parser().parse_args(words[1:]))[0]
-        if args.num_processes > 1:
-            env |= launch.prepare_multi_gpu_env(args)
-        else:
-            env |= launch.prepare_simple_launcher_cmd_env(args)[1]
-    return args.num_processes, [args.training_script, *args.training_script_args], env
 
 
 def simulate(folder, gpu, ranks, command, env, *options):

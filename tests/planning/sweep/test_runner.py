@@ -113,7 +113,7 @@ def test_summary_of_an_integer_axis_names_the_last_value_at_which_a_strategy_win
 @pytest.mark.parametrize(("memory", "all_fit"), [("1GiB,2GiB", False), ("1GiB,64GiB", False), ("64GiB,80GiB", True)])
 def test_first_line_says_if_the_fastest_strategy_does_not_fit(memory, all_fit):
     grid = sweep_small_model(f"device.memory={memory}", workload=workload(activation=1e9))
-    assert ("fits" not in summarize_sweep(grid)[0]) == all_fit
+    assert (summarize_sweep(grid)[0] == "fits with device.memory at every value.") == all_fit
 
 
 def test_break_even_does_not_depend_on_a_first_strategy_that_cannot_run():

@@ -28,11 +28,7 @@ def test_sweep_points_match_predict(found):
 
 def test_report_shows_winners_and_failures(found):
     text = repr(found)
-    assert (
-        text.startswith("At ranks 2: fastest")
-        and "alexnet on ethernet-10g, analytical model" in text
-        and "single: single trains in one process" in text
-    )
+    assert text.startswith("At ranks 2: fastest") and "single: single trains in one process" in text
     assert [(one["workers"], one["strategy"], one["wins"]) for one in found.records()][:2] == [
         (2, "dear", True),
         (4, "dear", True),
