@@ -290,8 +290,10 @@ def prediction_display_items(
             fields.append(Paragraph(assumptions.describe_accuracy(run.spec, run.error_range), label="Accuracy"))
             fields.append(Paragraph(f"{run.estimator}; kernel times: {run.spec.compute_model}", label="Method"))
             fields += [Paragraph(f"{run.spec.strategy.name}: {note}", "dim", label="Note") for note in run.notes]
-        elif isinstance(run.spec.strategy, LayoutSearch) and run.notes:
-            fields.append(Paragraph(run.notes[0], label="Layout"))
+        elif len(predictions) == 1 and (
+            isinstance(run.spec.strategy, LayoutSearch) or run.spec.strategy.effect != "exact"
+        ):
+            fields += [Paragraph(note, label="Note") for note in run.notes[:2]]  # what it chose, or what it drops
     yield from sorted(dict.fromkeys(fields), key=attrgetter("label"))
     for problem in failed:
         yield Paragraph(problem, "red", label="Failed")

@@ -39,7 +39,8 @@ def with_workload_options(text: str, **options: object) -> str:
 
 def is_fine_tune(workload: Workload) -> bool:
     """Return whether a workload has adapters, or was named by a Hugging Face checkpoint or configuration."""
-    return workload.recipe.lora is not None or workload.name.startswith(HF_PREFIX)
+    is_checkpoint = workload.name.startswith(HF_PREFIX) or ("/" in workload.name and bool(workload.recipe.model_type))
+    return is_checkpoint or workload.recipe.lora is not None
 
 
 def trainer_framework(strategy: Strategy) -> str | None:

@@ -91,7 +91,8 @@ def build_prediction_specs(job: PredictOptions) -> Sequence[RunSpec]:
 
 def _expand_grid(job: PredictOptions) -> list[RunSpec]:
     names = ("task", "batch", "batch_per_worker", "compute", "batch_split", "framework")
-    options = {name: getattr(job, name) for name in names} | {"workload": job.configured_workload()}
+    options = {name: getattr(job, name) for name in names}
+    options["workload"] = job.configured_workload()
     strategies = job.strategies
     if isinstance(strategies, Iterable) and not isinstance(strategies, str):
         strategies = list(strategies)

@@ -189,7 +189,7 @@ def _script_settings(job: JobEstimate, names: ModelAndClusterNames) -> dict[str,
     workload = job.plan.request.workload
     name, options = parse_workload_name(workload.name)
     model = name.removeprefix(HF_PREFIX)
-    if (preset := find_preset(name)) in NAMED_CONFIGS:
+    if (preset := find_preset(name) or name) in NAMED_CONFIGS and "/" not in name:
         model = NAMED_CONFIGS[preset].hub_names[-1]
     known = find_builtin_hf_config(model)
     if known is None and not name.startswith(HF_PREFIX):
