@@ -54,6 +54,7 @@ def write_tokens(folder: Path) -> None:
     header[:3] = 20240520, 1, len(tokens)
     data = folder / "data/fineweb10B"
     data.mkdir(parents=True)
+    (folder / "logs").mkdir()  # some records expect it
     for name in ("train_000001", "val_000000"):
         (data / f"fineweb_{name}.bin").write_bytes(header.tobytes() + tokens.tobytes())
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable
+
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -91,3 +94,40 @@ class BackgroundCollectives:
         # A collective that is still pending waits for a missing peer, so joining would hang.
         if self._stream is None and self._num_pending == 0:
             self._task.join()
+
+
+class HostTransfers:
+    """Postpones functions that copy GPU tensors to the host and back, and runs them on a side stream.
+
+    Such a copy blocks the host until the GPU has produced the tensor. If it ran at once, the GPU would then be idle,
+    because the host has launched nothing that follows.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._stream = torch.cuda.Stream(device, priority=-1)
+        self._pending: deque[tuple[torch.cuda.Event, Callable[[], None]]] = deque()
+
+    def add(self, function: Callable[[], None]) -> None:
+        """Queue a function whose inputs the current stream has launched. They must stay allocated until `wait`."""
+        self._pending.append((torch.cuda.current_stream().record_event(), function))
+
+    def run_ready(self) -> None:
+        """Run the functions whose inputs the GPU has finished."""
+        while self._pending and self._pending[0][0].query():
+            self._run_next()
+
+    def run_all(self) -> None:
+        """Run all queued functions, each as soon as the GPU has finished its inputs."""
+        while self._pending:
+            self._run_next()
+
+    def wait(self) -> None:
+        """Run all queued functions, and make the current stream wait for their results."""
+        self.run_all()
+        torch.cuda.current_stream().wait_stream(self._stream)
+
+    def _run_next(self) -> None:
+        event, function = self._pending.popleft()
+        self._stream.wait_event(event)
+        with torch.cuda.stream(self._stream):
+            function()

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from geartrain.distributed.collectives.background import HostTransfers
 from geartrain.distributed.collectives.groups import new_world_group
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.gradient_exchange.sharded_optimizer import FlatShardOptimizer, sum_in_fixed_order
@@ -71,6 +72,7 @@ class SyncServerWorker(Worker):
         self._unsent_by_server: dict[int, deque[int]] = defaultdict(deque)
         self._ready_chunks: dict[int, Bucket] = {}
         self._works: list[dist.Work] = []
+        self._transfers = HostTransfers(ctx.device) if ctx.has_own_gpu else None
         # Only the servers use the first group, but all ranks must create groups in the same order.
         _grad_norm_group(ctx, task, partition)
         self._shutdown_group = new_world_group(ctx)
@@ -86,7 +88,12 @@ class SyncServerWorker(Worker):
         self._ready_chunks[chunk.index] = chunk
         unsent = self._unsent_by_server[self._partition.rack_server(chunk.index, self._rack)]
         while unsent and unsent[0] in self._ready_chunks:
-            self._push_and_pull_chunk(self._ready_chunks.pop(unsent.popleft()))
+            next_chunk = self._ready_chunks.pop(unsent.popleft())
+            if self._transfers is None:
+                self._push_and_pull_chunk(next_chunk)
+            else:
+                self._transfers.add(partial(self._push_and_pull_chunk, next_chunk))
+                self._transfers.run_ready()
 
     def _push_and_pull_chunk(self, chunk: Bucket) -> None:
         """Start sending a gradient chunk to its parameter server and receiving the updated parameters."""
@@ -103,6 +110,8 @@ class SyncServerWorker(Worker):
         checkpointing = self._checkpointing.applied() if self._checkpointing else nullcontext()
         with checkpointing:
             loss = self._backward.backward_into_buckets(self._buckets, batch)
+        if self._transfers is not None:
+            self._transfers.wait()
         wait_all(self._works)
         self._works.clear()
         if self._new_params is not self._flat:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import torch
 
+from geartrain.distributed.collectives.background import HostTransfers
 from geartrain.distributed.collectives.groups import new_world_group
 from geartrain.distributed.collectives.p2p import post_recv, post_send, wait_all
 from geartrain.distributed.gradient_exchange.grad_reduce import BlockingCollectiveGradReducer
@@ -48,8 +51,23 @@ class SwitchExchange(BlockingCollectiveGradReducer):
         self._ctx = ctx
         self._shutdown_group = new_world_group(ctx)
         self._all_reduce = SwitchAllReduce(ctx, config, ctx.num_workers)
-        task_name = "aggregation" if overlap else None
+        self._transfers = HostTransfers(ctx.device) if ctx.has_own_gpu else None
+        task_name = "aggregation" if overlap and self._transfers is None else None
         super().__init__(ctx, self._all_reduce, ctx.workers, task_name)
+
+    def start(self, flat: torch.Tensor) -> None:
+        if self._transfers is None:
+            super().start(flat)
+            return
+        # The host sends the previous bucket while the GPU computes this one. It waits for the other workers, so all
+        # must do that at the same point.
+        self._transfers.run_all()
+        self._transfers.add(partial(super().start, flat))
+
+    def wait(self) -> None:
+        if self._transfers is not None:
+            self._transfers.wait()
+        super().wait()
 
     def close(self) -> None:
         """Tell the switch that this worker has finished."""
