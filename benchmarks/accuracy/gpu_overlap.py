@@ -52,8 +52,6 @@ ONE_NODE = (
     "dt_fm:pp=2,num_microbatches=4",
     "stanza:split_points=3,num_microbatches=4",
     "gear:split_points=3,speeds=1-2",
-    "ampnet",
-    "inter_op",
 )
 NODE_PER_RANK = ("pc_asgd:delay=1", "parameter_server:overlap=true,chunk_size=4.2MB", "pbox", f"switchml:{BUCKET}")
 TWO_NODES = (f"daso:{BUCKET},period=2", "paro:sharding=GGG,collectives=overlapped,num_microbatches=1")

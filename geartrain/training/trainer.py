@@ -345,10 +345,8 @@ class _WorkerLoop:
                 worker.prepare_data(self._batches)
         self._early_ending_worker = worker if isinstance(worker, EndsEarly) else None
         self._compiled_blocks = CompiledBlocks(trainer.task, worker.model) if trainer.compile else None
-        self._defers_reads = False
-        if ctx.has_own_gpu and isinstance(worker, HookedWorker):
-            self._defers_reads = True
-            worker.defers_reads = True
+        self._defers_reads = ctx.has_own_gpu and worker.can_defer_reads
+        worker.defers_reads = self._defers_reads
         self._unchecked_steps: deque[_UncheckedStep] = deque()
         self._nonfinite_step: int | None = None
         self._guard = ParameterGuard(ctx, trainer.strategy, trainer.task, worker)

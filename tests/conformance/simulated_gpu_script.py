@@ -1,6 +1,6 @@
 """A script for `geartrain simulate` that trains strategies on the CPU and on simulated GPUs, and prints what it saw.
 
-Usage: simulated_gpu_script.py attach|train|counted|resume|staged WORKERS STRATEGY...
+Usage: simulated_gpu_script.py attach|train|counted|resume|staged|elastic WORKERS STRATEGY...
 """
 
 import itertools
@@ -10,6 +10,7 @@ import sys
 import threading
 import traceback
 from dataclasses import asdict, dataclass, field
+from unittest.mock import patch
 
 import torch
 import torch.distributed as dist
@@ -17,10 +18,12 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import geartrain
+from geartrain.distributed.averaging.elastic_group import ElasticGroup
 from geartrain.engines.launch import cuda_timestamps
 from geartrain.engines.real.logging_process_group import RecordingGroup
 from geartrain.perf.capture import compute_accounting
 from geartrain.strategies import parse
+from geartrain.training.core.control_plane import ControlPlane
 from geartrain.training.task.rng import fork_rng
 from geartrain.user_scripts.fake_cuda import events, rng, sanitizer
 from geartrain.user_scripts.ranks.gpu_timing import SimulatedGpu
@@ -44,6 +47,7 @@ class Observations:
         host_copies: Bytes of the largest copy from the GPU to the host.
         synchronizations: Where the main thread waited for all the work that it had launched.
         nccl_calls: Each thread's NCCL sends and receives, as batches of (group, batched, source, target, bytes).
+        nccl_collectives: Number of collectives that NCCL ran in those steps.
         races: What the stream sanitizer found.
     """
 
@@ -51,6 +55,7 @@ class Observations:
     host_copies: int = 0
     synchronizations: list = field(default_factory=list)
     nccl_calls: dict = field(default_factory=dict)
+    nccl_collectives: int = 0
     races: list = field(default_factory=list)
     in_steps: bool = False
 
@@ -116,6 +121,8 @@ def observe():
     @before(SchedulerBackedProcessGroup, "launch")
     def _(group, call, forward):
         on_message([tensor for item in call.items for tensor in item.inputs])
+        if seen.in_steps and group.test_uses_nccl:
+            seen.nccl_collectives += 1
 
     @before(SchedulerBackedProcessGroup, "_post_p2p")
     def _(group, tensor, is_send, peer, tag, position):
@@ -129,7 +136,8 @@ def observe():
             calls[-1].append([group.test_name, batched, *(group._ranks[end] for end in ends), tensor.nbytes])
 
     @before(SchedulerBackedProcessGroup, "set_requested_backend")
-    def _(group, *args, **kwargs):
+    def _(group, backend, *args, **kwargs):
+        group.test_uses_nccl = "nccl" in str(backend)
         group.test_name = sys._getframe(2).f_locals.get("name", "")
 
 
@@ -217,6 +225,18 @@ def run_staged(strategy, rank, workers, device):
         RecordingGroup._goes_through_host = goes_through_host
 
 
+def run_elastic(strategy, rank, workers, device):
+    """Train as a run that survives lost workers does. The second average fails, so that its group is rebuilt."""
+    calls = itertools.count()
+    all_completed = ElasticGroup._all_completed
+    with (
+        patch.object(_JobContext, "group", autospec=True, side_effect=_JobContext.group) as new_group,
+        patch.object(ControlPlane, "elastic", True),
+        patch.object(ElasticGroup, "_all_completed", lambda group: next(calls) != 1 and all_completed(group)),
+    ):
+        return [*run_train(strategy, rank, workers, device), new_group.call_count]
+
+
 def run_resumed(strategy, rank, workers, device):
     """Train half of the steps, and resume from their checkpoint."""
     run_train(strategy, rank, workers, device, STEPS // 2, out=f"{strategy}-{device}")
@@ -252,6 +272,7 @@ def main(mode, workers, texts):
         "counted": run_counted,
         "resume": run_resumed,
         "staged": run_staged,
+        "elastic": run_elastic,
     }
     run = runs[mode]
     rng.Generator.run_random_kernel = draw_as_on_cpu

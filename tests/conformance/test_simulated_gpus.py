@@ -45,7 +45,7 @@ THROUGH_HOST = {
 
 READ_THE_DEVICE = {
     *("abs_sgd", "adascale", "inter_op", "manycore_snn", "mg_wfbp", "msann", "msfusion", "neighbor_sampling"),
-    *("one_weird_trick", "pc_asgd", "peer_to_peer", "gear", "spp", "stanza"),
+    *("pc_asgd", "peer_to_peer"),
 }
 """The other strategies that make the host wait in a step, to read a value or the clock."""
 
@@ -150,6 +150,18 @@ def test_a_payload_staged_through_the_host_and_a_race_are_noticed(tmp_path):
     reports = simulate(tmp_path, "staged", ["ddp:exchange=ring"])
     assert leaves_the_device(reports["ddp:exchange=ring", "cuda"])
     assert all(rank["races"] for rank in reports["ddp:exchange=ring", "cuda"])
+
+
+@pytest.mark.extended
+def test_averages_that_survive_a_lost_worker_avoid_nccl(tmp_path):
+    texts = ["local_sgd:period=1", "diloco:period=1"]
+    reports = simulate(tmp_path, "elastic", [*texts, "ddp"])
+    assert_gpu_matches_cpu(reports, texts)
+    assert reports["ddp", "cuda"][0]["nccl_collectives"] > 0
+    for text in texts:
+        assert [rank["nccl_collectives"] for rank in reports[text, "cuda"]] == [0, 0], text
+    *_, num_groups = reports[texts[1], "cuda"][0]["values"]
+    assert num_groups >= 2
 
 
 def test_replay_of_nccl_calls_finds_hangs():

@@ -48,12 +48,10 @@ class HookedWorker(Worker):
 
     Attributes:
         step_hooks: The strategy's callbacks.
-        defers_reads: Whether a step on a GPU returns before its loss is known. The caller who sets this must call
-            `apply_pending_updates` before it stops for a loss that is not finite.
     """
 
     step_hooks: StepHooks
-    defers_reads = False
+    can_defer_reads = True
     _ctx: Context
     _optimizer: OptimizerStep
 

@@ -30,7 +30,7 @@ class StepResult:
         values: Extra values to log for the step, e.g. `{"consensus_distance": 0.3}`.
         items: Number of items, such as tokens, that `loss` averages. None if the task does not count them.
             It may be on its way from the GPU.
-        deferred_loss: The loss on its way from the GPU, instead of `loss`; see `HookedWorker.defers_reads`.
+        deferred_loss: The loss on its way from the GPU, instead of `loss`; see `Worker.defers_reads`.
     """
 
     loss: float | None
@@ -87,6 +87,8 @@ class Worker(ABC):
         parameter_access: What the task may do to the parameters. By default, it may only read them.
         averaged_weights: The moving averages of entries of `model_state_dict`, which the trainer maintains.
         evaluates_averaged_weights: Whether `prepare_evaluation` and `evaluation_model` use them.
+        can_defer_reads, defers_reads: Whether a step on a GPU can, and does, return before its loss is known. The
+            caller who sets the latter must call `apply_pending_updates` before it stops for a loss that is not finite.
     """
 
     model: nn.Module
@@ -94,6 +96,8 @@ class Worker(ABC):
     parameter_access: ParameterAccess = ParameterAccess()
     averaged_weights: Mapping[str, Tensor] = {}
     evaluates_averaged_weights = False
+    can_defer_reads = False
+    defers_reads = False
 
     @property
     def nonfinite_flag_param(self) -> Tensor:

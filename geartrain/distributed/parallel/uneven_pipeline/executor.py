@@ -169,7 +169,7 @@ class _Receive:
 class PipelineStepExecutor:
     """Runs one rank's forward and backward passes on a global batch, in the order in which they are called.
 
-    Backward accumulates the gradient of `LossSums.weighted_loss` into the parameters.
+    Backward accumulates the gradient of the weighted loss into the parameters.
 
     Args:
         seed: Seed of the step's random numbers, the same on all ranks.

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -24,43 +26,63 @@ class LossSums:
     """Loss statistics that can be added over micro-batches and ranks. They are sent along with the gradients.
 
     Attributes:
-        weighted_loss: Sum of `weight * mean loss`.
-        weight, items: As in `BatchLoss`. `items` is 0 if the task does not count items, such as tokens.
+        values: The sums of `weight * mean loss`, of `weight` and of `items`; see `BatchLoss`. None stands for zeros.
+            On a GPU they are a tensor, because reading them would stall the pipeline. Elsewhere they are an array.
     """
 
-    weighted_loss: float = 0.0
-    weight: float = 0.0
-    items: float = 0.0
+    values: Any = None
 
     @classmethod
     def from_loss(cls, loss: BatchLoss) -> LossSums:
         if loss.mean.is_meta:  # a timing-only simulation
             return cls()
         weight = float(loss.weight)
-        return cls(loss.mean.item() * weight, weight, float(loss.items or 0.0))
+        items = float(loss.items or 0.0)
+        if not loss.mean.is_cuda:
+            return cls(np.array([loss.mean.item() * weight, weight, items]))
+        on_host = torch.tensor([weight, weight, items], dtype=torch.float64).pin_memory()
+        values = on_host.to(loss.mean.device, non_blocking=True)
+        values[0].mul_(loss.mean.detach())
+        return cls(values)
 
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> LossSums:
         if tensor.is_meta:
             return cls()
-        return cls(*tensor.tolist())
+        if tensor.is_cuda:
+            return cls(tensor.clone())  # a view would keep the whole message allocated
+        return cls(np.array(tensor.tolist()))
 
     def to_tensor(self, device: torch.device, dtype: torch.dtype = torch.float64) -> Tensor:
-        return torch.tensor([self.weighted_loss, self.weight, self.items], dtype=dtype, device=device)
+        if isinstance(self.values, Tensor):
+            return self.values.to(dtype)
+        if self.values is None and device.type == "cuda":
+            return torch.zeros(3, dtype=dtype, device=device)  # a copy from the host would wait for the GPU
+        return torch.tensor(self.read(), dtype=dtype, device=device)
+
+    def read(self) -> list[float]:
+        """Return the three sums, waiting for the GPU. That of the items is 0 if the task does not count any."""
+        return [0.0] * 3 if self.values is None else list(self.values.tolist())
 
     def __add__(self, other: LossSums) -> LossSums:
-        return LossSums(self.weighted_loss + other.weighted_loss, self.weight + other.weight, self.items + other.items)
+        if self.values is None:
+            return other
+        if other.values is None:
+            return self
+        return LossSums(self.values + other.values)
 
     def __mul__(self, factor: float) -> LossSums:
-        return LossSums(self.weighted_loss * factor, self.weight * factor, self.items * factor)
+        if self.values is None or factor == 1:
+            return self
+        return LossSums(self.values * factor)
 
-    @property
-    def mean_loss(self) -> float:
-        return self.weighted_loss / (self.weight or 1.0)
-
-    def gradient_divisor(self, batch_fraction: float) -> float:
+    def gradient_divisor(self, batch_fraction: float) -> float | Tensor:
         """Return the number that turns gradients summed over `batch_fraction` of the global batch into their mean."""
-        return self.weight if self.items else batch_fraction  # equal without items, but free of rounding errors
+        # Without items the two are equal, but the fraction is free of rounding errors.
+        if isinstance(self.values, Tensor):
+            return torch.where(self.values[2] > 0, self.values[1], batch_fraction)
+        _, weight, items = self.read()
+        return weight if items else batch_fraction
 
 
 class ReplicatedParameters:

@@ -28,6 +28,7 @@ from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.perf.graph.pipeline_schedules import PipelineScheduleTable
 from geartrain.training.core.context import Context
+from geartrain.training.core.deferred_read import DeferredRead
 from geartrain.training.core.optimizer_step import OptimizerStep
 from geartrain.training.core.worker import ParameterAccess, StepResult, Worker
 from geartrain.training.task.batch import Batches
@@ -48,6 +49,7 @@ class StageWorker(Worker):
 
     parameter_access = ParameterAccess(attributes=True)
     evaluates_averaged_weights = True
+    can_defer_reads = True
 
     @uncharged()
     def __init__(self, ctx: Context, task: Task, layout: PipelineChunkPlacement) -> None:
@@ -72,6 +74,7 @@ class StageWorker(Worker):
         self.model = self._stage.model
         self._pipeline = PipelineRankResources(ctx, self._stage)
         self._num_batches = 0
+        self._counts_items: bool | None = None
         self.distributed_metrics: dict[str, float] | None = None
         if len(layout.ranks) > 1 and not layout.split_points:
             self.notes += (_UNPLANNED_NOTE,)
@@ -96,12 +99,19 @@ class StageWorker(Worker):
 
     def _step_result(self, step: PipelineStepExecutor, sums: LossSums, loss_scale: float) -> StepResult:
         """Report the global batch's loss, weighted by this rank's share of the samples."""
-        loss = None if self._ctx.uses_meta_tensors else sums.mean_loss
-        items = sums.items * step.num_local_samples / step.batch_size
+        samples = step.num_local_samples
         values = {}
         if self._stage.task.autocast == torch.float16:
             values["loss_scale"] = loss_scale
-        return StepResult(loss, step.num_local_samples, items=items or None, values=values)
+        if self.defers_reads and self._counts_items is not None and isinstance(sums.values, Tensor):
+            mean = sums.values[0] / torch.where(sums.values[1] > 0, sums.values[1], 1)
+            count = DeferredRead(sums.values[2] * (samples / step.batch_size)) if self._counts_items else None
+            return StepResult(None, samples, items=count, values=values, deferred_loss=DeferredRead(mean))
+        weighted_loss, weight, items = sums.read()
+        if weight:
+            self._counts_items = items > 0
+        loss = None if self._ctx.uses_meta_tensors else weighted_loss / (weight or 1.0)
+        return StepResult(loss, samples, items=items * samples / step.batch_size or None, values=values)
 
     @property
     def nonfinite_flag_param(self) -> Tensor:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from torch import Tensor
+
 from geartrain.distributed.parallel.uneven_pipeline.executor import PipelineStepExecutor
 from geartrain.distributed.parallel.uneven_pipeline.gradient_sync import LossSums, ReplicatedParameters
 from geartrain.distributed.parallel.uneven_pipeline.stage_model import StageModel
@@ -46,7 +48,7 @@ class MultiratePipelineOptimizer:
         self._num_samples = 0
         return sums
 
-    def _apply_gradients(self, divisor: float, loss_scale: float) -> None:
+    def _apply_gradients(self, divisor: float | Tensor, loss_scale: float) -> None:
         optimizer = self._optimizer
         if optimizer.scaler:
             optimizer.scaler.scale = loss_scale  # all gears share one scale, which changes only between steps

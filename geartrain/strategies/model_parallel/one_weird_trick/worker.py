@@ -60,6 +60,7 @@ class ShardedHeadWorker(ParallelWorker):
         self._split_forward = BackboneHeadForward(task, self.model, self._head)
         # A group of their own lets these transfers overlap with the collectives inside the head.
         self._exchange_group = self._mesh.group(layout.axes, "head inputs")
+        self._control_group = ctx.group(range(ctx.num_workers), gloo=True) if ctx.has_own_gpu else ctx.workers
 
     def _parallelize(self, unsynced: MeshAxes) -> None:
         axes = self._layout.axes
@@ -111,9 +112,9 @@ class ShardedHeadWorker(ParallelWorker):
 
     def _gather_batch_sizes_and_seed(self, batch: Batch) -> tuple[list[int], int]:
         """Return every rank's batch size, and rank 0's seed, which gives all ranks the same dropout in the head."""
-        local = torch.tensor([[batch.num_samples, draw_seed()]], device=self._ctx.device)
+        local = torch.tensor([[batch.num_samples, draw_seed()]], device="cpu")
         gathered = local.new_empty(self._ctx.num_workers, 2)
-        all_gather_single(gathered, local, group=self._ctx.workers)
+        all_gather_single(gathered, local, group=self._control_group)
         sizes, seeds = gathered.T.tolist()
         return sizes, seeds[0]
 
