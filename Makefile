@@ -67,7 +67,8 @@ help:
 # torchtitan needs a newer PyTorch, and Transformers and Accelerate import DeepSpeed if it is installed.
 # Megatron's argument parser is only in wheels for Python 3.12, but is plain Python.
 site_packages = $$($(1)/bin/python -c "import site; print(site.getsitepackages()[0])")
-.venv-frameworks/.all: $(REQUIREMENTS) tests/requirements-frameworks-base.txt tests/requirements-frameworks.txt
+.venv-frameworks/.all: $(REQUIREMENTS) tests/requirements-frameworks-base.txt tests/requirements-frameworks.txt \
+  tests/requirements-programs.txt
 	@echo "installing DeepSpeed, torchtitan, Megatron, TRL and litgpt into .venv-frameworks (6 GB)"
 	@$(PYTHON) -m venv --clear .venv-frameworks
 	@.venv-frameworks/bin/python $(INSTALL) -e . -r tests/requirements-frameworks-base.txt
@@ -76,6 +77,8 @@ site_packages = $$($(1)/bin/python -c "import site; print(site.getsitepackages()
 	  --target "$(call site_packages,.venv-frameworks)" megatron-core==0.21.0
 	@# PEFT imports bitsandbytes if it can, so only the test that needs it adds this folder to the path.
 	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps --target .venv-frameworks/optional bitsandbytes==0.50.2
+	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps --target .venv-frameworks/programs \
+	  -r tests/requirements-programs.txt
 	@touch $@
 
 lint: .venv/.dev

@@ -32,6 +32,13 @@ kind = "star"
 link = {{ bandwidth = "100 Gbit/s", latency = "5 us" }}
 intra_node = {{ bandwidth = "15.75 GB/s", latency = "3 us" }}
 """
+SWITCH_PORTS = """
+[[overrides.links]]
+node = 2
+bandwidth = "200 Gbit/s"
+"""
+"""Under a launcher, a process on the third node plays the switch. A real one has a port for each worker."""
+
 ONE_NODE = (
     f"ddp:{BUCKET},overlap=false",
     f"ddp:{BUCKET}",
@@ -53,7 +60,7 @@ ONE_NODE = (
     "stanza:split_points=3,num_microbatches=4",
     "gear:split_points=3,speeds=1-2",
 )
-NODE_PER_RANK = ("pc_asgd:delay=1", "parameter_server:overlap=true,chunk_size=4.2MB", "pbox", f"switchml:{BUCKET}")
+NODE_PER_RANK = ("pc_asgd:delay=1", "parameter_server:overlap=true,chunk_size=4.2MB", "pbox")
 TWO_NODES = (f"daso:{BUCKET},period=2", "paro:sharding=GGG,collectives=overlapped,num_microbatches=1")
 
 
@@ -70,7 +77,7 @@ def _make_task() -> geartrain.Task:
     )
 
 
-def compare(strategy: str, workers: int = 2, gpus_per_node: int | None = None) -> tuple[str, ...]:
+def compare(strategy: str, workers: int = 2, gpus_per_node: int | None = None, overrides: str = "") -> tuple[str, ...]:
     """Return a row of the table. Without `gpus_per_node`, the workers share a server of T4s."""
     ranks = workers + len(parse(strategy).roles(workers).services)
     output = io.StringIO()
@@ -82,6 +89,8 @@ def compare(strategy: str, workers: int = 2, gpus_per_node: int | None = None) -
         (predicted,) = geartrain.predict(
             task=_make_task(), strategies=strategy, workers=workers, batch=BATCH, **hardware
         )
+        with Path("cluster.toml").open("a") as file:
+            file.write(overrides)
         geartrain.simulate(__file__, [strategy, workers], workers=ranks, repeatable=True, **hardware)
     simulated = float(re.findall(r"step time (\S+)", output.getvalue())[0])
     difference = simulated / predicted.step_time - 1
@@ -97,6 +106,7 @@ def step_times(quick: bool) -> Outputs:
         yield compare(strategy)
     for strategy in NODE_PER_RANK:
         yield compare(strategy, gpus_per_node=1)
+    yield compare(f"switchml:{BUCKET}", gpus_per_node=1, overrides=SWITCH_PORTS)
     for strategy in TWO_NODES:
         yield compare(strategy, workers=4, gpus_per_node=2)
 

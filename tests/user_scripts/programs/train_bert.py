@@ -22,4 +22,6 @@ trainer = Trainer(
     processing_class=tokenizer,
     compute_metrics=accuracy,
 )
+# BERT's loss ignores the number of items, for which the Trainer would multiply it by the number of ranks.
+trainer.model_accepts_loss_kwargs = False
 trainer.train(resume_from_checkpoint=inputs.latest_checkpoint())
