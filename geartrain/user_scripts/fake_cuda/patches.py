@@ -144,6 +144,11 @@ def translate_devices_in_torchscript() -> None:
     """Compile `x.is_cuda` and `device.type` to expressions that also count the fake device as CUDA."""
     frontend: Any = torch.jit.frontend
     build = frontend.ExprBuilder.build_Attribute
+    original_build_call = frontend.ExprBuilder.build_Call
+
+    def build_call(ctx: Any, expr: ast.Call) -> Any:
+        vars(expr.func)["is_called"] = True  # `x.type(dtype)` is a method
+        return original_build_call(ctx, expr)
 
     def build_attribute(ctx: Any, expr: ast.Attribute) -> Any:
         node = build(ctx, expr)
@@ -158,11 +163,15 @@ def translate_devices_in_torchscript() -> None:
             return frontend.BinOp(
                 ">=", call(frontend.build_expr(ctx, expr.value), "get_device"), frontend.Const(where, "0")
             )
-        if expr.attr == "type" and owner.endswith("device"):
-            return call(node, "replace", BACKEND_NAME, "cuda")
+        if expr.attr == "type" and not hasattr(expr, "is_called"):
+            # Types are not known yet. The compiler keeps only the branch that applies.
+            isinstance_name, str_name = (frontend.Var(frontend.Ident(where, name)) for name in ("isinstance", "str"))
+            is_text = frontend.Apply(isinstance_name, [node, str_name], [])
+            return frontend.TernaryIf(is_text, call(node, "replace", BACKEND_NAME, "cuda"), node)
         return node
 
     frontend.ExprBuilder.build_Attribute = staticmethod(build_attribute)
+    frontend.ExprBuilder.build_Call = staticmethod(build_call)
 
 
 def patch_profiler() -> None:

@@ -1,6 +1,7 @@
 """The fake CUDA device accepts and rejects what CUDA does, where that differs from the CPU."""
 
 import warnings
+from typing import NamedTuple
 
 import pytest
 import torch
@@ -207,8 +208,13 @@ def test_fft_takes_half_precision_in_powers_of_two():
         with_fake_gpus(work)
 
 
+class _Token(NamedTuple):
+    type: int
+
+
 def _describe_device(x: torch.Tensor):
-    return x.is_cuda, x.device.type
+    place = x.type(torch.float64).device
+    return x.is_cuda, place.type, _Token(3).type
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.script` is")
@@ -217,4 +223,4 @@ def test_torchscript_sees_cuda():
         scripted = torch.jit.script(_describe_device)
         return [scripted(torch.ones(1, device=device)) for device in ("cuda", "cpu")]
 
-    assert with_fake_gpus(work) == [(True, "cuda"), (False, "cpu")]
+    assert with_fake_gpus(work) == [(True, "cuda", 3), (False, "cpu", 3)]

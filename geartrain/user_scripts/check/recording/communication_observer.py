@@ -132,7 +132,7 @@ class CommunicationObserver:
             message = f"A new tensor can get the memory of a freed one, which {user} may still use on another stream."
             fix = "Call record_stream() on a tensor with each stream that uses it, other than the one that created it."
         elif earlier.completion is not None or not isinstance(earlier.stream, int):
-            fix = "Call wait() on the handle or its future first."
+            fix = "Call wait() on the handle or its future first, or give that operation a buffer of its own."
         elif later.stream == HOST:
             fix = "The copy is non-blocking: first call synchronize() on its stream, or on an event recorded after it."
         else:
