@@ -61,7 +61,8 @@ def _merge_findings(findings: list[Finding]) -> tuple[Finding, ...]:
 
     merged: dict[object, Finding] = {}
     for finding in sorted(findings, key=order):
-        key = finding.rule, finding.location, finding.fix
+        is_harmless_race = finding.rule == "file-race" and finding.severity == "warning"
+        key = finding.rule, None if is_harmless_race else finding.location, finding.fix
         first = merged.get(key, finding)
         ranks = sorted({*first.ranks, *finding.ranks})
         tensors = dict.fromkeys((*first.tensors, *finding.tensors))

@@ -29,7 +29,8 @@ from geartrain.user_scripts.check.recording.records import (
 )
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.fake_cuda.unsupported import DataParallelError
-from geartrain.user_scripts.ranks.run import HID_GPUS_REASON, simulate_script
+from geartrain.user_scripts.memory.verdict import judge_memory
+from geartrain.user_scripts.ranks.run import simulate_script
 from geartrain.user_scripts.sandbox.session import Sandbox
 
 _NO_STEP_LIMIT = 2**31 - 1
@@ -118,15 +119,14 @@ class RankRecording:
 class ScriptRecording:
     """The records of all ranks, the simulator's own findings, and the error message if the script failed.
 
-    `hid_gpus` says whether the script was restarted with one visible GPU per rank.
+    `notes` say what the sandbox refused, and what the simulator changed to make the script run.
     """
 
     ranks: list[RankRecording]
     options: RecordingOptions
     findings: list[Finding]
     error: str | None
-    hid_gpus: bool = False
-    refusals: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
     @property
     def num_steps(self) -> int:
@@ -219,7 +219,6 @@ def record_script(
         seed += 1
         main = replace(main, new_interpreter="PYTHONHASHSEED" not in (main.environment or {}))
     error: str | None = None
-    restarts: list[str] = []
     with (
         tempfile.TemporaryDirectory(
             prefix="geartrain-check-", dir=None if sandbox is None else sandbox.reports
@@ -235,7 +234,6 @@ def record_script(
                 num_ranks,
                 seed=seed,
                 observer=observer,
-                on_restart=restarts.append,
                 steps=_NO_STEP_LIMIT if options.shapes_only else None,  # the recorder ends the run
                 shapes_only=options.shapes_only,
                 share_ranks=not options.shapes_only,
@@ -258,7 +256,9 @@ def record_script(
     exits = [rank.exit for rank in ranks if rank.exit]
     if any(end.stopped for end in exits) and all(end.reason != "error" for end in exits):
         error = None  # the other ranks were left waiting for the one that stopped
-    hid_gpus = HID_GPUS_REASON in restarts
     if not isinstance(record, RunRecord):
-        return ScriptRecording(ranks, options, [], error, hid_gpus)
-    return ScriptRecording(ranks, options, record.findings, error, hid_gpus, tuple(record.refusals))
+        return ScriptRecording(ranks, options, [], error)
+    notes = [*record.refusals, *record.restarts]
+    if options.shapes_only and (memory := judge_memory(record)) and memory.verdict == "does not fit":
+        notes.append("The job does not fit on these GPUs; `geartrain simulate` says what would.")
+    return ScriptRecording(ranks, options, record.findings, error, tuple(notes))

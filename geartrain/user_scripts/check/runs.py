@@ -146,13 +146,11 @@ class ScriptRuns:
 
     def notes(self) -> list[str]:
         """Return the ways in which the checked job differs from the real one."""
-        notes = list(self.main.refusals)
+        notes = list(self.main.notes)
         if self._sandbox is None:
             notes.append("There was no sandbox, so each run of the script found the files of the earlier ones.")
         if names := sorted(self._private_parameters):
             notes.append(f"Only one rank trains {', '.join(names)}; those steps were not checked.")
-        if self.main.hid_gpus:
-            notes.append("The script uses all GPUs of a node, so it was run with one visible GPU per rank.")
         if self.main.stop_reason == "CUDA graph":
             notes.append("Only the steps before the first CUDA graph were checked; turn graphs off to check more.")
         return notes

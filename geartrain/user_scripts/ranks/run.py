@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from geartrain.common.errors import ConfigurationError, GeartrainError, RunError, ScriptError
+from geartrain.common.errors import ConfigurationError, GeartrainError, RunError
 from geartrain.common.options import Option
 from geartrain.common.os_features import require_posix
 from geartrain.common.resource_limits import check_int_range
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.launcher_env import DEFAULT_MASTER_PORT, make_torchrun_env
 from geartrain.engines.simulated.failure_reports import FailureExplainer
-from geartrain.engines.simulated.host_gpus import call_in_forkable_process, write_output
+from geartrain.engines.simulated.host_gpus import call_in_forkable_process
 from geartrain.engines.simulated.state import SimulationState
 from geartrain.perf.cluster.files import LOCAL_CLUSTER_NAME
 from geartrain.perf.cluster.placement import Placement
@@ -25,18 +25,14 @@ from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.nested import detect_nested_launch
 from geartrain.user_scripts.failures.experiments import RelevantExperiments
-from geartrain.user_scripts.fake_cuda.fallbacks.stand_ins import MissingPackageError
-from geartrain.user_scripts.fake_cuda.unsupported import DataParallelError, is_too_few_ranks_error, suggest_workaround
+from geartrain.user_scripts.fake_cuda.unsupported import suggest_workaround
 from geartrain.user_scripts.memory.host_guard import shapes_only_advice
 from geartrain.user_scripts.ranks.main import ScriptObserver, SimulatedScript
 from geartrain.user_scripts.ranks.preloading import preload_torch_modules
 from geartrain.user_scripts.ranks.processes import run_script_in_forked_ranks
 from geartrain.user_scripts.ranks.reruns import explain_by_reruns
-from geartrain.user_scripts.rounds import find_round_length
+from geartrain.user_scripts.ranks.restarts import DEFAULT_STEPS, Restarts
 from geartrain.user_scripts.sandbox.session import Sandbox
-from geartrain.user_scripts.shapes_only.run import DEFAULT_STEPS, run_shapes_only
-
-HID_GPUS_REASON = "The script uses all GPUs of a node. Restarting it with one visible GPU per rank."
 
 
 def simulate_script(
@@ -55,7 +51,6 @@ def simulate_script(
     shapes_only: bool = False,
     share_ranks: bool = True,
     observer: ScriptObserver | None = None,
-    on_restart: Callable[[str], None] | None = None,
     sandbox: Sandbox | None = None,
     explain: bool = False,
 ) -> RunRecord:
@@ -80,8 +75,6 @@ def simulate_script(
         share_ranks: With `shapes_only`, run one process for each class of equivalent ranks.
         measure_host: Whether to add the CPU time that data loaders and Python code take on this machine.
         observer: Observes the script in each rank's process. It must be picklable.
-        on_restart: Called with the reason, instead of printing it, before the script starts again: with the unused GPUs
-            of a node hidden, or with a stand-in for a CUDA package that it needs.
         sandbox: Gives each attempt a fresh view. With None, side effects are real, and so there is no looking ahead.
         explain: Whether to add to an error what it involves, and which changed setting cures it in a rerun.
 
@@ -127,36 +120,9 @@ def simulate_script(
         observer=observer,
         sandbox=sandbox,
     )
-    simulate = partial(_simulate_guarded, cluster=cluster, compute=compute, explain=explain)
-    can_hide_gpus = nodes.count(0) < cluster.node(0)[0].devices_per_node
-    while True:
-        try:
-            return call_in_forkable_process(partial(simulate, program), main.new_interpreter)
-        except MissingPackageError as error:
-            if str(error) in main.stand_ins:  # the script has changed the variable that lists them
-                raise ScriptError(f"the script needs {error}, but does not accept its stand-in") from None
-            main.stand_ins.append(str(error))
-            reason = f"The script needs {error}, which is not installed. Restarting it with a stand-in."
-        except GeartrainError as error:
-            if isinstance(error, DataParallelError) and not (ranks == 1 and main.chose_ranks):
-                raise
-            if not (can_hide_gpus and is_too_few_ranks_error(error)):
-                raise
-            can_hide_gpus = False
-            program = _hide_unused_gpus(program)
-            reason = HID_GPUS_REASON
-        if on_restart:
-            on_restart(reason)
-        else:
-            write_output("stderr", f"{reason}\n")
-
-
-def _hide_unused_gpus(program: SimulatedScript) -> SimulatedScript:
-    environments = {
-        rank: {**env, "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(int(env["LOCAL_WORLD_SIZE"]))))}
-        for rank, env in program.environment.items()
-    }
-    return replace(program, environment=environments)
+    return call_in_forkable_process(
+        partial(_simulate_guarded, program, cluster, compute, explain), main.new_interpreter
+    )
 
 
 def _collective_seconds(cluster: Cluster, world_size: int, kind: str, ranks: tuple[int, ...], nbytes: int) -> float:
@@ -174,53 +140,42 @@ def _describe_simulator_limit(error: BaseException) -> str:
 def _simulate_guarded(
     program: SimulatedScript, cluster: Cluster, compute: ComputeModel | None, explain: bool
 ) -> RunRecord:
-    with detect_nested_launch(program.sandbox) as folder:
-        program = replace(program, run_folder=folder, relevant=RelevantExperiments() if explain else None)
-        try:
-            record = _simulate(program, cluster, compute)
-        except RunError as error:
-            if not is_too_few_ranks_error(error):  # which a restart cures
-                explain_by_reruns(error, program, partial(_simulate, cluster=cluster, compute=compute))
-            raise
-        length = max(map(find_round_length, record.logs), default=0)
-        if not length:
-            return record
-        # Looking ahead has shown that the round is short.
-        write_output("stderr", f"Some work recurs after {length} steps: starting again to time a whole round.\n")
-        try:
-            return _simulate(replace(program, steps=DEFAULT_STEPS - 1 + length), cluster, compute)
-        except RunError:  # the verdict on the first run says what was not timed
-            return record
-
-
-def _simulate(program: SimulatedScript, cluster: Cluster, compute: ComputeModel | None) -> RunRecord:
     preload_torch_modules(program.main)
 
-    def make_simulation() -> SimulationState:
-        explain = FailureExplainer(_describe_simulator_limit)
-        explain.simulation = SimulationState(Placement(cluster, len(program.environment)), explain, compute)
-        explain.set_timeout(program.main.timeout)
-        return explain.simulation
+    def rerun(variant: SimulatedScript) -> RunRecord:
+        return _simulate(Restarts(variant, cluster), compute)
 
-    def run(simulation: SimulationState, max_memory_errors: int | None) -> RunRecord:
-        return _run_attempt(replace(program, max_memory_errors=max_memory_errors), simulation, compute)
-
-    if program.shapes_only:
-        record = run_shapes_only(make_simulation, run, program.share_ranks)
-    else:
-        simulation = make_simulation()
+    with detect_nested_launch(program.sandbox) as folder:
+        program = replace(program, run_folder=folder, relevant=RelevantExperiments() if explain else None)
+        restarts = Restarts(program, cluster)
         try:
-            record = run(simulation, None)
+            record = _simulate(restarts, compute)
         except RunError as error:
-            if simulation.caught_memory_errors is not None and program.observer is None:
-                note = f"  note:    {Option('shapes_only', True)} goes on past this error, and tells what would fit"
-                error.args = (f"{error.args[0]}\n{note}", *error.args[1:])
+            explain_by_reruns(error, restarts.program, rerun)
             raise
     record.collective_seconds = partial(_collective_seconds, cluster, len(program.environment))
     record.cluster = cluster
     record.compute_model = compute
     record.measures_host = program.measure_host
     return record
+
+
+def _simulate(restarts: Restarts, compute: ComputeModel | None) -> RunRecord:
+    """Start the script until `restarts` has nothing left to change."""
+    while True:
+        explain = FailureExplainer(_describe_simulator_limit)
+        simulation = SimulationState(restarts.placement, explain, compute)
+        explain.simulation = simulation
+        explain.set_timeout(restarts.program.main.timeout)
+        restarts.choose_ranks(simulation)
+        try:
+            record = _run_attempt(restarts.program, simulation, compute)
+        except GeartrainError as error:
+            if not restarts.after_error(error, simulation.caught_memory_errors):
+                return restarts.fall_back(error)
+        else:
+            if not restarts.after_success(record):
+                return record
 
 
 def _run_attempt(program: SimulatedScript, simulation: SimulationState, compute: ComputeModel | None) -> RunRecord:

@@ -12,7 +12,7 @@ import geartrain as gt
 from geartrain.cli.script_output import run_and_print
 from geartrain.user_scripts.memory import loaders, lookahead
 from geartrain.user_scripts.memory.verdict import growth_per_step
-from geartrain.user_scripts.shapes_only import run as shapes_only_run
+from geartrain.user_scripts.ranks import restarts
 
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(300)]
 GIB = 2**30
@@ -433,7 +433,7 @@ def test_ranks_that_may_need_more_get_a_process(simulate, cause, rank, running):
 
 
 def test_unequal_ranks_that_are_too_many_to_run_cast_doubt(simulate, monkeypatch):
-    monkeypatch.setattr(shapes_only_run, "_MAX_RESTARTED_RANKS", 2)
+    monkeypatch.setattr(restarts, "_MAX_RESTARTED_RANKS", 2)
     assert simulate(UNEQUAL_RANKS["data"], setup=RANK_SETUP, workers=3).memory.fits is None
 
 

@@ -141,6 +141,7 @@ class TrainingRecorder:
     ) -> None:
         self._options = options
         self._writer = writer
+        self._client = client
         self._shared = client.shared
         self._stop = stop
         tracker = TensorDependencyTracker()
@@ -439,15 +440,19 @@ class TrainingRecorder:
         # A script that never steps must end too.
         has_progress = completed >= _MIN_STEPS_BEFORE_TIME_LIMIT or len(self._tracker.step.inputs) > 256
         if (at_step_limit and torch.is_grad_enabled()) or (has_progress and cpu_seconds > self._deadline):
-            self.finish("step limit" if at_step_limit else "time limit")
-            self._stop()
+            self._stop_rank("step limit" if at_step_limit else "time limit")
 
     def _stop_at_graph_capture(self) -> None:
         """End the run if a CUDA graph is being captured: a capture computes nothing, and replays bypass all hooks."""
         if graph_state.capture is not None:
             graph_state.capture = None
-            self.finish("CUDA graph")
-            self._stop()
+            self._stop_rank("CUDA graph")
+
+    def _stop_rank(self, reason: RankExitReason) -> None:
+        self.finish(reason)
+        if self._shared.on_abandoned is not None:  # ranks that wait for this one are no crash to be explained
+            self._client.send("abandon_waits")
+        self._stop()
 
     def _write_completed_step(self) -> None:
         if self._updated_step is not None:

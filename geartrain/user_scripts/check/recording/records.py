@@ -285,6 +285,8 @@ class ScriptStep:
         module_outputs: By module name, in the order in which the modules returned. Only in `DETAILED_STEPS`.
         loader_indices: The indices of the last batch that a `DataLoader` yielded for training, and the line.
         padded: Whether a replay padded batches of different lengths.
+        rearranged: Whether a replay may have separated rows that belong together: the loader gives several for a
+            sample, or the script turns the merged batch into other values than it did the parts.
         first_payload: Hash of the first activation or gradient that the rank sent.
         random_draws: Hashes of the random numbers that the gradients depend on, except for replayed ones.
         draws: Those of them that an operator of PyTorch produced.
@@ -322,6 +324,7 @@ class ScriptStep:
     module_outputs: dict[str, ModuleOutput] = field(default_factory=dict)
     loader_indices: tuple[tuple[int, ...], SourceLocation | None] | None = None
     padded: bool = False
+    rearranged: bool = False
     first_payload: int | None = None
     random_draws: set[int] = field(default_factory=set)
     draws: list[RandomDraw] = field(default_factory=list)

@@ -207,6 +207,8 @@ class ValueTape:
         self._tracker.step.padded |= is_ragged and kind in ("data", "view")
         if not from_replay:
             self._replayed_sizes.add(len(parts[0]))
+        elif kind == "data" and (own := local_shard_to_numpy(tensor)) is not None:
+            self._tracker.step.rearranged |= not np.allclose(own, merged)
         replayed = _as_tensor_like(merged, tensor)
         self._tracker.storage_state_of(replayed).bits = REPLAYED
         return replayed
@@ -233,6 +235,7 @@ class ValueTape:
         if len(values) > 1 and all(map(_are_equal, columns)):
             return batch  # the ranks load the same batch, and slice it later
         self._replayed_sizes.add(len(columns[0][0]))
+        self._tracker.step.rearranged |= size != len(tensors[0])
         replacements = {}
         for tensor, parts in zip(tensors, columns, strict=True):
             self._tracker.step.padded |= len({part.shape[1:] for part in parts}) > 1

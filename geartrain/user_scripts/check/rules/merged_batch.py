@@ -158,6 +158,8 @@ def _reason_for_difference(step: ScriptStep, merged: ScriptStep) -> str:
     """Return why a correct script may have other gradients on the merged batch, or ""."""
     if step.batch_statistics:
         return "the loss depends on statistics of each micro-batch"
+    if merged.rearranged:
+        return "the rows of a batch depend on each other"
     if merged.padded:
         return "the loss depends on the length to which a batch is padded"
     has_several_terms = len(step.backward_passes[-1].terms) != 1

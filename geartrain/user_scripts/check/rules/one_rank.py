@@ -245,6 +245,8 @@ class OneRankComparison:
             return gradient_causes.find_exchange(steps[0], module)
         if not module and (cause := gradient_causes.find_wrong_reduction(steps, expected)):
             return cause
+        if any(recorded.rearranged for recorded in self._reference.ranks[0].steps[: step + 1]):
+            return "the rows of a batch depend on each other"
         if not gradient_causes.have_equal_constants(steps):
             return "each rank weights its loss with other numbers"
         return gradient_causes.describe_split_dependence(steps[0], module)

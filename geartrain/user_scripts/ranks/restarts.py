@@ -1,0 +1,177 @@
+"""Decides whether a simulated script has to start again, and with what changed."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from functools import partial
+
+from geartrain.common.errors import GeartrainError, RunError, ScriptError
+from geartrain.common.options import Option
+from geartrain.engines.simulated.host_gpus import write_output
+from geartrain.engines.simulated.state import SimulationState, format_ranks
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.cluster.spec import Cluster
+from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.user_scripts.fake_cuda.fallbacks.stand_ins import MissingPackageError
+from geartrain.user_scripts.fake_cuda.unsupported import DataParallelError, is_too_few_ranks_error
+from geartrain.user_scripts.memory.verdict import judge_memory, unchecked_rank_difference
+from geartrain.user_scripts.ranks.main import SimulatedScript
+from geartrain.user_scripts.rounds import find_round_length
+from geartrain.user_scripts.shapes_only.collectives import (
+    ENDLESS_SLEEP,
+    EquivalentRanksGroupState,
+    MissingRankProcessError,
+)
+from geartrain.user_scripts.shapes_only.rank_symmetry import RankSymmetry
+
+DEFAULT_STEPS = 3
+"""Optimizer steps of a shapes-only run. The first allocates the optimizer's state, so it is not typical."""
+_HID_GPUS_REASON = "The script uses all GPUs of a node. Restarting it with one visible GPU per rank."
+
+_AWAITS_OTHER_RANK = re.compile(
+    rf"FileNotFoundError|No such file|DistStoreError|of the store|TimeoutError|[Tt]imed out|{ENDLESS_SLEEP}"
+)
+_MAX_RESTARTED_RANKS = 16
+"""Most ranks to start on a mere suspicion. Each takes about a gigabyte of this machine's memory."""
+
+
+class Restarts:
+    """The settings of a script's next start. `after_error` and `after_success` return whether they changed them."""
+
+    def __init__(self, program: SimulatedScript, cluster: Cluster) -> None:
+        self.program = program
+        num_ranks = len(program.environment)
+        self.placement = Placement(cluster, num_ranks)
+        shares_ranks = program.shapes_only and program.share_ranks
+        required = self.placement.representative_ranks if shares_ranks else range(num_ranks)
+        self._symmetry = RankSymmetry(num_ranks, required_ranks=frozenset(required))
+        self._reasons: list[str] = []
+        self._has_guessed_rank = False
+        self._fallback: RunRecord | GeartrainError | None = None
+
+    def choose_ranks(self, simulation: SimulationState) -> None:
+        """In shapes-only mode, give one process to each class of equivalent ranks."""
+        if self.program.shapes_only:
+            simulation.running_ranks = sorted(self._symmetry.classes)
+            simulation.make_group_state = partial(EquivalentRanksGroupState, self._symmetry)
+
+    def after_success(self, record: RunRecord) -> bool:
+        """Complete `record`. Start again if other ranks may need more memory, or the timed steps were not typical."""
+        record.restarts = list(self._reasons)
+        if not self.program.shapes_only:
+            return False
+        record.equivalent_ranks = self._symmetry.classes
+        self._fallback = record
+        difference = unchecked_rank_difference(record)
+        if difference and (memory := judge_memory(record)) and memory.verdict != "does not fit":
+            ranks = frozenset(range(self._symmetry.world_size))
+            if len(ranks) <= _MAX_RESTARTED_RANKS:
+                return self._add_ranks(difference.capitalize(), replace(self._symmetry, required_ranks=ranks))
+        length = max(map(find_round_length, record.logs), default=0)
+        if length and self.program.steps == DEFAULT_STEPS:
+            self.program = replace(self.program, steps=DEFAULT_STEPS - 1 + length)
+            return self._announce(f"Some work recurs after {length} steps: starting again to time a whole round.")
+        return False
+
+    def after_error(self, error: GeartrainError, caught_memory_errors: int | None) -> bool:
+        """Remove the cause of `error` if it lies in the simulation.
+
+        Args:
+            caught_memory_errors: If the GPU's memory ended the script, how many such errors it survived before.
+        """
+        program = self.program
+        if isinstance(error, MissingRankProcessError):
+            return self._add_ranks(str(error), error.symmetry)
+        if isinstance(error, MissingPackageError):
+            if str(error) in program.main.stand_ins:  # the script has changed the variable that lists them
+                raise ScriptError(f"the script needs {error}, but does not accept its stand-in") from None
+            program.main.stand_ins.append(str(error))
+            return self._announce(f"The script needs {error}, which is not installed. Restarting it with a stand-in.")
+        if is_too_few_ranks_error(error) and self._may_hide_gpus(error):
+            self.program = _hide_unused_gpus(program)
+            return self._announce(_HID_GPUS_REASON)
+        if not isinstance(error, RunError):
+            return False
+        if not program.shapes_only:
+            if caught_memory_errors is not None and program.observer is None:
+                _add_note(error, f"{Option('shapes_only', True)} goes on past this error, and tells what would fit")
+            return False
+        if caught_memory_errors is not None and program.max_memory_errors is None:
+            self._fallback = error  # a real GPU would not come to a later one
+            self.program = replace(program, max_memory_errors=caught_memory_errors)
+            return self._announce("The GPU is out of memory: starting again without its limit.")
+        if refined := _with_awaited_ranks(self._symmetry, error, is_first_guess=not self._has_guessed_rank):
+            self._has_guessed_rank = True
+            return self._add_ranks("The script may depend on a rank that did not run", refined)
+        _add_note(error, _describe_limitations(self._symmetry))
+        return False
+
+    def fall_back(self, error: GeartrainError) -> RunRecord:
+        """Return or raise the outcome that counts if the last start has failed with `error`."""
+        if self._fallback is None or not isinstance(error, RunError):
+            raise error
+        if not isinstance(self._fallback, RunRecord):
+            raise self._fallback from None
+        self._announce(f"That failed, so the first run counts: {error}")  # its verdict names the doubt
+        return self._fallback
+
+    def _may_hide_gpus(self, error: GeartrainError) -> bool:
+        if isinstance(error, DataParallelError) and not (
+            self.placement.num_ranks == 1 and self.program.main.chose_ranks
+        ):
+            return False
+        environment = self.program.environment[0]
+        has_idle_gpus = int(environment["LOCAL_WORLD_SIZE"]) < self.placement.cluster.node(0)[0].devices_per_node
+        return has_idle_gpus and "CUDA_VISIBLE_DEVICES" not in environment
+
+    def _add_ranks(self, reason: str, symmetry: RankSymmetry) -> bool:
+        self._symmetry = symmetry
+        return self._announce(f"{reason}: starting again with {format_ranks(list(symmetry.classes))}.")
+
+    def _announce(self, reason: str) -> bool:
+        self._reasons.append(reason)
+        if self.program.observer is None and not self.program.is_silent:
+            write_output("stderr", f"{reason}\n")
+        return True
+
+
+def _add_note(error: RunError, note: str) -> None:
+    error.args = (f"{error.args[0]}\n  note:    {note}", *error.args[1:])
+
+
+def _hide_unused_gpus(program: SimulatedScript) -> SimulatedScript:
+    environments = {
+        rank: {**env, "CUDA_VISIBLE_DEVICES": ",".join(map(str, range(int(env["LOCAL_WORLD_SIZE"]))))}
+        for rank, env in program.environment.items()
+    }
+    return replace(program, environment=environments)
+
+
+def _with_awaited_ranks(symmetry: RankSymmetry, error: RunError, is_first_guess: bool) -> RankSymmetry | None:
+    """Return a partition with more running ranks, if `error` may come from waiting for them or reading their files.
+
+    The first guess is the rank whose number is in the missing file or key. The second is that all are needed.
+    """
+    absent = set(range(symmetry.world_size)) - symmetry.classes.keys()
+    if not absent or not _AWAITS_OTHER_RANK.search(str(error)):
+        return None
+    if is_first_guess:
+        for name in re.findall(r"(?:directory:|key) '([^']*)'", str(error)):
+            for number in reversed(re.findall(r"\d+", "/".join(name.split("/")[-2:]))):
+                if int(number) in absent:
+                    return symmetry.with_running_rank(int(number))
+    has_communicated = isinstance(error.record, RunRecord) and any(log.ops for log in error.record.logs)
+    if "FileNotFoundError" in str(error) and not has_communicated:
+        return None  # nothing has made another rank write it first, so it is probably missing input
+    if symmetry.world_size > _MAX_RESTARTED_RANKS:
+        return None
+    return replace(symmetry, required_ranks=frozenset(range(symmetry.world_size)))
+
+
+def _describe_limitations(symmetry: RankSymmetry) -> str:
+    text = f"with {Option('shapes_only', True)}, values derived from large tensors are placeholders"
+    if len(symmetry.classes) < symmetry.world_size:
+        running = format_ranks(list(symmetry.classes))
+        text += f",\n           and only {running} ran ({Option('share_ranks', False)} runs all)"
+    return text
