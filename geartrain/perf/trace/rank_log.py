@@ -167,7 +167,7 @@ class RunRecord:
         incidents: Injected faults that occurred.
         restarts: Restarts in order.
         refusals: What the sandbox kept a script from doing.
-        restarts: Why a script was started again before this run.
+        rerun_reasons: Why a simulated script was started again before this run.
         notes: Caveats about the run, e.g. the use of fake CUDA devices.
         collective_seconds: For a simulated script, maps (type, ranks, bytes) to a collective's time on idle links.
         cluster, compute_model: For a simulated script, its cluster and the model that timed its operators.
@@ -192,7 +192,7 @@ class RunRecord:
     restarts: list[Restart] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     refusals: list[str] = field(default_factory=list)
-    restarts: list[str] = field(default_factory=list)
+    rerun_reasons: list[str] = field(default_factory=list)
     collective_seconds: Callable[[str, tuple[int, ...], int], float] | None = field(default=None, compare=False)
     cluster: Cluster | None = field(default=None, compare=False, repr=False)
     compute_model: ComputeModel | None = field(default=None, compare=False, repr=False)

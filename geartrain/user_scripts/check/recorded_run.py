@@ -258,7 +258,7 @@ def record_script(
         error = None  # the other ranks were left waiting for the one that stopped
     if not isinstance(record, RunRecord):
         return ScriptRecording(ranks, options, [], error)
-    notes = [*record.refusals, *record.restarts]
+    notes = [*record.refusals, *record.rerun_reasons]
     if options.shapes_only and (memory := judge_memory(record)) and memory.verdict == "does not fit":
         notes.append("The job does not fit on these GPUs; `geartrain simulate` says what would.")
     return ScriptRecording(ranks, options, record.findings, error, tuple(notes))

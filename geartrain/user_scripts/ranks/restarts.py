@@ -58,7 +58,7 @@ class Restarts:
 
     def after_success(self, record: RunRecord) -> bool:
         """Complete `record`. Start again if other ranks may need more memory, or the timed steps were not typical."""
-        record.restarts = list(self._reasons)
+        record.rerun_reasons = list(self._reasons)
         if not self.program.shapes_only:
             return False
         record.equivalent_ranks = self._symmetry.classes
