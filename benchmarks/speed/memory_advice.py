@@ -68,6 +68,6 @@ def advice_cost(quick: bool) -> Outputs:
             simulation = time_call(partial(simulate, batch, None)).cpu
             on_memory = time_call(lambda: runs[-1].memory_advice).cpu
             on_time = time_call(runs[-1].details).cpu
-            assert runs[-1].memory is not None and "kernel fusion" in runs[-1].diagnosis.speed.examined
+            assert runs[-1].memory is not None and runs[-1].diagnosis.causes
             seconds = (f"{value:.1f}" for value in (baseline, simulation, on_memory, on_time))
             yield name, runs[-1].memory.verdict, *seconds, f"{(simulation + on_memory + on_time) / baseline:.2f}"

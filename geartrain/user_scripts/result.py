@@ -154,7 +154,7 @@ class ScriptRun(Result):
 
     def _limit_paragraphs(self, details: bool) -> Iterator[Paragraph]:
         record = self.record
-        yield from self.diagnosis.speed.warnings()
+        yield from self.diagnosis.warnings()
         if self.first_program_only:
             yield Paragraph("This covers only the shell script's first training program; no later one ran.", "yellow")
         yield from (Paragraph(refusal, "yellow") for refusal in record.refusals)

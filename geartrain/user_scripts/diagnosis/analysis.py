@@ -19,14 +19,14 @@ from geartrain.user_scripts.diagnosis.host_fixes import FIX_BY_CATEGORY, propose
 from geartrain.user_scripts.diagnosis.recorded_run import RecordedRun, SteadyStateSteps
 from geartrain.user_scripts.diagnosis.replay import WhatIfChange, replay_step_time
 from geartrain.user_scripts.diagnosis.results import SlowStepCause, StepDiagnosis
-from geartrain.user_scripts.diagnosis.scope import find_spare_memory
+from geartrain.user_scripts.diagnosis.scope import find_padding_fraction, find_spare_memory
 from geartrain.user_scripts.diagnosis.source_lines import read_source_line
 from geartrain.user_scripts.diagnosis.stragglers import find_straggler, propose_balanced_compute
 from geartrain.user_scripts.diagnosis.verdict import (
     MIN_GAIN_FRACTION,
     estimate_error_range,
+    find_untimed,
     has_guessed_kernels,
-    judge_speed,
 )
 from geartrain.user_scripts.memory.advice import SizeLimit
 from geartrain.user_scripts.memory.verdict import judge_memory
@@ -62,7 +62,7 @@ def diagnose_script_run(record: RunRecord, breakdown: RunBreakdown, batch: SizeL
     causes: list[SlowStepCause] = []
     error_range = None
     spare_bytes = find_spare_memory(run, judge_memory(record))
-    profile = profile_compute(run, observed if window.stop else None, knows_spare_memory=spare_bytes is not None)
+    profile = profile_compute(run, observed if window.stop else None)
     if replayed > 0 and observed > 0:
         causes = _sort_causes_by_gain(run, _propose_fixes(run, spare_bytes), replayed, observed)
         if step_time is not None:
@@ -71,14 +71,14 @@ def diagnose_script_run(record: RunRecord, breakdown: RunBreakdown, batch: SizeL
                 caveats.append("The step time has no error range, since the time of some kernels is a guess.")
             else:
                 error_range = estimate_error_range(run, replayed, None if profile is None else profile.mfu)
-    best_gain = causes[0].gain if causes else 0.0
     return StepDiagnosis(
         steps=num_steps,
         warmup_steps=window.first,
         step_time=step_time,
         step_time_range=None if error_range is None else error_range.around(observed + periodic),
         error_range=error_range,
-        speed=judge_speed(run, profile, best_gain=best_gain, knows_batch_room=batch is not None),
+        not_timed=find_untimed(run),
+        padding=find_padding_fraction(run),
         compute=profile,
         causes=tuple(causes),
         straggler=find_straggler(run, replayed),

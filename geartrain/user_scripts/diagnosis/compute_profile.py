@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import groupby
 
@@ -15,10 +15,9 @@ from geartrain.perf.trace.table_format import build_table
 from geartrain.user_scripts.diagnosis.recorded_run import RecordedRun
 from geartrain.user_scripts.diagnosis.recosting import TimedKernel
 from geartrain.user_scripts.diagnosis.rewrites.data_flow import class_of, is_compute_bound, name_of
-from geartrain.user_scripts.diagnosis.scope import find_unexamined_kernels, is_custom
+from geartrain.user_scripts.diagnosis.scope import is_custom
 from geartrain.user_scripts.diagnosis.source_lines import ScriptLine, read_source_line
 
-_NUM_SUMMARY_ROWS = 3
 _NUM_TABLE_ROWS = 12
 _ATTENTION_BACKWARD_MODEL_FRACTION = 0.8
 """One of the five matmuls of a fused backward kernel recomputes the scores."""
@@ -52,8 +51,7 @@ class ComputeProfile:
         model_flop: FLOPs per GPU and step of matmuls, convolutions and attention. Recomputation, the optimizer and
             the scores that a fused causal kernel skips do not count.
         kernel_time: GPU seconds per step of all kernels.
-        cuda_graph_time, custom_time: The parts of it in CUDA graphs, and in operators that are not PyTorch's.
-        unexamined: The parts of it that may be avoidable although no fix is estimated, by subject.
+        custom_time: The part of it in operators that are not PyTorch's.
         modules, operators: All kernel seconds in two ways, the largest first.
     """
 
@@ -61,17 +59,13 @@ class ComputeProfile:
     mfu_dtype: str | None
     model_flop: float
     kernel_time: float
-    cuda_graph_time: float
     custom_time: float
-    unexamined: dict[str, float]
     modules: tuple[TimeShare, ...]
     operators: tuple[TimeShare, ...]
 
     def summary(self) -> Paragraph:
-        """Return the MFU and the most expensive operators in a sentence or two."""
-        text = f"Kernels take {format_time(self.kernel_time)}: {self._list_largest(self.operators)}."
-        if len(self.modules) > 1:
-            text += f" By module: {self._list_largest(self.modules)}."
+        """Return the MFU and the time of all kernels."""
+        text = f"Kernels take {format_time(self.kernel_time)}."
         if self.mfu is not None:
             percent = f"{self.mfu:.0%}" if self.mfu >= 0.01 else "below 1%"
             text = f"MFU {percent} of the {self.mfu_dtype} peak. {text}"
@@ -96,14 +90,11 @@ class ComputeProfile:
             yield build_table(labels, values, title=f"GPU time by {header}")
             yield Paragraph("")
 
-    def _list_largest(self, shares: Sequence[TimeShare]) -> str:
-        return ", ".join(f"{share.name} {share.time / self.kernel_time:.0%}" for share in shares[:_NUM_SUMMARY_ROWS])
-
 
 _WeightedKernels = list[tuple[TimedKernel, float]]
 
 
-def profile_compute(run: RecordedRun, step_time: float | None, knows_spare_memory: bool) -> ComputeProfile | None:
+def profile_compute(run: RecordedRun, step_time: float | None) -> ComputeProfile | None:
     """Return the profile of a run's steady-state steps, or None if they have no timed GPU operators."""
     ranks = [rank for rank in run.ranks if rank.timer is not None]
     represented = {rank.rank: len(run.record.equivalent_ranks.get(rank.rank, [rank.rank])) for rank in ranks}
@@ -135,18 +126,12 @@ def profile_compute(run: RecordedRun, step_time: float | None, knows_spare_memor
             peaks[dtype] = total / sum(represented.values())
     fastest = max(peaks, key=peaks.__getitem__, default=None)
     mfu = model_flop / (step_time * peaks[fastest]) if step_time and fastest else None
-    unexamined: dict[str, float] = defaultdict(float)
-    for key, step_kernels in steps.items():
-        for subject, kernel in find_unexamined_kernels(step_kernels, knows_spare_memory):
-            unexamined[subject] += kernel.device * weights[key]
     return ComputeProfile(
         mfu=mfu if mfu is not None and mfu <= 1 else None,
         mfu_dtype=fastest,
         model_flop=model_flop,
         kernel_time=kernel_time,
-        cuda_graph_time=seconds_of(lambda kernel: kernel.operator.is_opaque),
         custom_time=seconds_of(is_custom),
-        unexamined=dict(unexamined),
         modules=_group_kernels(kernels, _module_name),
         operators=_group_kernels(kernels, _operator_name),
     )

@@ -154,11 +154,6 @@ class RecordedRun:
             return False
         return Placement(record.cluster, record.world_size).device(0).efficiency_profile is not None
 
-    @property
-    def has_all_operators(self) -> bool:
-        """Whether the operators of every steady-state step are known. Those of a very long step are not kept."""
-        return bool(self.distinct_steps) and (all(self.distinct_steps) or not self.window.stop)
-
     def steady_state_events(self, rank: RecordedRank) -> Iterator[ActivityEvent]:
         """Yield a rank's events in the steady-state steps."""
         return (event for step, events in enumerate(rank.steps) if step in self.window for event in events)

@@ -11,7 +11,8 @@ from geartrain.display.result import Paragraph
 from geartrain.prediction.error_range import ErrorRange
 from geartrain.user_scripts.diagnosis.compute_profile import ComputeProfile
 from geartrain.user_scripts.diagnosis.source_lines import ScriptLine
-from geartrain.user_scripts.diagnosis.verdict import SpeedVerdict
+
+_MIN_NAMED_PADDING = 0.1
 
 
 @dataclass(frozen=True)
@@ -66,7 +67,8 @@ class StepDiagnosis:
         step_time: Mean seconds of the remaining steps, or None.
         step_time_range: The seconds that four in five such steps take on real GPUs, or None if that is unknown.
         error_range: The same as factors, with what widens them.
-        speed: Whether the step could be faster, and what was examined.
+        not_timed: What the script is known to do, and the step time leaves out.
+        padding: The fraction of the tokens that is known to be padding.
         compute: MFU and the time by module and operator, or None if no simulated GPU ran operators.
         causes: Fixable problems, by decreasing gain. Then come those that the first one hides, and last a small
             batch, since a larger one may change the result of training.
@@ -81,7 +83,8 @@ class StepDiagnosis:
     step_time: float | None
     step_time_range: tuple[float, float] | None
     error_range: ErrorRange | None
-    speed: SpeedVerdict
+    not_timed: tuple[str, ...]
+    padding: float
     compute: ComputeProfile | None
     causes: tuple[SlowStepCause, ...]
     straggler: StragglerRank | None
@@ -95,14 +98,24 @@ class StepDiagnosis:
             time = f"{format_time(self.step_time)} per step"
         if self.step_time_range is not None:
             time += f" ({' to '.join(map(format_time, self.step_time_range))})"
-        if self.speed.outcome == "avoidable delay":
-            return f"{time}, slowed most by {self.causes[0]}"
-        if self.speed.outcome == "no avoidable delay":
-            return f"{time}; no delay was found"
-        return time
+        return time if self.main_cause is None else f"{time}, slowed most by {self.main_cause}"
+
+    @property
+    def main_cause(self) -> SlowStepCause | None:
+        """The first cause, unless the run is so short that it may be the setup of the GPU."""
+        if not self.causes or (self.step_time is None and self.compute is not None):
+            return None
+        return self.causes[0]
+
+    def warnings(self) -> Iterator[Paragraph]:
+        """Yield what the step time leaves out, and how much of it is wasted on padding."""
+        if self.not_timed:
+            yield Paragraph(f"The step time leaves out {'; '.join(self.not_timed)}.", "yellow")
+        if self.padding > _MIN_NAMED_PADDING:
+            yield Paragraph(f"{min(self.padding, 0.99):.0%} of the tokens are padding.", "yellow")
 
     def speed_paragraphs(self) -> Iterator[Paragraph]:
-        """Yield the error range of the step time, where the GPU's time goes, and the scope of the verdict."""
+        """Yield the error range of the step time with its causes, and the MFU."""
         if self.step_time_range is not None and self.error_range is not None:
             low, high = map(format_time, self.step_time_range)
             causes = self.error_range.describe_causes()
@@ -110,7 +123,6 @@ class StepDiagnosis:
             yield Paragraph(text, label="Range")
         if self.compute is not None:
             yield self.compute.summary()
-        yield self.speed.scope()
 
     def straggler_paragraphs(self) -> Iterator[Paragraph]:
         if (straggler := self.straggler) is not None:

@@ -1,4 +1,4 @@
-"""Finds what the diagnosis of a script's speed does not cover: work that was not timed, and kernels without advice."""
+"""Finds what the diagnosis of a script's speed does not cover, such as work that was not timed."""
 
 from __future__ import annotations
 
@@ -12,10 +12,8 @@ from geartrain.perf.trace.script_memory import ScriptCoverage
 from geartrain.perf.trace.script_operators import Operator
 from geartrain.user_scripts.diagnosis.recorded_run import RecordedRank, RecordedRun
 from geartrain.user_scripts.diagnosis.recosting import TimedKernel
-from geartrain.user_scripts.diagnosis.rewrites.attention import has_causal_mask_tensor, has_mask_tensor
 from geartrain.user_scripts.diagnosis.rewrites.data_flow import class_of, is_compute_bound, is_in_rnn, name_of
 from geartrain.user_scripts.diagnosis.rewrites.evaluation import remove_evaluations
-from geartrain.user_scripts.diagnosis.rewrites.precision import model_dtypes
 from geartrain.user_scripts.diagnosis.source_lines import read_source_line
 from geartrain.user_scripts.memory.verdict import MemoryVerdict
 from geartrain.user_scripts.rounds import count_model_products, has_extra_passes
@@ -189,24 +187,3 @@ def is_custom(kernel: TimedKernel) -> bool:
     """Return whether a kernel is not PyTorch's, and has no FLOP formula."""
     is_known = kernel.cost.name.startswith(("aten.", "fsdp.", FUSED_OP_NAME))
     return not is_known and not is_compute_bound(kernel.operator)
-
-
-def find_unexamined_kernels(kernels: list[TimedKernel], knows_spare_memory: bool) -> Iterator[tuple[str, TimedKernel]]:
-    """Yield the kernels of a step that may be avoidable although no fix is estimated, each after its subject."""
-    masked = set()
-    for kernel in kernels:
-        if has_mask_tensor(kernel.operator) and not has_causal_mask_tensor(kernel.operator):
-            masked.add(kernel.operator.position)
-    converts_float64 = "fp64" in model_dtypes(tuple(kernel.operator for kernel in kernels))
-    for kernel in kernels:
-        operator = kernel.operator
-        if operator.is_opaque:
-            yield "CUDA graphs", kernel
-        elif is_custom(kernel):
-            yield "custom operators", kernel
-        elif operator.phase == "recompute" and not knows_spare_memory:
-            yield "recomputation", kernel
-        elif not converts_float64 and any(tensor.is_float and tensor.itemsize == 8 for tensor in operator.outputs):
-            yield "float64", kernel
-        elif operator.position in masked or operator.forward_position in masked:
-            yield "attention with a mask tensor", kernel

@@ -384,8 +384,6 @@ def _limits(peak: PeakGpuMemory) -> list[str]:
     limits = []
     if _growth_ends_with_epoch(peak) and (rate := _growth_rate(peak)):
         limits.append(f"memory grows by {format_memory(rate)} in each step until the end of an epoch")
-    if coverage.selection and not coverage.reached_end:
-        limits.append(f"the mask at {coverage.selection} may select more of a later batch")
     if coverage.caught_errors:
         errors = "an out-of-memory error" if coverage.caught_errors == 1 else "out-of-memory errors"
         limits.append(f"the script caught {errors}")

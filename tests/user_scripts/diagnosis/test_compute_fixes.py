@@ -46,7 +46,7 @@ def test_gain_matches_changed_script(kind, slow, repaired):
     assert cause.gain == pytest.approx(before.step_time - after.step_time, rel=0.15)
     assert kind in cause.lines[0].code.partition("#")[2].split()
     assert kind not in causes_of(after)
-    assert before.diagnosis.speed.outcome == "avoidable delay"
+    assert before.diagnosis.main_cause is not None
 
 
 @pytest.mark.extended
@@ -113,7 +113,7 @@ def test_mfu_and_times_follow_from_the_model():
 def test_terminal_page_and_json_agree():
     run = simulate("fused bf16")
     summary = json.loads(json.dumps(run.as_json()))
-    assert summary["speed"]["outcome"] == "avoidable delay"
+    assert summary["causes"]
     names = [summary["compute"]["operators"][0]["name"], *(cause["title"] for cause in summary["causes"])]
     for text in (run.details(), run.to_html()):
         assert all(name in text for name in names) and f"MFU {summary['compute']['mfu']:.0%}" in text
@@ -128,21 +128,13 @@ optimizer = torch.optim.SGD([weight], fused=True)
 x = torch.ones(size * 16, size, dtype=torch.bfloat16, device="cuda")
 def compute():
     (x @ weight).backward(x)
-if "graph" in sys.argv:
-    graph = torch.cuda.CUDAGraph()
-    with torch.cuda.graph(graph):
-        x @ x[:size]
-    compute = graph.replay
 for _ in range(3):
     compute()
     optimizer.step()
 """
 
 
-@pytest.mark.parametrize(("mode", "outcome"), [("", "no avoidable delay"), ("graph", "not checked")])
-def test_no_avoidable_delay_needs_examined_kernels(tmp_path, mode, outcome):
+def test_an_efficient_step_gets_no_advice(tmp_path):
     script = tmp_path / "matmul.py"
     script.write_text(ONE_MATMUL)
-    speed = gt.simulate(script, [mode], gpu="h100", workers=1, shapes_only=True, repeatable=True).diagnosis.speed
-    assert speed.outcome == outcome
-    assert ("attention" in speed.examined) == (outcome == "no avoidable delay")
+    assert not gt.simulate(script, gpu="h100", workers=1, shapes_only=True, repeatable=True).diagnosis.causes

@@ -54,7 +54,7 @@ def test_a_whole_round_is_timed(simulate):
 
 
 def test_part_of_a_round_is_not_checked(simulate):
-    assert simulate(ROLLOUTS, steps=4).diagnosis.speed.outcome == "not checked"
+    assert simulate(ROLLOUTS, steps=4).diagnosis.not_timed
 
 
 RARE_OPTIMIZER = """\
@@ -89,29 +89,21 @@ for step in range(6):
 @pytest.mark.parametrize("work", ["", "thread", "svd", "sizes", "saves"])
 def test_untimed_work_narrows_the_verdict(simulate, work):
     diagnosis = simulate(LATER_WORK, work).diagnosis
-    assert len(diagnosis.speed.not_timed) == bool(work)
-    assert (diagnosis.speed.outcome == "no avoidable delay") == (not work)
+    assert len(diagnosis.not_timed) == bool(work)
     assert (diagnosis.step_time_range is None) == (work == "svd")
 
 
-UNEXAMINED = """\
+RNN = """\
 rnn = nn.GRU(64, 64, device="cuda")
 for _ in range(3):
-    q = x.view(8, -1, 8192, 64)
-    nn.functional.scaled_dot_product_attention(q, q, q, x[:1])
-    x.double()
     rnn(torch.ones(2, 64, device="cuda"))[0].sum().backward()
     optimizer.step()
     optimizer.zero_grad()
 """
 
 
-def test_kernels_without_advice_are_listed(simulate):
-    diagnosis = simulate(UNEXAMINED).diagnosis
-    subjects = {"float64", "attention with a mask tensor"}
-    assert diagnosis.compute.unexamined.keys() == subjects
-    assert diagnosis.speed.may_gain_more
-    assert diagnosis.step_time_range is None  # because of the RNN
+def test_an_rnn_has_no_error_range(simulate):
+    assert simulate(RNN).diagnosis.step_time_range is None
 
 
 BACKBONE = """\
@@ -171,7 +163,7 @@ for index in range(0, 28, 2):  # as if it counted micro-batches
 def test_periodic_work_counts_as_in_a_long_run(simulate, kind, work):
     diagnosis = simulate(PERIODIC.format(work)).diagnosis
     assert diagnosis.step_time == pytest.approx(simulate(PERIODIC.format(work), steps=12).step_time, rel=0.02)
-    assert not diagnosis.speed.not_timed
+    assert not diagnosis.not_timed
     assert [cause.kind for cause in diagnosis.causes] == ([kind] if kind else [])
 
 
@@ -216,7 +208,6 @@ def test_gain_on_kernels_matches_repaired_script(simulate, kind):
     (cause,) = (cause for cause in slow.diagnosis.causes if cause.kind == kind)
     assert cause.gain == pytest.approx(slow.step_time - repaired.step_time, rel=0.1)
     assert kind not in {other.kind for other in repaired.diagnosis.causes}
-    assert not slow.diagnosis.compute.unexamined
 
 
 @pytest.mark.parametrize("blocks", [2, pytest.param(20, marks=pytest.mark.slow)])
@@ -281,7 +272,7 @@ def test_evaluation_in_timed_steps_is_a_delay(simulate):
     diagnosis = simulate(INFERENCE.format("x")).diagnosis
     assert diagnosis.causes[0].kind == "periodic_work"
     assert diagnosis.causes[0].gain == pytest.approx(diagnosis.step_time / 3, rel=0.05)  # one of three equal matmuls
-    assert not diagnosis.speed.not_timed
+    assert not diagnosis.not_timed
 
 
 @pytest.mark.slow
@@ -303,14 +294,14 @@ Trainer(Model(model), arguments, train_dataset=data, eval_dataset=data).train()
 @pytest.mark.slow
 def test_evaluation_of_trainer_narrows_the_verdict(simulate):
     pytest.importorskip("transformers")
-    assert len(simulate(TRAINER).diagnosis.speed.not_timed) == 1
+    assert len(simulate(TRAINER).diagnosis.not_timed) == 1
 
 
 @pytest.mark.parametrize("size", [50257, pytest.param(50304, marks=pytest.mark.slow)])
 def test_unaligned_layer_narrows_the_verdict(simulate, size):
     setup = f"model = nn.Linear(8192, {size}, False).to(x); optimizer = torch.optim.SGD(model.parameters(), fused=True)"
     diagnosis = simulate(KERNELS.format(setup, "model(x[1:]).sum().backward()")).diagnosis
-    assert diagnosis.speed.outcome == ("not checked" if size == 50257 else "no avoidable delay")
+    assert len(diagnosis.not_timed) == (size == 50257)
     assert (diagnosis.step_time_range is None) == (size == 50257)
 
 
@@ -339,8 +330,8 @@ CONVOLUTION = "nn.Conv1d(8, 8, 1).to(x)(x[:8]).sum().backward()"
     ],
 )
 def test_unmodeled_settings_and_waits_narrow_the_verdict(simulate, setup, work, is_timed):
-    speed = simulate(KERNELS.format(setup, work), workers=2, steps=3).diagnosis.speed
-    assert len(speed.not_timed) == (not is_timed)
+    diagnosis = simulate(KERNELS.format(setup, work), workers=2, steps=3).diagnosis
+    assert len(diagnosis.not_timed) == (not is_timed)
 
 
 CHANGING_WORK = """\
@@ -355,7 +346,7 @@ for step in range(100):
 def test_later_steps_with_other_work_narrow_the_verdict(simulate, early, late):
     run = simulate(CHANGING_WORK.format(early, late))
     assert run.record.logs[0].activity.later_work_ratios[-1] == pytest.approx(late / early, rel=0.02)
-    assert len(run.diagnosis.speed.not_timed) == 1
+    assert len(run.diagnosis.not_timed) == 1
 
 
 SHORT_EPOCHS = """\
@@ -369,7 +360,7 @@ for _ in range(100):
 @pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True])
 def test_restarts_of_workers_narrow_the_verdict(simulate, persistent):
-    assert len(simulate(SHORT_EPOCHS.format(persistent)).diagnosis.speed.not_timed) == (not persistent)
+    assert len(simulate(SHORT_EPOCHS.format(persistent)).diagnosis.not_timed) == (not persistent)
 
 
 def test_evaluation_in_training_mode_is_a_delay(simulate):
@@ -414,11 +405,11 @@ with gt.attach(parse(sys.argv[1]), model, torch.optim.SGD(model.parameters()), g
 @pytest.mark.extended
 @pytest.mark.parametrize(("steps", "is_complete"), [(None, False), (6, True)])
 def test_timing_a_part_of_a_strategys_period_narrows_the_verdict(simulate, steps, is_complete):
-    not_timed = simulate(ATTACHED, "local_sgd:period=4", steps=steps).diagnosis.speed.not_timed
+    not_timed = simulate(ATTACHED, "local_sgd:period=4", steps=steps).diagnosis.not_timed
     assert (not_timed == ()) == is_complete
 
 
 def test_setup_is_not_taken_for_a_delay(simulate):
     diagnosis = simulate("time.sleep(1); update()").diagnosis
     assert diagnosis.causes
-    assert diagnosis.speed.outcome == "not checked"
+    assert diagnosis.main_cause is None

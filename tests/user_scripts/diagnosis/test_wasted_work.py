@@ -83,14 +83,13 @@ options = {"attention_mask": x}
     ],
 )
 def test_declared_padding_is_named(simulate, args, is_named):
-    subjects = simulate(TOKENS + LOOP, *args).diagnosis.speed.not_examined
-    assert ["75%" in subject for subject in subjects if "padding" in subject] == [True] * is_named
+    padding = simulate(TOKENS + LOOP, *args).diagnosis.padding
+    assert padding == pytest.approx(0.75) if is_named else padding < 0.1
 
 
 def test_training_on_the_cpu_is_not_checked(simulate):
     diagnosis = simulate("model = nn.Linear(8, 8); x = torch.ones(8); options = {}\n" + LOOP).diagnosis
-    assert diagnosis.speed.outcome == "not checked"
-    assert len(diagnosis.speed.not_timed) == 1
+    assert len(diagnosis.not_timed) == 1
 
 
 LAYERS = """\
