@@ -77,8 +77,8 @@ site_packages = $$($(1)/bin/python -c "import site; print(site.getsitepackages()
 	  --target "$(call site_packages,.venv-frameworks)" megatron-core==0.21.0
 	@# PEFT imports bitsandbytes if it can, so only the test that needs it adds this folder to the path.
 	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps --target .venv-frameworks/optional bitsandbytes==0.50.2
-	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps --target .venv-frameworks/programs \
-	  -r tests/requirements-programs.txt
+	@.venv-frameworks/bin/python -m pip install -qq --no-compile --no-deps \
+	  --target .venv-frameworks/programs/site-packages -r tests/requirements-programs.txt
 	@touch $@
 
 lint: .venv/.dev

@@ -30,7 +30,7 @@ def check(folder, program, bug=None):
         shutil.copy(HERE / name, folder)
     injection = f"import bugs\nbugs.{bug}()\n" if bug else ""
     (folder / "train.py").write_text(injection + (HERE / f"train_{program}.py").read_text())
-    env = {**os.environ, "PYTHONPATH": str(Path(sys.prefix, "programs")), "HF_HUB_OFFLINE": "1"}
+    env = {**os.environ, "PYTHONPATH": str(Path(sys.prefix, "programs", "site-packages")), "HF_HUB_OFFLINE": "1"}
     if program == "mmengine":  # its checkpoints hold its own objects
         env["TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD"] = "1"
     command = [sys.executable, "-m", "geartrain", "check", "--json", "train.py"]
