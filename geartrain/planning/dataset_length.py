@@ -90,7 +90,7 @@ def measure_dataset(data: str, workload: WorkloadLike, epochs: float, simulate: 
     sequences = len(pack(documents, seq_len))
     padding = 1 - sum(lengths) / (sequences * seq_len)
     notes = (
-        f"{format_count(sum(lengths))} tokens; median example {statistics.median_low(lengths):,}, "
+        f"{format_count(sum(lengths))} tokens per epoch; median example {statistics.median_low(lengths):,}, "
         f"longest {max(lengths):,}",
         f"assumed to be packed into {sequences:,} sequences of {seq_len:,} tokens with {padding:.0%} padding; padding "
         f"each example to that length takes {len(documents) / sequences:.1f} times as long",

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
+from geartrain.common.options import Option
 from geartrain.display.number_format import format_count
 from geartrain.planning.gpu_prices import SECONDS_PER_HOUR, GpuPrice, PriceList
 from geartrain.planning.job_length import JobLength
@@ -81,7 +82,7 @@ class JobEstimate:
             return None
         if self.length.is_packed:
             return f"the examples are packed into sequences of {self.seq_len:,} tokens"
-        return f"each example has {self.seq_len:,} tokens"
+        return f"each example has {self.seq_len:,} tokens ({Option('seq_len')} or {Option('data')} sets that)"
 
     @property
     def num_steps(self) -> int:

@@ -10,7 +10,7 @@ from typing import Any
 
 from geartrain.common.options import Option
 from geartrain.common.terminal_text import expand_plural_markers, wrap_command, wrap_text
-from geartrain.display.number_format import format_number
+from geartrain.display.number_format import format_duration, format_number
 from geartrain.display.result import DisplayItem, Paragraph, Result
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.planning import export, summary
@@ -97,6 +97,8 @@ class PlanResult(Result):
         yield Paragraph(answer, "bold")
         if len(self.compared) == 1:
             yield Paragraph(second)
+        if self.job.length_assumption:
+            yield Paragraph(f"This assumes that {self.job.length_assumption}.", "yellow")
         for verdict in self.verdicts:
             yield Paragraph(str(verdict), "" if verdict.outcome == "within" else "yellow")
         yield Paragraph("")
@@ -140,7 +142,8 @@ class PlanResult(Result):
         if self.job.length and self.job.length.notes:
             yield Paragraph(f"{self.job.length}, {self.job.length.notes[0]}", label="Data")
         if price := self.job.hourly_gpu_price:
-            yield Paragraph(f"${price.usd_per_hour:.2f} per GPU-hour, {price.source}", label="Price")
+            start = f", with {format_duration(self.job.startup_seconds)} to start" if self.job.startup_seconds else ""
+            yield Paragraph(f"${price.usd_per_hour:.2f} per GPU-hour ({price.source}){start}", label="Price")
         for reason, hardware in self.skipped.items():
             if shown := [job.hardware for job in rows if job.hardware in hardware and job.cost]:
                 yield Paragraph(f"{', '.join(shown)}: {reason}", label="Skipped")
@@ -194,7 +197,7 @@ class PlanResult(Result):
             "compared": [job.as_json() for job in self.compared],
             "infeasible": dict(self.infeasible),
             "skipped": {name: reason for reason, hardware in self.skipped.items() for name in hardware},
-            "skipped_searches": list(self.plan.skipped_searches),
+            "length_assumption": self.job.length_assumption,
             "with_fused_loss": self.with_fused_loss.as_json() if self.with_fused_loss else None,
             "config_files": dict(self.config_files),
         }
@@ -212,7 +215,7 @@ class PlanResult(Result):
         from geartrain.planning.page import render_plan_page
 
         fields = [Paragraph(str(verdict), label=verdict.name.capitalize()) for verdict in self.verdicts]
-        fields += [Paragraph(line, label="Caveat") for line in self.warnings]
+        fields += [Paragraph(line, label="Caveat") for line in (self.job.length_assumption, *self.warnings) if line]
         fields += self._summary_fields()
         explorer = explorer_data(self.job, [*self.compared, *self._other_counts], self.limits, self.names, self.emit)
         files = {**self.config_files, "command": export.as_command(self.plan, self.names)}

@@ -116,13 +116,14 @@ def _plan(predict: Predictor) -> Plan:
     if not (ranked[0].layout or ranked[0].found_by):  # simulating a layout would only replay its step graph
         ranked = reranking.rerank_by_simulation(ranked, predict)
     best = ranked[0]
-    faster, slower = _split_by_faster_than_best([candidate for candidate in inexact if candidate not in measured], best)
+    unmeasured = _best_per_strategy([candidate for candidate in inexact if candidate not in measured])
+    to_beat = best.effective_time_per_sample / _MIN_SPEEDUP_FOR_MORE_WORKERS
+    faster = [candidate for candidate in unmeasured if candidate.effective_time_per_sample < to_beat]
     return Plan(
         request=request,
         best=best,
         runners_up=tuple(ranked[1:]),
         faster_inexact_candidates=tuple(faster),
-        slower_inexact_candidates=tuple(slower),
         explanations=tuple(ranking_explanation.explain_slowdown(best, candidate) for candidate in ranked[1:]),
         rejected=tuple(predict.rejected.items()),
         notes=(*explanation.plan_notes(predict, best, best_with_all, tried), *searches.notes),
@@ -428,26 +429,6 @@ def _evaluate_convergence_changing_strategy(
         if candidate is not None:
             return candidate
     return None
-
-
-def _split_by_faster_than_best(
-    unknown: Sequence[PlanCandidate], best: PlanCandidate
-) -> tuple[list[PlanCandidate], list[PlanCandidate]]:
-    """Split configurations whose effect on convergence is unknown by whether their throughput exceeds `best`'s.
-
-    Each list has one entry per strategy. The second includes only configurations with the most workers.
-    """
-    faster = []
-    for candidate in _best_per_strategy(unknown):
-        if candidate.effective_time_per_sample * _MIN_SPEEDUP_FOR_MORE_WORKERS < best.effective_time_per_sample:
-            faster.append(candidate)
-    faster_names = {str(candidate.strategy) for candidate in faster}
-    max_ranks = max((candidate.ranks for candidate in unknown), default=0)
-    slower = []
-    for candidate in unknown:
-        if candidate.ranks == max_ranks and str(candidate.strategy) not in faster_names:
-            slower.append(candidate)
-    return faster, _best_per_strategy(slower)
 
 
 def _best_per_strategy(candidates: Sequence[PlanCandidate]) -> list[PlanCandidate]:

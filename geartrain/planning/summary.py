@@ -77,14 +77,12 @@ def list_warnings(job: JobEstimate, compared: Sequence[JobEstimate]) -> list[str
     """Return what could change this answer, and is not covered by its range."""
     step = job.plan.best.analytical
     lines = [*memory_warnings(step), *list_caveats(step.spec), *(job.length.warnings if job.length else ())]
-    if job.length_assumption:
-        lines.append(f"This assumes that {job.length_assumption}.")
     if job.length and not job.seq_len:
         rate = format_number(job.throughput / step.spec.ranks)
         lines.append(f"The data loader must supply {rate} samples/s per device.")
     if unpriced := sorted({other.plan.request.gpu or "" for other in compared if other.cost is None} - {""}):
         lines.append(f"No list price for {', '.join(unpriced)}; give {Option('price')}.")
-    return [line[0].upper() + line[1:] if "_" not in line.split()[0] else line for line in lines]
+    return [line[0].upper() + line[1:] for line in lines]
 
 
 def summary_paragraphs(job: JobEstimate) -> Iterator[Paragraph]:
@@ -177,7 +175,6 @@ def explanation_sections(plan: Plan) -> dict[str, Sequence[str]]:
         "How it was chosen": plan.notes,
         "Why the others lost": plan.explanations,
         faster_heading: _describe_faster_strategies(plan),
-        "Change convergence, without clearly shorter steps": _describe_slower_strategies(plan),
         "Not considered": _describe_rejected_strategies(plan),
     }
     return {heading: lines for heading, lines in sections.items() if lines}
@@ -200,14 +197,3 @@ def _describe_faster_strategies(plan: Plan) -> list[str]:
             f"{candidate.ranks} worker(s), so it wins if it needs less than {speedup:.3g} times the steps"
         )
     return lines
-
-
-def _describe_slower_strategies(plan: Plan) -> list[str]:
-    """Return a report line naming the strategies that would affect convergence without making steps faster."""
-    slower = plan.slower_inexact_candidates
-    if not slower:
-        return []
-    times = []
-    for candidate in slower:
-        times.append(f"{candidate.strategy} {format_duration(candidate.effective_time_per_sample * plan.best.batch)}")
-    return [f"with {slower[0].ranks} worker(s), for {plan.best.batch} samples: {', '.join(times)}"]

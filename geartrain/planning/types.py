@@ -195,7 +195,6 @@ class Plan:
     Attributes:
         runners_up: Best candidate of each other strategy and device mesh, best first.
         faster_inexact_candidates: Strategies that are faster per sample but change convergence by an unknown amount.
-        slower_inexact_candidates: Convergence-changing strategies that are no faster per sample, even with all workers.
         explanations: The reason each runner-up lost.
         rejected: (candidate, reason) for each excluded candidate.
         notes: Explanations of the batch size, worker count and server count, and caveats.
@@ -208,7 +207,6 @@ class Plan:
     best: PlanCandidate
     runners_up: tuple[PlanCandidate, ...] = ()
     faster_inexact_candidates: tuple[PlanCandidate, ...] = ()
-    slower_inexact_candidates: tuple[PlanCandidate, ...] = ()
     explanations: tuple[str, ...] = ()
     rejected: tuple[tuple[str, str], ...] = ()
     notes: tuple[str, ...] = ()

@@ -53,6 +53,7 @@ class FitStep:
 
     change: str
     memory_required: int
+    memory_required_high: int
     verdict: MemoryVerdict
     step_time: float
 
@@ -74,7 +75,9 @@ class MemoryRemedy:
         lines = []
         for step in self.steps:
             marker = ">" if step is self.steps[-1] else " "
-            warning = "  too tight" if step.verdict == "tight" else ""
+            warning = (
+                f"  too tight: up to {format_memory(step.memory_required_high)}" if step.verdict == "tight" else ""
+            )
             lines.append(f"{marker} {step.change:<{width}}  {format_memory(step.memory_required):>9}{warning}")
         return "\n".join(lines)
 

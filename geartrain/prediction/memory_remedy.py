@@ -200,7 +200,8 @@ def predict_path(spec: RunSpec, changes: Sequence[Change]) -> MemoryRemedy:
                 labels = _TRAINER_LABELS if prediction.spec.framework_profile.name in TRAINER_FRAMEWORKS else _LABELS
                 name, value = next(iter(changes[count - 1].items()))
                 label = f"{'with' if count == 1 else 'and'} {labels[name].format(value)}"
-            steps.append(FitStep(label, prediction.peak_memory.required, prediction.verdict, prediction.step_time))
+            peak = prediction.peak_memory
+            steps.append(FitStep(label, peak.required, peak.required_high, prediction.verdict, prediction.step_time))
     options = dict(ChainMap(*map(dict, reversed(changes))))
     if "workers" in options and find_device_preset(spec.cluster.name):
         options = {"gpu": f"{options.pop('workers')}x{spec.cluster.name}", **options}

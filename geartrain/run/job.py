@@ -111,6 +111,7 @@ class Job:
         try:
             yield
         except (UnknownNameError, TaskError) as error:
-            if self.workload is not None and getattr(error, "kind", "") not in ("device", "cluster"):
+            is_other_mistake = getattr(error, "kind", "").startswith(("device", "cluster", "option", "strategy"))
+            if self.workload is not None and not is_other_mistake:
                 error.add_note(f"  For any other model, method or trainer, run:\n  {self.simulate_command()}")
             raise

@@ -23,11 +23,11 @@ FIRST_LINES = {
     "compare --workload alexnet --cluster ethernet-1g --strategies single --ranks 1 --batch 99999 --steps 1 --jobs 1": (
         "1 of 1 run would not fit in memory"
     ),
-    f"predict {DIGITS} --workers 2": "A step takes",
+    f"predict {DIGITS} --workers 2": "Fits in .* A step takes",
     f"predict {DIGITS},ethernet-10g {STRATEGIES} --workers 2,4": "Fastest is",
-    "predict --workload alexnet --gpu t4 --workers 1 --batch 8192": "Does not fit in memory",
+    "predict --workload alexnet --gpu t4 --workers 1 --batch 8192": "(?s)Does not fit.*--micro-batch",
     f"predict {DIGITS} {STRATEGIES} --vary links.bandwidth=1Gbit/s..10Gbit/s:3": "Fastest",
-    f"plan {DIGITS} --workers 1 --batch 8": "digits on ethernet-1g with 1 worker: ",
+    f"plan {DIGITS} --workers 1 --batch 8": "About ",
     f"train {DIGITS} --engine simulated --steps 2 --out run --overwrite": "Trained digits for 2 steps: accuracy",
     "check --task digits --steps 2": r"\d+ checks passed",
     "reproduce --list": "42 papers",

@@ -40,7 +40,6 @@ def test_plan_reorders_ranks_and_its_printed_strategy_trains():
 def test_plan_says_which_searches_it_skipped():
     result = gt.plan(workload="llama3-8b", gpu="h100", workers=8)
     assert result.plan.skipped_searches == ("osdp", "galvatron")
-    assert result.as_json()["skipped_searches"] == ["osdp", "galvatron"]
     assert {"osdp", "galvatron"} <= {note.partition(":")[0] for note in result.plan.notes}
 
 

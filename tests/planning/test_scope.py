@@ -20,7 +20,7 @@ def test_loader_and_unpriced_gpus_are_stated():
 
 
 def test_assumed_length_of_examples_is_stated_for_either_outcome():
-    assert "1,024" in gt.plan(**TEXT, examples="200k").warnings[0]
+    assert "1,024" in str(gt.plan(**TEXT, examples="200k")).partition("\n\n")[0]
     with pytest.raises(ConfigurationError, match="1,024"):
         gt.plan(**TEXT, examples="200k", budget=0.01)
 

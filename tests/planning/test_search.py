@@ -116,16 +116,15 @@ def test_workers_that_add_nothing_are_left_out():
     base = builders.cluster("1 Mbit/s", memory="4 GiB")
     inner = base.topology.model_copy(update={"intra_node": builders.cluster("100 Gbit/s").topology.link})
     pairs = base.nodes[0].model_copy(update={"devices_per_node": 2})
-    found = plan(builders.plan_request(cluster=base.model_copy(update={"nodes": (pairs,), "topology": inner}), batch=4))
+    cluster = base.model_copy(update={"nodes": (pairs,), "topology": inner})
+    tried = []
+    found = plan(builders.plan_request(cluster=cluster, batch=4), tried.append)
     assert found.best.ranks == 2
-    assert {candidate.ranks for candidate in found.slower_inexact_candidates} == {4}
+    assert any("with 4 worker" in message and message.endswith("local_sgd") for message in tried)
     assert all(
         candidate.effective_time_per_sample < found.best.effective_time_per_sample
         for candidate in found.faster_inexact_candidates
     )
-    assert not {str(candidate.strategy) for candidate in found.faster_inexact_candidates} & {
-        str(candidate.strategy) for candidate in found.slower_inexact_candidates
-    }
 
 
 def test_failed_simulation_does_not_use_up_a_slot(monkeypatch):

@@ -94,11 +94,12 @@ def test_diloco_over_fsdp_shards_its_state_and_shares_the_link_between_nodes():
 @pytest.mark.extended
 def test_plan_considers_tensor_parallelism_and_diloco_over_shards():
     workload = get_workload("llama2-70b:seq_len=128,num_layers=2,attention=fused,dtype=fp32")
-    result = plan(PlanRequest(workload=workload, cluster=load_cluster("p3dn"), ranks=16, batch=32, num_simulated=0))
+    request = PlanRequest(workload=workload, cluster=load_cluster("p3dn"), ranks=16, batch=32, num_simulated=0)
+    tried = []
+    result = plan(request, tried.append)
     assert any(item.layout and item.layout.tp > 1 for item in (result.best, *result.runners_up))
-    assert "parallel:dp_shard=8,replicate=diloco" in {
-        str(item.strategy) for item in (*result.faster_inexact_candidates, *result.slower_inexact_candidates)
-    }
+    hybrid = "parallel:dp_shard=8,replicate=diloco"
+    assert any(message.endswith(hybrid) for message in tried) and hybrid not in dict(result.rejected)
 
 
 def test_one_worker_simulates_its_own_zero_stage():

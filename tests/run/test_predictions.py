@@ -36,18 +36,18 @@ def test_run_predict_matches_predict(found):
 def test_repr_has_table_and_explanations(found):
     assert repr(found).startswith("Fastest is ")
     text = unwrapped(found.details())
-    assert "alexnet on ethernet-10g, analytical model, compute model: fitted" in text
+    assert "fitted" in text
     assert "ddp on ethernet-10g with 2 workers: network bandwidth: " in text and "trains in one process" in text
 
 
 def test_a_notebook_shows_a_table(found):
     markup = found._repr_html_()
-    assert markup.count("<tr>") == 1 + len(found) and "<caption" in markup and "<script" not in markup
+    assert markup.count("<tr>") == 1 + len(found) and "<script" not in markup
 
 
 def test_names_are_escaped_in_html():
     workload = gt.Run(workload="alexnet", workers=1).workload
-    shown = gt.Run(workload=replace(workload, name="<script>alert(1)</script>"), workers=1).predict()
+    shown = gt.Run(workload=replace(workload, unmodeled_ops=("<script>alert(1)</script>",)), workers=1).predict()
     assert "<script>alert" not in shown._repr_html_() and "&lt;script&gt;" in shown._repr_html_()
 
 

@@ -127,7 +127,9 @@ def resolve_gpu_name(name: str) -> str:
         return preset
     size = re.fullmatch(r"(\d{1,4}) ?(g|gb|gib)", name.lower())
     if size is None:
-        raise UnknownNameError("device", name, preset_files("devices"))
+        advice = "name a card with as much memory (`geartrain list gpus`), or describe yours in a cluster file"
+        is_model_number = re.match(r"\d{4}", _normalize_gpu_name(name))  # a similar number is another card
+        raise UnknownNameError("device", name, preset_files("devices"), advice if is_model_number else None)
     raise ClusterError(f"{name!r} is a size, not a GPU; name one of these\n  {_describe_gpus_near(int(size[1]) << 30)}")
 
 

@@ -128,7 +128,7 @@ def render_launch_script(job: JobEstimate, usage: str, command: Iterable[str]) -
         usage,
     ]
     if job.seq_len:
-        paragraphs.append(f"The batch and the steps count sequences of {job.seq_len} tokens; pack shorter examples.")
+        paragraphs.append(f"The batch and the steps count packed sequences of {job.seq_len} tokens.")
     if count_nodes(job) > 1:
         paragraphs.append("Run it on every node, with NODE_RANK and MASTER_ADDR set.")
     comments = [f"# {line}" for text in paragraphs for line in textwrap.wrap(text, 100, break_on_hyphens=False)]
