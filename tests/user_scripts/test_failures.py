@@ -73,3 +73,11 @@ def test_a_late_failure_that_no_setting_cures_gets_no_fix(workdir):
 def test_the_shard_state_is_given_and_real_side_effects_are_not_repeated(workdir):
     cures, tensors = explain(workdir, "x", f"(lambda model: {FSDP}(model).body)", sandbox=False)
     assert not cures and "Shard(dim=0)" in tensors["body.weight"]
+
+
+def test_check_gives_a_verified_fix_only_to_the_finding_that_it_cures(workdir):
+    branch = "checkpoint(lambda x: self.head(self.body(x)), torch.rand_like(x) + x, use_reentrant=True)"
+    (workdir / "train.py").write_text(SCRIPT.format(forward=f"{branch} + {branch}", wrap=DDP))  # without zero_grad
+    findings = gt.check_script("train.py", workers=2, steps=3).findings
+    is_cured = {finding.rule: Experiment.NON_REENTRANT.describe_fix() in finding.fix for finding in findings}
+    assert is_cured["replicas-differ"] and not is_cured["stale-gradient"]

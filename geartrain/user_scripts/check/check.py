@@ -29,6 +29,7 @@ from geartrain.user_scripts.check.runs import ScriptRuns
 from geartrain.user_scripts.check.verdict import judge_rules
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.request import LaunchRequest
+from geartrain.user_scripts.failures.experiments import Experiment
 from geartrain.user_scripts.sandbox.session import Sandbox, open_sandbox
 
 _MAX_OUTPUT_LINES = 10
@@ -124,12 +125,18 @@ def check_script(
             return ScriptRuns(partial(record, main, on), ranks, steps, more_args, confinement, per_host, shapes_only)
 
         runs, notes = _start_runs(start, main, target, may_use_cpu=cluster is None)
-        if confinement is not None:
+        if confinement is not None and main.experiment is None:
             confinement.keep_outputs()
         outcomes = list(run_checks(runs))
         findings, suppressed = partition_suppressed_findings(
             (item for item in outcomes if isinstance(item, Finding)), ignored
         )
+        may_rerun = confinement is not None and not network and main.experiment is None
+        if may_rerun and runs.main.has_reentrant_checkpoints and any(item.severity == "error" for item in findings):
+            rerun = check_launch(replace(main, experiment=Experiment.NON_REENTRANT), confinement)
+            passed = {check.rule for check in rerun.checks if check.status == "passed"}
+            fix = f"A rerun shows that this cures it: {Experiment.NON_REENTRANT.describe_fix()}."
+            findings = tuple(replace(item, fix=fix) if item.rule in passed else item for item in findings)
         job_runs = [runs.main, *runs.rehearsals]
         return ScriptCheckReport(
             script=str(script),

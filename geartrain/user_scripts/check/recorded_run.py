@@ -127,6 +127,7 @@ class ScriptRecording:
     findings: list[Finding]
     error: str | None
     notes: tuple[str, ...] = ()
+    has_reentrant_checkpoints: bool = False
 
     @property
     def num_steps(self) -> int:
@@ -261,4 +262,4 @@ def record_script(
     notes = [*record.refusals, *record.rerun_reasons]
     if options.shapes_only and (memory := judge_memory(record)) and memory.verdict == "does not fit":
         notes.append("The job does not fit on these GPUs; `geartrain simulate` says what would.")
-    return ScriptRecording(ranks, options, record.findings, error, tuple(notes))
+    return ScriptRecording(ranks, options, record.findings, error, tuple(notes), record.has_reentrant_checkpoints)

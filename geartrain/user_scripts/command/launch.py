@@ -13,6 +13,7 @@ from pathlib import Path
 from geartrain.common.errors import ScriptError
 from geartrain.common.usercode.main_module import MainModule
 from geartrain.engines.launch.watchdog.deadline import DEFAULT_TIMEOUT
+from geartrain.user_scripts.failures.experiments import Experiment
 from geartrain.user_scripts.fake_cuda.fallbacks.stand_ins import STAND_INS_VARIABLE
 
 _LOCAL_RANK_ARGUMENT = re.compile(r"(--local[-_]rank=)\d+")
@@ -36,6 +37,7 @@ class Launch(MainModule):
         timeout: Seconds of real time in which no rank computes or communicates, after which the simulation fails.
         chose_ranks: Whether the user gave the number of ranks, and so of GPUs.
         new_interpreter: Whether the ranks must not inherit the hash seed and the modules of this process.
+        experiment: The setting that is changed, to explain a failure.
     """
 
     ranks: int
@@ -49,6 +51,7 @@ class Launch(MainModule):
     timeout: float = DEFAULT_TIMEOUT
     chose_ranks: bool = True
     new_interpreter: bool = False
+    experiment: Experiment | None = None
 
     def check(self) -> None:
         """Raise `ScriptError` if the script does not compile. That of a command may exist only in its sandbox."""

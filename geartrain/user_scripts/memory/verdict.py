@@ -218,7 +218,7 @@ def growth_per_step(kept_bytes: Sequence[int], capacity: int) -> int:
     rate = (kept_bytes[last] - kept_bytes[middle]) // (last - middle)
     if rate * MAX_TRAINING_STEPS < capacity:
         return 0
-    if kept_bytes[last] <= kept_bytes[last - max(1, last // 4)]:
+    if kept_bytes[last] <= max(kept_bytes[: -max(1, last // 4)]):  # a queue of batches only returns to its high
         return 0
     for before, after in pairwise(kept_bytes):
         if after < before and after - kept_bytes[0] < (before - kept_bytes[0]) / 2:

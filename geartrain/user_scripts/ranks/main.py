@@ -106,7 +106,6 @@ class SimulatedScript:
         sandbox: Confines the ranks. With None, their side effects are real.
         attempt: The sandbox's view for this start of the ranks.
         relevant: If a failure is to be explained, collects the experiments that are worth a rerun.
-        experiment: The setting that this rerun changes.
         is_silent: Whether to drop the script's output.
     """
 
@@ -126,7 +125,6 @@ class SimulatedScript:
     sandbox: Sandbox | None = None
     attempt: SandboxAttempt | None = None
     relevant: RelevantExperiments | None = None
-    experiment: Experiment | None = None
     is_silent: bool = False
 
 
@@ -169,7 +167,7 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
             if mode is not None:  # after the lookahead's patches, so that the saves which it skips take their time
                 time_checkpoint_writes(client.shared.host, program.shapes_only)
             if program.relevant is not None:
-                install_experiment(program.experiment, program.relevant)
+                install_experiment(program.main.experiment, program.relevant)
             if program.observer is not None:
                 stack.enter_context(program.observer(client, lambda: _finish_rank(client, notes)))
             # Added last, so that the other listeners see the final step.

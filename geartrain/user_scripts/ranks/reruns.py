@@ -61,4 +61,4 @@ def _with_experiment(program: SimulatedScript, experiment: Experiment, steps: in
         environment |= {name: "1" for name in environment if name.endswith("WORLD_SIZE")}
         # One rank needs more steps to reach the same point of an epoch.
         return replace(program, environment={0: environment}, steps=steps * len(program.environment))
-    return replace(program, experiment=experiment)
+    return replace(program, main=replace(program.main, experiment=experiment))

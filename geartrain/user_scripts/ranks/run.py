@@ -24,7 +24,7 @@ from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.nested import detect_nested_launch
-from geartrain.user_scripts.failures.experiments import RelevantExperiments
+from geartrain.user_scripts.failures.experiments import Experiment, RelevantExperiments
 from geartrain.user_scripts.fake_cuda.unsupported import suggest_workaround
 from geartrain.user_scripts.memory.host_guard import shapes_only_advice
 from geartrain.user_scripts.ranks.main import ScriptObserver, SimulatedScript
@@ -146,14 +146,17 @@ def _simulate_guarded(
         return _simulate(Restarts(variant, cluster), compute)
 
     with detect_nested_launch(program.sandbox) as folder:
-        program = replace(program, run_folder=folder, relevant=RelevantExperiments() if explain else None)
+        relevant = RelevantExperiments()
+        program = replace(program, run_folder=folder, relevant=relevant if explain or program.main.experiment else None)
         restarts = Restarts(program, cluster)
         try:
             record = _simulate(restarts, compute)
         except RunError as error:
-            explain_by_reruns(error, restarts.program, rerun)
+            if program.main.experiment is None:
+                explain_by_reruns(error, restarts.program, rerun)
             raise
     record.collective_seconds = partial(_collective_seconds, cluster, len(program.environment))
+    record.has_reentrant_checkpoints = Experiment.NON_REENTRANT in relevant.in_order()
     record.cluster = cluster
     record.compute_model = compute
     record.measures_host = program.measure_host

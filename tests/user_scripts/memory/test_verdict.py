@@ -227,6 +227,7 @@ def test_only_memory_that_keeps_rising_grows(base, rate, steps, period):
     assert growth_per_step([base + rate * step for step in range(steps)], 80 * GIB) == rate
     assert not growth_per_step([base + rate * min(step, steps // 2) for step in range(steps)], 80 * GIB)
     assert not growth_per_step([base + rate * (step % period) for step in range(steps)], 80 * GIB)
+    assert not growth_per_step([0, *(8 * GIB + rate * (step % period) for step in range(steps))], 80 * GIB)
 
 
 def test_a_script_may_catch_the_error_to_find_its_batch_size(simulate):
