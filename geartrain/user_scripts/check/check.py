@@ -191,8 +191,8 @@ def _split_resume_args(resume_args: str | Sequence[object]) -> tuple[str, ...]:
 
 def _describe_failure(run: ScriptRecording) -> str | None:
     """Return the run's error with the failed rank's last output, which may be the script's usage message."""
-    if run.error is None:
-        return None
+    if run.error is None or "\n  fix: " in run.error:  # a verified fix comes last
+        return run.error
     for rank in run.ranks:
         if rank.exit and rank.exit.reason == "error" and rank.exit.output:
             lines = rank.exit.output.splitlines()[-_MAX_OUTPUT_LINES:]
