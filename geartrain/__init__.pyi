@@ -33,7 +33,7 @@ from .run.compare.compare import compare as compare
 from .run.compare.comparison import Comparison as Comparison
 from .run.conformance.check import check as check
 from .run.conformance.report import CheckReport as CheckReport
-from .run.job import Job as Job
+from .run.job import JobConfig as JobConfig
 from .run.predictions import predict as predict
 from .run.run import Run as Run
 from .run.self_test import SelfTestReport as SelfTestReport

@@ -11,7 +11,7 @@ from geartrain.common.errors import ConfigurationError
 from geartrain.planning.plan import PlanOptions
 from geartrain.planning.search import plan
 from geartrain.planning.types import Plan, PlanRequest
-from geartrain.run.job import Job
+from geartrain.run.job import JobConfig
 
 # Without pruning, deep models and large clusters take minutes each.
 WORKLOADS = (
@@ -45,7 +45,7 @@ class Answer:
 
 def random_question(generator: random.Random) -> PlanRequest:
     workers = generator.choice(WORKERS)
-    job = Job(
+    job = JobConfig(
         workload=generator.choice(WORKLOADS),
         batch=workers * generator.choice(SAMPLES_PER_WORKER),
         framework=generator.choice(FRAMEWORKS),

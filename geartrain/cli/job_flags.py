@@ -1,4 +1,4 @@
-"""The flags that describe a job, which `plan` and `predict` share. They are the fields of `geartrain.Job`."""
+"""The flags that describe a job, which `plan` and `predict` share. They are the fields of `geartrain.JobConfig`."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def with_job_flags(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def pop_models(job: dict[str, Any]) -> list[str]:
-    """Remove and return the models among the flags of a job, and leave the others as arguments of `Job`."""
+    """Remove and return the models among the flags of a job, and leave the others as arguments of `JobConfig`."""
     if job["workers"] is not None:
         job["workers"] = parse_worker_counts(job["workers"])
     return [*(job.pop("model") or ()), *(job.pop("workload") or ())]

@@ -49,7 +49,7 @@ from geartrain.prediction.settings import (
 from geartrain.run import arguments
 from geartrain.run.arguments import ClusterLike, WorkloadLike
 from geartrain.run.config import takes_fields_of
-from geartrain.run.job import Job
+from geartrain.run.job import JobConfig
 from geartrain.run.run import Run
 from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
@@ -63,7 +63,7 @@ _GC_THRESHOLD = 2_000_000  # the search makes no cycles, and scanning its cached
 
 
 @dataclass(frozen=True, kw_only=True)
-class _PlanArguments(Job):
+class _PlanArguments(JobConfig):
     cluster: ClusterLike | None = None
     tokens: float | str | None = None
     examples: float | str | None = None
@@ -83,7 +83,7 @@ class _PlanArguments(Job):
 def plan(given: _PlanArguments) -> PlanResult:
     """Find the fastest way to train a model, what it costs, and the cheapest of several GPU types and counts.
 
-    It takes the fields of `geartrain.Job`, and chooses those that are not given.
+    It takes the fields of `geartrain.JobConfig`, and chooses those that are not given.
 
     Args:
         gpu: "all" means those with a list price, which is the default for a language model, and for any workload with
@@ -184,7 +184,7 @@ def _parse_arguments(given: _PlanArguments) -> PlanOptions:
 class PlanOptions:
     """The parsed arguments of `plan` that are the same for every type and number of devices."""
 
-    job: Job
+    job: JobConfig
     length: JobLength | None = None
     limits: Limits = field(default_factory=Limits)
     emit: str | None = None

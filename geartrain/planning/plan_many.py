@@ -31,7 +31,7 @@ from geartrain.planning.search import search
 from geartrain.planning.types import Plan
 from geartrain.run import arguments
 from geartrain.run.config import takes_fields_of
-from geartrain.run.job import Job
+from geartrain.run.job import JobConfig
 
 
 @dataclass(frozen=True, repr=False, kw_only=True)
@@ -109,7 +109,7 @@ class PlanManyResult(Result):
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Trials(Job):
+class _PlanManyArguments(JobConfig):
     workloads: Sequence[str] = field(kw_only=False)
     workload: str | None = None
     tokens: float | str | None = None
@@ -118,8 +118,8 @@ class _Trials(Job):
 
 
 @accepts_ranks
-@takes_fields_of(_Trials)
-def plan_many(trials: _Trials) -> PlanManyResult:
+@takes_fields_of(_PlanManyArguments)
+def plan_many(trials: _PlanManyArguments) -> PlanManyResult:
     """Choose each trial's parallel layout, GPUs and start so that all finish soonest, as Saturn does.
 
     Each trial is predicted as if it ran alone, with the same batch size on any number of GPUs.
@@ -129,7 +129,7 @@ def plan_many(trials: _Trials) -> PlanManyResult:
         gpu, workers: The type and number of the GPUs that the trials share.
         completed_steps: The step of each trial's last checkpoint, to plan the remaining work again after a trial
             was stopped or the number of GPUs changed. The time to restart is not counted.
-        tokens, progress: See `geartrain.plan`. The fields of `geartrain.Job` apply to each trial.
+        tokens, progress: See `geartrain.plan`. The fields of `geartrain.JobConfig` apply to each trial.
 
     Raises:
         ConfigurationError: If an argument is invalid, or a trial does not fit even on all GPUs.

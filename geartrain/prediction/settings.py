@@ -92,7 +92,7 @@ def micro_batch_size(spec: RunSpec) -> int:
 def with_settings(
     spec: RunSpec, micro_batch: int | None, gradient_checkpointing: bool | None, fused_loss: bool | None
 ) -> RunSpec:
-    """Return the run with these fields of a `Job`. Raises `ConfigurationError` if its strategy lacks one."""
+    """Return the run with these fields of a `JobConfig`. Raises `ConfigurationError` if its strategy lacks one."""
     options: dict[str, object] = {}
     if micro_batch is not None:
         options["num_microbatches"] = math.ceil(local_batch(spec) / micro_batch)

@@ -1,4 +1,4 @@
-"""`Job`, the description of a training job that `plan`, `predict` and `sweep` share."""
+"""`JobConfig`, the description of a training job that `plan`, `predict` and `sweep` share."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _OPTIMIZER_BY_TRAINER_NAME = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Job:
+class JobConfig:
     """What is trained, how, and on which hardware. The fields are the arguments of `plan`, `predict` and `sweep`.
 
     `plan` chooses the settings that are None, and `predict` leaves them off.

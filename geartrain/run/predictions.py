@@ -21,7 +21,7 @@ from geartrain.prediction.settings import is_fine_tune, trainer_framework, with_
 from geartrain.run import arguments
 from geartrain.run.arguments import StrategyLike
 from geartrain.run.config import takes_fields_of
-from geartrain.run.job import Job
+from geartrain.run.job import JobConfig
 from geartrain.run.run import LOCAL_CLUSTER_NAME, expand_run_grid, to_run_specs
 from geartrain.strategies.model_parallel.framework_config import ParsedFrameworkConfig, read_framework_config
 from geartrain.strategies.model_parallel.osdp import OSDP
@@ -34,7 +34,7 @@ _DEFAULT_TOKENS_PER_WORKER = 8192
 
 
 @dataclass(frozen=True, kw_only=True)
-class PredictOptions(Job):
+class PredictOptions(JobConfig):
     """The arguments of `predict`."""
 
     strategies: StrategyLike | Iterable[StrategyLike] | None = None
@@ -50,7 +50,7 @@ class PredictOptions(Job):
 def predict(job: PredictOptions) -> Predictions:
     """Predict and explain the cost of a step for each cluster, worker count and strategy, without training.
 
-    It takes the fields of `geartrain.Job`, where `workers` defaults to 1, 2, 4 and 8, and these:
+    It takes the fields of `geartrain.JobConfig`, where `workers` defaults to 1, 2, 4 and 8, and these:
 
     Args:
         strategies: One or several; see `geartrain.Run`. The path of a DeepSpeed or Accelerate config also sets the

@@ -30,7 +30,7 @@ from geartrain.common.units import (
 )
 from geartrain.perf.cluster.spec import Cluster
 from geartrain.prediction.what_if import CLUSTER_SETTERS, with_cluster_value
-from geartrain.run.job import Job
+from geartrain.run.job import JobConfig
 
 AxisValue = float | int | str
 
@@ -42,7 +42,7 @@ MAX_NUM_VALUES = 10_000
 SWEEPABLE_RUN_PARAMETERS = ("ranks", "batch", "batch_per_worker", "micro_batch", "seq_len", "lora_rank")
 """Keys of the integer fields of a job. Its other fields take words."""
 
-JOB_KEYS = frozenset({*SWEEPABLE_RUN_PARAMETERS, *(field.name for field in fields(Job))})
+JOB_KEYS = frozenset({*SWEEPABLE_RUN_PARAMETERS, *(field.name for field in fields(JobConfig))})
 
 STRATEGY_OPTION_PREFIX = "strategy."
 """Prefix of the keys that sweep a strategy option."""

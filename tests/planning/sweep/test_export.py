@@ -78,7 +78,7 @@ def test_curves_file_has_both_charts_and_a_legend(one_axis):
 def test_json_and_csv_agree(two_axes):
     grid, folder = two_axes
     exported = json.loads((folder / "sweep.json").read_text())
-    assert exported["format"] == 1 and exported["strategies"] == [str(make_job(name).strategy) for name in STRATEGIES]
+    assert exported["format"] == 1 and exported["strategies"] == [str(make_job(name).strategies) for name in STRATEGIES]
     assert [axis["key"] for axis in exported["axes"]] == ["links.bandwidth", "ranks"]
     rows = list(csv.DictReader(io.StringIO((folder / "sweep.csv").read_text())))
     assert len(rows) == len(grid.points) * len(STRATEGIES)
