@@ -289,7 +289,8 @@ def prediction_display_items(
         if details:
             fields.append(Paragraph(assumptions.describe_accuracy(run.spec, run.error_range), label="Accuracy"))
             fields.append(Paragraph(f"{run.estimator}; kernel times: {run.spec.compute_model}", label="Method"))
-            fields += [Paragraph(f"{run.spec.strategy.name}: {note}", "dim", label="Note") for note in run.notes]
+            prefix = f"{run.spec}: " if len(predictions) > 1 else ""
+            fields += [Paragraph(prefix + note, "dim", label="Note") for note in run.notes]
         elif len(predictions) == 1 and (
             isinstance(run.spec.strategy, LayoutSearch) or run.spec.strategy.effect != "exact"
         ):

@@ -103,7 +103,7 @@ def test_point_of_a_sweep_is_the_prediction_of_that_job(name, values):
     ("job", "argument", "ruled_out"),
     [
         ({"workload": "qwen3-14b", "qlora": True, "seq_len": 8192}, "use_liger_kernel", {"fused_loss": False}),
-        ({"workload": "Qwen/Qwen3-1.7B", "seq_len": 2048}, "optim", {"optimizer": "adamw"}),
+        ({"workload": "Qwen/Qwen3-1.7B", "seq_len": 2048, "batch": 1}, "optim", {"optimizer": "adamw"}),
     ],
 )
 def test_search_turns_on_what_the_job_needs(job, argument, ruled_out):
@@ -120,6 +120,14 @@ def test_each_way_out_of_a_failed_plan_leads_to_a_plan(model, flag, capsys):
     ways = [line.partition("fits with ")[2].split() for line in output.err.splitlines() if "fits with " in line]
     assert code == 2 and [way[0] for way in ways] == [flag, "--gpu"]
     assert [run([*command, *way], capsys)[0] for way in ways] == [0, 0]
+
+
+@pytest.mark.extended
+def test_trainer_keeps_the_state_of_embeddings_in_32_bits():
+    # Simulating this job's files, with bitsandbytes 0.51, gave 2.42 GiB.
+    job = {"seq_len": 2048, "optimizer": "adamw_bnb_8bit", "framework": "transformers", "batch": 1}
+    (step,) = gt.predict("llama3.2-1b:num_layers=4", gpu="1x4090", **job)
+    assert step.peak_memory.kinds["optimizer"] / 2**30 == pytest.approx(2.42, rel=0.01)
 
 
 def test_faster_device_is_not_promised_to_a_step_that_waits_for_the_host():

@@ -450,7 +450,17 @@ def partition_workload(
     if layout.head:
         workload, head_layers = separate_classifier_head_costs(workload, layout.head)
     profile = load_framework_for_workload(framework, workload)
+    if profile.name == "transformers" and workload.recipe.optimizer == "adamw8bit":
+        workload = _with_fp32_embedding_state(workload)
     return _shared_partitioned_model(workload, layout, profile, unreduced, head_layers)
+
+
+@lru_cache(maxsize=16)
+def _with_fp32_embedding_state(workload: Workload) -> Workload:
+    """The Trainer's `create_optimizer` exempts embeddings from 8-bit state: they take 8 bytes instead of 2."""
+    embeddings = [layer for layer in workload.layers if contains_op([layer], "embedding")]
+    numel = sum(parameter.numel for layer in embeddings for parameter in layer.parameters)
+    return replace(workload, optimizer_state=workload.optimizer_state + 6 * numel / workload.gradient_bytes)
 
 
 @lru_cache(maxsize=16)

@@ -51,7 +51,7 @@ def sweep(options: _SweepOptions) -> Sweep:
     Args:
         vary: Maps one or two parameters to their values, e.g. `{"links.bandwidth": "1Gbit/s..100Gbit/s", "workers": [2,
             8, 32]}`. A range has 25 values, or N with the suffix ":N"; integer ranges double at each step. Keys are
-            the fields of `geartrain.JobConfig`, "batch_per_worker", "strategy.OPTION", "links.bandwidth", "device.flops",
+            the fields of `geartrain.JobConfig`, "batch_per_worker", "strategy.OPTION", "links.bandwidth",
             or any other key of a cluster file. One or two strings like "workers=2..64" work too.
 
     Example:
