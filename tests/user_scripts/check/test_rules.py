@@ -88,11 +88,11 @@ MATCH_ONE_RANK = [
     "manual_shuffle", "fsdp1", "zero", "manual_zero", "dtensor_parallel", "powersgd", "gan", "fine_tuning",
     "synthetic_data", "learned_temperature", "transformer", "loss_scaling", "numpy_shuffle",
     "default_mesh", "sampling_with_replacement", "iterable_dataset", "augmentation", "normalized_targets",
-    "numpy_noise",
+    "numpy_noise", "update_on_rank_0",
 ]  # fmt: skip
 NOT_COMPARABLE = [
     "local_sgd", "pipeline", "mixture_of_experts", "diloco", "gossip",
-    "tied_pipeline", "update_on_rank_0", "root_mean_square",
+    "tied_pipeline", "root_mean_square",
 ]  # fmt: skip
 IN_CI = {
     *(cases[0] for cases in BUGS.values()),

@@ -318,6 +318,9 @@ class _ResumeComparison:
         earlier = [other for other in same_batch if other < index]
         if extra_steps is not None and extra_steps < 0 and index - extra_steps in same_batch:
             text = f"It continues with the batch of step {index - extra_steps}, and skips those before it."
+        elif earlier[:1] == [0] and step.loader_indices and has_new_epoch and not extra_steps:
+            text = "The next epoch is shuffled like the first."  # which loses no sample
+            return self._finding(text, fix, location=location, severity="warning")
         elif earlier:
             text = f"Step {index} trains on the batch of step {earlier[-1]} again."
         elif is_within_epoch:
