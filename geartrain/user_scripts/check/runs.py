@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property
@@ -11,6 +12,7 @@ from geartrain.common.options import Option, Placeholder
 from geartrain.user_scripts.check.recorded_run import ScriptRecording
 from geartrain.user_scripts.check.recording.checkpoint_observer import CheckpointAccess
 from geartrain.user_scripts.check.recording.recorder import RecordingOptions
+from geartrain.user_scripts.check.recording.records import DETAILED_STEPS
 from geartrain.user_scripts.sandbox.session import Sandbox
 
 DEFAULT_BOUNDS = RecordingOptions(max_steps=100, max_cpu_seconds=60.0, shorten_epochs=True)
@@ -112,6 +114,18 @@ class ScriptRuns:
         }
         return tuple(part for part in reached if not reached[part])
 
+    def without_overflows(self) -> ScriptRuns:
+        """Return runs at a lower loss scale if a `GradScaler` skipped a first update, which looks like accumulation."""
+        steps = [rank.steps for run in (self.main, self.one_rank) if run for rank in run.ranks if rank.steps[1:]]
+        scales = [step.loss_scale for own in steps for step in own if step.loss_scale]
+        if not scales or all(len(own[0].backward_passes) <= len(own[1].backward_passes) for own in steps):
+            return self
+        runs = copy.copy(self)
+        del runs.one_rank
+        options = replace(self.main.options, max_steps=DETAILED_STEPS, loss_scale=min(scales) / 4)
+        runs.main = self.record(self.num_ranks, options)
+        return runs
+
     def record(self, num_ranks: int, options: RecordingOptions) -> ScriptRecording:
         """Run the script in a fresh view of the files."""
         return self._record(num_ranks, options, self._sandbox, ()).without_parameters(self._private_parameters)
@@ -151,6 +165,9 @@ class ScriptRuns:
             notes.append("There was no sandbox, so each run of the script found the files of the earlier ones.")
         if names := sorted(self._private_parameters):
             notes.append(f"Only one rank trains {', '.join(names)}; those steps were not checked.")
+        if self.rehearsals and self.rehearsals[0].stop_reason == "time limit" and not self.unreached():
+            steps = self.rehearsals[0].steps_reached
+            notes.append(f"The job ran unchanged for {steps:,} step(s), and to its end only with short epochs.")
         if self.main.stop_reason == "CUDA graph":
             notes.append("Only the steps before the first CUDA graph were checked; turn graphs off to check more.")
         return notes

@@ -42,6 +42,9 @@ def train(rank, world):
     model = net if "no_ddp" in WORDS else nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.SGD(net.parameters(), 0.01, momentum=0.5)
     Path("log.txt").write_text("")
+    scaler = torch.amp.GradScaler("cpu", 8.0, enabled="overflow" in WORDS)
+    if "overflow" in WORDS:
+        net[0].bias.register_hook(lambda gradient: gradient * np.inf if rank and scaler.get_scale() > 4 else gradient)
     start = 0
     if Path("last").exists():
         weights, state, start = torch.load("last")  # BUG forgetful set_order hosts
@@ -55,8 +58,9 @@ def train(rank, world):
         if step <= start:
             continue
         optimizer.zero_grad()
-        compute_loss(model, x, world).backward()  # BUG no_ddp
-        optimizer.step()
+        scaler.scale(compute_loss(model, x, world)).backward()  # BUG no_ddp
+        scaler.step(optimizer)
+        scaler.update()
         if f"save={step}" in WORDS and rank == 0:
             torch.save((net.state_dict(), optimizer.state_dict(), step), "last")
         if f"barrier={step}" in WORDS and rank == 0:

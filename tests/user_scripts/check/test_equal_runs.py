@@ -42,7 +42,7 @@ BUGS = {
 }
 IN_CI = {
     *CORRECT[:5],
-    *("augmentation summed", "accumulation not_divided", "accumulation averaged_early"),
+    *("accumulation not_divided", "accumulation averaged_early"),
     *("resumable position", "lightning logged_on_rank_0"),
     *("micro_batches running_count", "micro_batches normalized", "micro_batches padding_counted"),
 }

@@ -46,6 +46,11 @@ def test_gradients_are_compared_despite_fixed_sizes(command):
     assert not report.findings and report.check("gradient-mismatch").status == "passed", report
 
 
+def test_updates_are_compared_although_one_rank_overflows():
+    report = gt.check_script(SCRIPT, ["overflow"])
+    assert not report.findings and report.check("update-mismatch").status == "passed", report
+
+
 def test_correct_job_passes_without_values():
     report = gt.check_script(SCRIPT, ["huge"], shapes_only=True)
     assert report and not report.findings, report

@@ -26,6 +26,7 @@ _MAX_DOUBLED_RANKS = 8
 
 def check_gradients(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     """Yield the first difference between the distributed run and one rank, or how far they are equal."""
+    runs = runs.without_overflows()
     unit = "step(s) equal to one rank"
     if runs.one_rank is None:
         result = OneRankComparisonResult(obstacle=runs.one_rank_error, remedy="Let it run with a world size of 1.")
