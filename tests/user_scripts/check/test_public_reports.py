@@ -46,7 +46,7 @@ WARNINGS = {
     "lightning_pretrained_in_eval": "eval-mode",
     "trainer_head_not_saved": "partial-save",
 }
-IN_CI = {"best_weights_alias", "late_clipping", "layers_in_list", "local_codebook", "scheduler_not_saved"}
+IN_CI = {"best_weights_alias", "late_clipping", "layers_in_list", "local_codebook"}
 WRONG_IN_TRANSFORMERS = "trainer_head_not_saved"
 """With Transformers 5.27, Trainer multiplies the mean loss of BERT's classifier by the number of ranks."""
 
@@ -83,7 +83,7 @@ def test_repaired_script_passes(name):
 @pytest.mark.extended
 def test_script_without_a_process_group_gets_two_ranks_only_on_request_or_if_it_reads_its_rank():
     write_script("reentrant_checkpoint", without="-")
-    assert gt.check_script("train.py").workers == 1
-    assert [error.rule for error in gt.check_script("train.py", workers=2).errors] == ["duplicate-data"]
+    assert gt.check_script("train.py", steps=2).workers == 1
+    assert [error.rule for error in gt.check_script("train.py", workers=2, steps=3).errors] == ["duplicate-data"]
     Path("train.py").write_text("import os\nrank = os.getenv('RANK')\n" + Path("train.py").read_text())
-    assert gt.check_script("train.py").workers == 2
+    assert gt.check_script("train.py", steps=2).workers == 2

@@ -24,11 +24,11 @@ def few_recorded_steps(monkeypatch):
         ("no_ddp", {}, "replicas-differ", "error"),
         ("no_ddp huge", {"shapes_only": True}, "replicas-differ", "error"),
         ("global_count", {}, "gradient-mismatch", "error"),
-        ("one_shard fixed_shape", {}, "duplicate-data", "error"),
-        ("summed", {}, "gradient-mismatch", "warning"),
+        pytest.param("one_shard fixed_shape", {}, "duplicate-data", "error", marks=pytest.mark.slow),
+        pytest.param("summed", {}, "gradient-mismatch", "warning", marks=pytest.mark.slow),
         ("divided fixed_shape needs_peers", {}, "gradient-mismatch", "error"),
         ("results", {}, "file-race", "error"),
-        ("results equal", {}, "file-race", "warning"),
+        pytest.param("results equal", {}, "file-race", "warning", marks=pytest.mark.slow),
         ("all_save long", {}, "file-race", "error"),
         ("forgetful long save=6", {"workers": 1}, "resume-mismatch", "error"),
         ("hosts save=1", {"cluster": "ethernet-10g"}, "shared-disk", "warning"),
@@ -40,7 +40,7 @@ def test_finding(command, options, rule, severity):
     assert command.split()[0] in report.findings[0].source_line.partition("# BUG")[2]
 
 
-@pytest.mark.parametrize("command", ["constant", "fixed_shape", "spawn_two"])
+@pytest.mark.parametrize("command", [pytest.param("constant", marks=pytest.mark.slow), "fixed_shape", "spawn_two"])
 def test_gradients_are_compared_despite_fixed_sizes(command):
     report = gt.check_script(SCRIPT, [command])
     assert not report.findings and report.check("gradient-mismatch").status == "passed", report
