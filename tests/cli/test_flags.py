@@ -45,6 +45,7 @@ FLAGS = {
     "check": [
         "--batch",
         "--cluster",
+        "--details",
         "--ignore",
         "--json",
         "--module",
@@ -54,6 +55,7 @@ FLAGS = {
         "--resume-args",
         "--sandbox",
         "--seed",
+        "--shapes-only",
         "--steps",
         "--strategies",
         "--strict",
