@@ -97,6 +97,7 @@ BENCHMARKS = (
         "the time that a perfect choice of layout loses",
         needs="--input RUNS.csv; see fit_frameworks.py",
     ),
+    Benchmark("plan-agreement", "accuracy.plan_agreement:measure", 8, "predictions against simulated Trainer jobs"),
     Benchmark("gpu-overlap", "accuracy.gpu_overlap:step_times", 3, "predicted overlap against simulated GPUs"),
     Benchmark("memory", "accuracy.memory:peak_memory", 3, "predicted against measured tensor memory"),
     Benchmark(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -12,15 +11,16 @@ from torch import Tensor, nn
 
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.models.hf_config_file import block_hf_hub_requests, build_transformers_config
-from geartrain.models.hf_download import missing_transformers_error
-from geartrain.models.hf_gpu_kernels import use_expert_and_mamba_kernels, use_flash_attention
-from geartrain.models.tracing.model_preset import TEXT_MODEL_OPTIONS, ModelPreset, example_tokens, language_model_loss
+from geartrain.models.hf_download import import_library
+from geartrain.models.hf_gpu_kernels import unchunked_expert_sums, use_expert_and_mamba_kernels, use_flash_attention
+from geartrain.models.tracing.model_preset import ModelPreset, example_tokens, language_model_loss
 from geartrain.models.tracing.traceable_model import adamw
 
 MAX_DEFAULT_SEQ_LEN = 8192
 """Cap on the default sequence length, since models are rarely trained at their full context length."""
 
 _CONTEXT_LENGTH_KEYS = ("max_position_embeddings", "n_positions", "max_seq_len", "seq_length")
+_POSITION_TABLE_KEYS = {"gpt2": "n_positions", "bert": "max_position_embeddings"}  # longer sequences extend these
 _SEQ_LEN_WITHOUT_CONTEXT_LIMIT = 512  # as T5 was trained
 
 _TRANSCRIPT_TOKENS = 128  # 30 seconds of speech have about 75 words
@@ -43,10 +43,10 @@ _OPTION_NAMES = {
 """Configuration keys whose workload option has another name."""
 
 
-def language_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset:
+def language_model_preset(values: Mapping[str, Any], source: str, seq_len: int | None = None) -> ModelPreset:
     """Return a preset for a text model's `config.json`. Transformers is imported only when the model is built.
 
-    Every integer and boolean in the configuration is an option.
+    Every integer and boolean in the configuration is an option. `seq_len` defaults to the context length.
     """
     keys = {}
     options: dict[str, Any] = {}
@@ -56,11 +56,17 @@ def language_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset
             keys[option] = key
             options[option] = value
     context_length = values.get("max_position_embeddings") or values.get("n_positions") or MAX_DEFAULT_SEQ_LEN
-    seq_len = min(context_length, MAX_DEFAULT_SEQ_LEN)
+    options["seq_len"] = seq_len or min(context_length, MAX_DEFAULT_SEQ_LEN)
+    options["attention"] = ("auto", "fused", "explicit", "padded")
+    if any("mamba" in key or "experts" in key for key in values) or "mamba" in values["model_type"]:
+        options["fused_layers"] = False
 
-    def model(seq_len: int = seq_len, attention: str = "fused", **overrides: int) -> nn.Module:
-        changes = {keys.get(option, option): value for option, value in overrides.items()}
-        return _build_model(_override_config(values, changes), source, attention)
+    def model(seq_len: int = 0, attention: str = "auto", fused_layers: bool = False, **overrides: int) -> nn.Module:
+        config = _override_config(values, {keys.get(option, option): value for option, value in overrides.items()})
+        positions = _POSITION_TABLE_KEYS.get(values["model_type"], "")
+        if positions in config:
+            config[positions] = max(config[positions], seq_len)
+        return _build_model(config, source, attention, fused_layers)
 
     return ModelPreset(
         model=model,
@@ -69,7 +75,7 @@ def language_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset
         source=source,
         loss=language_model_loss,
         optimizer=adamw,
-        options={**options, "seq_len": seq_len, **TEXT_MODEL_OPTIONS},
+        options=options,
         is_transformer=True,
         repeat_blocks=not values.get("is_encoder_decoder"),
         model_type=values["model_type"],
@@ -85,7 +91,7 @@ def auto_model_preset(values: Mapping[str, Any], source: str) -> ModelPreset:
         ConfigurationError: If `transformers` is not installed.
         TaskError: If the configuration is invalid.
     """
-    transformers = import_transformers(source)
+    transformers = import_library("transformers", source)
     config = build_transformers_config(values, source)
     text_config: Any = getattr(config, "text_config", None)
     if type(text_config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
@@ -181,14 +187,6 @@ def _default_seq_len(config: Any) -> int:
     return _SEQ_LEN_WITHOUT_CONTEXT_LIMIT
 
 
-def import_transformers(model_name: str) -> Any:
-    """Return the `transformers` module, or raise a `ConfigurationError` that says how to install it."""
-    try:
-        return importlib.import_module("transformers")
-    except ImportError as error:
-        raise missing_transformers_error(model_name) from error
-
-
 def _example_image(image_size: int, num_channels: int = 3, **unused_options: Any) -> Tensor:
     return torch.empty(1, num_channels, image_size, image_size)
 
@@ -205,9 +203,9 @@ def _override_config(values: Mapping[str, Any], changes: Mapping[str, int]) -> d
     return changed
 
 
-def _build_model(values: Mapping[str, Any], source: str, attention: str) -> nn.Module:
+def _build_model(values: Mapping[str, Any], source: str, attention: str, fused_layers: bool) -> nn.Module:
     with torch.device("cpu"):  # modules may create tensors when they are imported
-        transformers = import_transformers(source)
+        transformers = import_library("transformers", source)
         config = build_transformers_config(values, source)
     config.use_cache = False
     kernel = {"attn_implementation": "eager"} if attention == "explicit" else {}
@@ -235,9 +233,10 @@ def _build_model(values: Mapping[str, Any], source: str, attention: str) -> nn.M
         head.weight = nn.Parameter(torch.empty_like(head.weight))  # T5 unties it only when it loads a checkpoint
     if attention == "fused" and auto_class is transformers.AutoModelForCausalLM and module.is_backend_compatible():
         use_flash_attention(module)
-    use_expert_and_mamba_kernels(module)
+    if fused_layers:
+        use_expert_and_mamba_kernels(module)
     vars(module.base_model)["warn_if_padding_and_no_attention_mask"] = lambda *inputs: None  # it reads token ids
-    return _TensorOutputWrapper(module)
+    return _TensorOutputWrapper(module, is_padded=attention == "padded")
 
 
 def _auto_model_class(transformers: Any, config: Any) -> Any:
@@ -277,17 +276,27 @@ class _PairedInputWrapper(nn.Module):
 
 
 class _TensorOutputWrapper(nn.Module):
-    """Calls a `transformers` model on its main input and returns its logits or last hidden state."""
+    """Calls a `transformers` model on its main input and returns its logits, pooled output or last hidden state."""
 
-    def __init__(self, module: Any) -> None:
+    def __init__(self, module: Any, is_padded: bool = False) -> None:
         super().__init__()
         self.model = module
+        self.is_padded = is_padded
+
+    @property
+    def pretrained_model(self) -> Any:
+        """The model that PEFT adapts."""
+        return self.model
 
     def forward(self, inputs: Tensor) -> Tensor:
-        extra_inputs = {"decoder_input_ids": inputs} if self.model.config.is_encoder_decoder else {}
-        output = self.model(**{self.model.main_input_name: inputs}, **extra_inputs)
-        logits = getattr(output, "logits", None)
-        result: Tensor = output.last_hidden_state if logits is None else logits
+        arguments = {self.model.main_input_name: inputs}
+        if self.model.config.is_encoder_decoder:
+            arguments["decoder_input_ids"] = inputs
+        if self.is_padded:
+            arguments["attention_mask"] = (torch.arange(inputs.shape[1], device=inputs.device) > 0).expand_as(inputs)
+        with unchunked_expert_sums():
+            output = self.model(**arguments)
+        result: Tensor = output.get("logits", output.get("pooler_output", output.get("last_hidden_state")))
         return result
 
 

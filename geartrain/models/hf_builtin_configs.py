@@ -21,6 +21,7 @@ class HFConfig:
     config: Mapping[str, Any]
     num_parameters: int
     hub_names: Sequence[str] = ()
+    seq_len: int | None = None
 
 
 def _load_named_configs() -> dict[str, HFConfig]:
@@ -28,9 +29,8 @@ def _load_named_configs() -> dict[str, HFConfig]:
     configs = dict[str, HFConfig]()
     for name, table in tables.items():
         base = configs[table.pop("based_on")].config if "based_on" in table else {}
-        hub_names = table.pop("hub_names")
-        num_parameters = table.pop("num_parameters")
-        configs[name] = HFConfig(config={**base, **table}, num_parameters=num_parameters, hub_names=hub_names)
+        fields = {key: table.pop(key, None) for key in ("hub_names", "num_parameters", "seq_len")}
+        configs[name] = HFConfig(config={**base, **table}, **fields)
     return configs
 
 
@@ -38,38 +38,8 @@ NAMED_CONFIGS: Mapping[str, HFConfig] = _load_named_configs()
 """The configurations that are also workload presets, by preset name."""
 
 
-def _gpt2_config(hidden_size: int, num_layers: int, heads: int, num_parameters: int) -> HFConfig:
-    config = {"model_type": "gpt2", "n_embd": hidden_size, "n_layer": num_layers, "n_head": heads}
-    return HFConfig(config={**config, "vocab_size": 50_257, "n_positions": 1024}, num_parameters=num_parameters)
-
-
-def _bert_config(hidden_size: int, num_layers: int, heads: int, num_parameters: int) -> HFConfig:
-    config = {
-        "model_type": "bert",
-        "hidden_size": hidden_size,
-        "num_hidden_layers": num_layers,
-        "num_attention_heads": heads,
-    }
-    config |= {"intermediate_size": 4 * hidden_size, "vocab_size": 30_522, "max_position_embeddings": 512}
-    return HFConfig(config=config, num_parameters=num_parameters)
-
-
-def _llama_config(
-    hidden_size: int,
-    num_layers: int,
-    heads: tuple[int, int],
-    intermediate_size: int,
-    num_parameters: int,
-    **overrides: Any,
-) -> HFConfig:
-    config = {
-        "model_type": "llama",
-        "hidden_size": hidden_size,
-        "num_hidden_layers": num_layers,
-        "intermediate_size": intermediate_size,
-    }
-    config |= {"num_attention_heads": heads[0], "num_key_value_heads": heads[1], "vocab_size": 32_000}
-    return HFConfig(config={**config, "max_position_embeddings": 4096, **overrides}, num_parameters=num_parameters)
+def _derived_config(preset: str, num_parameters: int, **changes: Any) -> HFConfig:
+    return HFConfig(config={**NAMED_CONFIGS[preset].config, **changes}, num_parameters=num_parameters)
 
 
 def _whisper_config(hidden_size: int, num_layers: int, num_parameters: int, **overrides: int) -> HFConfig:
@@ -83,12 +53,6 @@ def _whisper_config(hidden_size: int, num_layers: int, num_parameters: int, **ov
 
 
 KNOWN_CONFIGS: Mapping[str, HFConfig] = {
-    "gpt2": _gpt2_config(768, 12, 12, 124_439_808),
-    "gpt2-medium": _gpt2_config(1024, 24, 16, 354_823_168),
-    "gpt2-large": _gpt2_config(1280, 36, 20, 774_030_080),
-    "gpt2-xl": _gpt2_config(1600, 48, 25, 1_557_611_200),
-    "bert-base-uncased": _bert_config(768, 12, 12, 109_482_240),
-    "bert-large-uncased": _bert_config(1024, 24, 16, 335_141_888),
     "whisper-tiny": _whisper_config(384, 4, 37_760_640),
     "whisper-base": _whisper_config(512, 6, 72_593_920),
     "whisper-small": _whisper_config(768, 12, 241_734_912),
@@ -101,23 +65,18 @@ KNOWN_CONFIGS: Mapping[str, HFConfig] = {
     # These two have the default dimensions of their types.
     "wav2vec2-base": HFConfig(config={"model_type": "wav2vec2"}, num_parameters=94_371_712),
     "vit-base": HFConfig(config={"model_type": "vit"}, num_parameters=86_389_248),
-    "TinyLlama/TinyLlama-1.1B-Chat-v1.0": _llama_config(
-        2048, 22, (32, 4), 5632, 1_100_048_384, max_position_embeddings=2048
+    "TinyLlama/TinyLlama-1.1B-Chat-v1.0": _derived_config(
+        "llama-7b", 1_100_048_384, hidden_size=2048, num_hidden_layers=22, num_key_value_heads=4, intermediate_size=5632
     ),
-    "meta-llama/Llama-2-7b-hf": _llama_config(4096, 32, (32, 32), 11_008, 6_738_415_616),
-    "meta-llama/Llama-2-13b-hf": _llama_config(5120, 40, (40, 40), 13_824, 13_015_864_320),
-    "meta-llama/Llama-2-70b-hf": _llama_config(8192, 80, (64, 8), 28_672, 68_976_648_192),
-    **{hub_name: known for known in NAMED_CONFIGS.values() for hub_name in known.hub_names},
-    "mistralai/Mistral-7B-v0.1": _llama_config(
-        4096,
-        32,
-        (32, 8),
-        14_336,
+    "mistralai/Mistral-7B-v0.1": _derived_config(
+        "llama3-8b",
         7_241_732_096,
         model_type="mistral",
+        vocab_size=32_000,
         max_position_embeddings=32_768,
         sliding_window=4096,
     ),
+    **{hub_name: known for known in NAMED_CONFIGS.values() if not known.seq_len for hub_name in known.hub_names},
 }
 """Built-in configurations by Hub name."""
 

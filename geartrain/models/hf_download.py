@@ -6,6 +6,7 @@ import importlib.util
 import os
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from geartrain.common.errors import ConfigurationError, TaskError, UnknownNameError
 from geartrain.common.usercode.trust_policy import check_download_trusted
@@ -27,14 +28,14 @@ def find_config_file(hub_name: str) -> Path:
     try:
         import huggingface_hub
     except ImportError as error:
-        raise missing_transformers_error(f"hf:{hub_name}") from error
+        raise _missing_library_error("transformers", f"hf:{hub_name}") from error
 
     with suppress(OSError, ValueError):
         cached = huggingface_hub.try_to_load_from_cache(hub_name, "config.json")
         if isinstance(cached, str):
             return Path(cached)
     if importlib.util.find_spec("transformers") is None:  # the download would be of no use
-        raise missing_transformers_error(f"hf:{hub_name}")
+        raise _missing_library_error("transformers", f"hf:{hub_name}")
     check_download_trusted(f"the configuration of {hub_name}")
     try:
         return Path(huggingface_hub.hf_hub_download(hub_name, "config.json"))
@@ -45,9 +46,16 @@ def find_config_file(hub_name: str) -> Path:
         raise UnknownNameError("cached or downloadable Hugging Face model", hub_name, known) from error
 
 
-def missing_transformers_error(model_name: str) -> ConfigurationError:
-    """Return the error that says how to install Transformers, which the model needs."""
+def import_library(package: str, needed_by: str) -> Any:
+    """Return an optional package, or raise a `ConfigurationError` that says how to install it."""
+    try:
+        return importlib.import_module(package)
+    except ImportError as error:
+        raise _missing_library_error(package, needed_by) from error
+
+
+def _missing_library_error(package: str, needed_by: str) -> ConfigurationError:
     return ConfigurationError(
-        f"{model_name} needs the package transformers, which is not installed\n"
-        "  install it (pip install transformers), or give a preset such as llama3-8b, gpt2 or bert-base"
+        f"{needed_by} needs the package {package}, which is not installed\n"
+        f"  install it (pip install {package}), or give a preset without options, such as llama3-8b or resnet50"
     )

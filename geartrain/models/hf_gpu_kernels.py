@@ -1,11 +1,13 @@
-"""Stand-ins for the GPU kernels that Transformers models are trained with, for tracing on meta tensors.
+"""The costs of GPU kernels that PyTorch lacks: FlashAttention, 4-bit matmuls, and fused experts and Mamba layers.
 
-Without a GPU, Transformers falls back to reference code that does far more work. The stand-ins have the matmuls and
-saved tensors of the GPU kernels. They do not compute the same values.
+They are traced only if a job asks for them. They have the matmuls and saved tensors of the kernels, not their values.
 """
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import MethodType
 from typing import Any
@@ -14,9 +16,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.models.tracing.lora import frozen_matmul
+from geartrain.perf.workload.low_precision import BITSANDBYTES_QUANTIZERS
 
 _ATTENTION_NAME = "geartrain_fused"
+_WEIGHTS_PER_SCALE = 64
+_Matmul = Callable[[Tensor, Tensor], Tensor]
 
 
 def use_flash_attention(model: Any) -> None:
@@ -38,6 +42,21 @@ def use_expert_and_mamba_kernels(model: nn.Module) -> None:
             vars(module)["forward"] = MethodType(_grouped_experts_forward, module)
         elif class_name.endswith("Mamba2Mixer"):
             vars(module)["forward"] = MethodType(_mamba2_forward, module)
+
+
+@contextmanager
+def unchunked_expert_sums() -> Iterator[None]:
+    """Make Transformers add the outputs of experts in one piece. A trace needs the same kernels at every batch size."""
+    moe: Any = sys.modules.get("transformers.integrations.moe")
+    original = getattr(moe, "_weighted_sum", None)
+    if original is None:
+        yield
+        return
+    vars(moe)["_weighted_sum"] = partial(original, chunk_bytes=sys.maxsize)
+    try:
+        yield
+    finally:
+        vars(moe)["_weighted_sum"] = original
 
 
 def _placeholder_attention_mask(batch_size: int, q_length: int, kv_length: int, **unused_settings: Any) -> Tensor:
@@ -87,14 +106,7 @@ def _grouped_linear(experts: Any, weight_name: str, inputs: Tensor, expert_ids: 
     matmul = partial(F.grouped_mm, offs=offsets)
     if not getattr(experts, "is_transposed", True):
         weight = weight.mT
-    # `apply_lora` adds the quantizer and the adapter.
-    quantizer = getattr(experts, "quantizer", "")
-    adapter = getattr(experts, f"{weight_name}_adapter", None)
-    if adapter is not None and not quantizer:  # PEFT adapts a stacked weight by adding to a copy of it
-        weight = torch.baddbmm(weight, adapter[0], adapter[1])
-    output = frozen_matmul(inputs, weight, matmul, quantizer)
-    if adapter is not None and quantizer:
-        output = output + matmul(matmul(inputs, adapter[0]), adapter[1])
+    output = frozen_matmul(inputs.to(weight.dtype), weight, matmul, getattr(experts, "quantizer", ""))
     bias = getattr(experts, f"{weight_name}_bias", None)
     return output if bias is None else output + bias.index_select(0, expert_ids)
 
@@ -141,3 +153,37 @@ def _run_chunked_scan_proxy_ops(mixer: Any, projected: Tensor) -> Tensor:
     torch.baddbmm(within_chunks, state_weights, chunk_states)
     gate = projected[..., : mixer.intermediate_size]
     return gate * torch.empty_like(gate)
+
+
+class _QuantizedMatmul(torch.autograd.Function):
+    """`matmul(x, weight)`, which dequantizes its 4-bit weight in forward, and again in backward."""
+
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight: Tensor, matmul: _Matmul, quantizer: str) -> Tensor:
+        ctx.save_for_backward(weight)
+        ctx.matmul = matmul
+        ctx.quantizer = quantizer
+        return matmul(x, _dequantize(weight, quantizer))
+
+    @staticmethod
+    def backward(ctx: Any, *grad_outputs: Tensor) -> tuple[Tensor, None, None, None]:
+        weight = _dequantize(ctx.saved_tensors[0], ctx.quantizer)
+        return ctx.matmul(grad_outputs[0], weight.mT), None, None, None
+
+
+def _dequantize(weight: Tensor, quantizer: str) -> Tensor:
+    """Return a new tensor shaped like `weight`, from a kernel that reads 4 bits per element."""
+    if quantizer in BITSANDBYTES_QUANTIZERS:  # two small kernels first restore the 8-bit scales
+        weight.new_empty(weight.numel() // _WEIGHTS_PER_SCALE, dtype=torch.uint8).float().add_(1.0)
+    ratio = 2 * weight.element_size()
+    packed = weight.new_empty(-(-weight.numel() // ratio))
+    return packed.repeat(ratio)[: weight.numel()].view(weight.shape)
+
+
+def frozen_matmul(x: Tensor, weight: Tensor, matmul: _Matmul, quantizer: str) -> Tensor:
+    """Return `matmul(x, weight)` for a weight `(..., in, out)` in the format `quantizer`, if there is one."""
+    if not quantizer or weight.requires_grad:  # PEFT adds the adapters of experts to a 16-bit copy of them
+        return matmul(x, weight)
+    quantized_matmul: Any = _QuantizedMatmul.apply
+    output: Tensor = quantized_matmul(x.to(weight.dtype), weight, matmul, quantizer)
+    return output.to(x.dtype)

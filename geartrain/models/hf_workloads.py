@@ -18,7 +18,6 @@ import torch
 from geartrain.models.hf_auto_model import (
     CONTRASTIVE_TYPES,
     auto_model_preset,
-    language_model_preset,
 )
 from geartrain.models.hf_builtin_configs import find_builtin_hf_config
 from geartrain.models.hf_config_file import read_hf_config
@@ -45,12 +44,7 @@ def hf_workload(hub_name: str, options: WorkloadOptions | None = None, *, name: 
     """
     if known := find_builtin_hf_config(hub_name):
         config = known.config
-        source = f"config.json of {hub_name}"
-        if known.hub_names:  # it is also a preset, whose default sequence length it keeps
-            preset = language_model_preset(config, source)
-        else:
-            preset = auto_model_preset(config, source)
-        preset = replace(preset, num_parameters=known.num_parameters)
+        preset = replace(auto_model_preset(config, f"config.json of {hub_name}"), num_parameters=known.num_parameters)
     else:
         config = read_hf_config(find_config_file(hub_name))
         preset = auto_model_preset(config, hub_name)

@@ -8,16 +8,15 @@ from dataclasses import replace
 from geartrain.models.hf_auto_model import language_model_preset
 from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.models.tracing.model_preset import ModelPreset
-from geartrain.models.zoo import alexnet, bert, dlrm, googlenet, gpt2, inception, llama, resnet, vgg
+from geartrain.models.zoo import alexnet, dlrm, googlenet, gpt2, inception, resnet, vgg
 
 
 def _transformers_presets() -> dict[str, ModelPreset]:
     """Return the presets that Transformers builds. It is imported only when one of them is traced."""
     presets = {}
     for name, known in NAMED_CONFIGS.items():
-        if name not in llama.PRESETS:  # those must work without Transformers
-            preset = language_model_preset(known.config, f"dimensions of {known.hub_names[0]}; AdamW")
-            presets[name] = replace(preset, num_parameters=known.num_parameters)
+        preset = language_model_preset(known.config, f"dimensions of {known.hub_names[0]}; AdamW", known.seq_len)
+        presets[name] = replace(preset, num_parameters=known.num_parameters)
     return presets
 
 
@@ -27,10 +26,7 @@ PRESETS: Mapping[str, ModelPreset] = {
     **googlenet.PRESETS,
     **inception.PRESETS,
     **resnet.PRESETS,
-    **bert.PRESETS,
     **gpt2.PRESETS,
-    **gpt2.GPT3_PRESETS,
-    **llama.PRESETS,
     **_transformers_presets(),
     **dlrm.PRESETS,
 }

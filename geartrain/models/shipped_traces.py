@@ -1,7 +1,8 @@
 """The traces of the presets that come with the package, with which predictions need neither PyTorch nor Transformers.
 
 The folder `traces` holds `index.json`, which describes the presets, and one file per preset. Each line of such a file
-is a key that stands for a set of options, a tab, and the trace as JSON.
+has, separated by tabs, a key that stands for a set of options, the shortest and the longest sequence that it holds for,
+and the trace as JSON. There `<a b c>` stands for the number `a + b * seq_len + c * seq_len**2`.
 
 `python -m tests.shipped_traces` writes them. They are used only while the sources that affect tracing are unchanged, so
 a change to a model or to the tracer takes effect at once.
@@ -9,8 +10,10 @@ a change to a model or to the tracer takes effect at once.
 
 from __future__ import annotations
 
+import json
 import logging
 import lzma
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache
@@ -18,10 +21,10 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from geartrain.models.model_trace import ModelTrace, traced_options
 from geartrain.models.trace_cache import source_digest, workload_from_json
 from geartrain.models.workload_options import OptionValue, WorkloadOptions, resolve_preset_options
 from geartrain.perf.workload.spec import Workload
-from geartrain.perf.workload.transforms import with_activation_checkpointing
 
 logger = logging.getLogger(__name__)
 
@@ -91,29 +94,44 @@ def describe_presets() -> dict[str, PresetMetadata]:
     return described
 
 
-def trace_key(preset: str, options: WorkloadOptions) -> str:
-    """Return a key that is equal for options that give the same trace, such as a default that is spelled out.
+def trace_key(options: WorkloadOptions) -> str:
+    """Return a key that is equal for resolved options that give the same trace, apart from the sequence length."""
+    options = traced_options(options)
+    model_options = {key: value for key, value in options.model_options.items() if key != "seq_len"}
+    return repr(replace(options, transformer_dtype="", model_options=model_options))
 
-    Activation checkpointing is not part of the key, since it is applied to a finished trace.
+
+def load_shipped_trace(preset: str, options: WorkloadOptions, *, name: str) -> Workload | None:
+    """Return the shipped trace of a preset as the workload `name`, or None if there is none for these options.
 
     Raises:
         ConfigurationError: If the preset does not accept an option.
     """
-    metadata = preset_metadata()[preset]
-    resolved = resolve_preset_options(preset, options, metadata.options, is_transformer=metadata.is_transformer)
-    return repr(replace(resolved, activation_checkpoint="none", transformer_dtype=""))
-
-
-def load_shipped_trace(preset: str, options: WorkloadOptions, *, name: str) -> Workload | None:
-    """Return the shipped trace of a preset as the workload `name`, or None if there is none for these options."""
     if current_index() is None:
         return None
-    prefix = f"{trace_key(preset, options)}\t"
+    metadata = preset_metadata()[preset]
+    options = resolve_preset_options(preset, options, metadata.options, is_transformer=metadata.is_transformer)
+    seq_len = int(options.model_options.get("seq_len", 0))
+    wanted = trace_key(options)
     path = TRACES_FOLDER / f"{preset}{TRACES_SUFFIX}"
     with lzma.open(path, "rt", encoding="utf-8") as lines:
         for line in lines:
-            if line.startswith(prefix):
+            key, shortest, longest, text = line.split("\t", 3)
+            if key == wanted and int(shortest) <= seq_len <= int(longest):
                 logger.info("Loaded the trace of %s from %s", name, path)
-                workload = replace(workload_from_json(line.removeprefix(prefix)), name=name)
-                return with_activation_checkpointing(workload, options.activation_checkpoint)
+                step, traced_as, linear_layers = evaluate_polynomials(text, seq_len).split("\t")
+                trace = ModelTrace(workload_from_json(step), json.loads(traced_as), tuple(json.loads(linear_layers)))
+                return trace.workload(name, options)
     return None
+
+
+def evaluate_polynomials(text: str, seq_len: int) -> str:
+    """Replace each `<a b c>` in a shipped trace with its value."""
+
+    @cache
+    def evaluate(coefficients: str) -> str:
+        constant, linear, quadratic = map(float, coefficients.split())
+        value = constant + linear * seq_len + quadratic * seq_len**2
+        return str(int(value) if value.is_integer() else value)
+
+    return re.sub("<(.*?)>", lambda match: evaluate(match[1]), text)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import importlib
 import inspect
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from geartrain.common.errors import ConfigurationError, UnknownNameError
+from geartrain.common.errors import UnknownNameError
+from geartrain.models.hf_download import import_library
 from geartrain.models.tracing.model_preset import ModelPreset, classification_loss
 from geartrain.models.tracing.traceable_model import adamw
 from geartrain.models.workload_options import TIMM_PREFIX
@@ -25,13 +24,7 @@ def timm_preset(name: str) -> ModelPreset:
         ConfigurationError: If timm is not installed.
         UnknownNameError: If timm does not define the model. Names on the Hub are not accepted, so nothing is loaded.
     """
-    try:
-        timm: Any = importlib.import_module("timm")
-    except ImportError as error:
-        raise ConfigurationError(
-            f"{TIMM_PREFIX}{name} needs the package timm, which is not installed\n"
-            "  install it (pip install timm), or give a preset such as resnet50"
-        ) from error
+    timm = import_library("timm", f"{TIMM_PREFIX}{name}")
     if not timm.is_model(name):
         raise UnknownNameError("model of timm", name, timm.list_models())
     try:

@@ -83,7 +83,7 @@ def source_digest() -> str:
 def _library_versions() -> str:
     """Return the versions of Python and of the libraries that trace a model, without importing them."""
     versions = [sys.version]
-    for library in ("torch", "transformers"):
+    for library in ("torch", "transformers", "peft"):
         versions += [distribution.version for distribution in metadata.distributions(name=library)]
     return " ".join(versions)
 

@@ -1,6 +1,7 @@
 """Parsing of the options that follow a workload's name: `NAME:key=value,key=value`.
 
 dtype                   fp32, tf32, bf16, fp16, bf16_mixed, fp16_mixed, fp8, mxfp8, nvfp4
+autocast                true, or false if mixed precision casts the whole model, as FSDP does
 activation_checkpoint   none, blocks (or full), all, or block indices such as 0-11+20
 optimizer               sgd, momentum, adamw, adamw8bit
 tuning                  full, lora, qlora
@@ -37,6 +38,7 @@ OPTIMIZERS = ("sgd", "momentum", "adamw", "adamw8bit")
 COMMON_OPTIONS: Mapping[str, tuple[str, ...]] = {
     "dtype": (*DTYPES, *MATMUL_FORMATS),
     "activation_checkpoint": CHECKPOINTING_MODES,
+    "autocast": ("true", "false"),
     "optimizer": OPTIMIZERS,
     "tuning": ("full", "lora", "qlora"),
 }
@@ -60,13 +62,14 @@ class WorkloadOptions:
     """The options of a workload. None means the model's default.
 
     Attributes:
-        dtype, optimizer, activation_checkpoint, tuning: See `COMMON_OPTIONS`.
+        dtype, autocast, optimizer, activation_checkpoint, tuning: See `COMMON_OPTIONS`.
         lora: The adapters; None if `tuning` is "full".
         transformer_dtype: The dtype of a transformer preset or Hugging Face model if `dtype` is None.
         model_options: Model-specific options by name.
     """
 
     dtype: str | None = None
+    autocast: bool = True
     optimizer: str | None = None
     activation_checkpoint: str = "none"
     tuning: str = "full"
@@ -97,6 +100,7 @@ def parse_workload_name(text: str) -> tuple[str, WorkloadOptions]:
         if key in pairs and pairs[key] not in allowed:
             raise UnknownNameError(f"{key} of a workload", pairs[key], allowed)
     common: dict[str, Any] = {key: pairs.pop(key) for key in COMMON_OPTIONS if key in pairs}
+    common["autocast"] = common.get("autocast") != "false"
     lora_options = {key: pairs.pop(key) for key in _LORA_OPTIONS if key in pairs}
     lora = _parse_lora_settings(name, common.get("tuning", "full"), lora_options)
     model_options = {key: _parse_option_value(value) for key, value in pairs.items()}
@@ -153,10 +157,11 @@ def resolve_preset_options(
     model_options = resolve_model_options(name.partition(":")[0], options.model_options, defaults)
     if "attention" in model_options and options.transformer_dtype == "fp32":
         model_options["attention"] = options.model_options.get("attention", "explicit")
-    dtype = options.dtype
-    if is_transformer and dtype is None:
-        dtype = options.transformer_dtype
-    return replace(options, dtype=dtype, model_options=model_options)
+    if is_transformer:
+        options = replace(
+            options, dtype=options.dtype or options.transformer_dtype, optimizer=options.optimizer or "adamw"
+        )
+    return replace(options, model_options=model_options)
 
 
 def resolve_model_options(

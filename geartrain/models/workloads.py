@@ -19,13 +19,14 @@ from geartrain.models.shipped_traces import load_shipped_trace, preset_metadata
 from geartrain.models.trace_cache import cached_workload
 from geartrain.models.workload_options import (
     TIMM_PREFIX,
+    OptionValue,
     WorkloadOptions,
     check_devices_support_dtype,
     default_transformer_dtype,
     parse_workload_name,
 )
 from geartrain.perf.cluster.device import Device
-from geartrain.perf.workload.spec import Workload
+from geartrain.perf.workload.spec import TrainingRecipe, Workload
 from geartrain.perf.workload.transforms import with_tf32_convolutions
 
 HF_PREFIX = "hf:"
@@ -39,8 +40,8 @@ def get_workload(text: str, *devices: Device) -> Workload:
         text: A preset name; "hf:ID" or "hf:path/config.json" (see `geartrain.models.hf_workloads`); "timm:NAME"; or
             "path/to/file.py:function" (see `geartrain.models.user_model`). Options may follow, as in
             ":dtype=bf16,activation_checkpoint=blocks" (see `geartrain.models.workload_options`).
-        devices: The devices that will run it. Transformers default to bf16 mixed precision and fused attention, unless
-            one of them lacks these. Convolutions of fp32 models default to tf32 if all of them have that.
+        devices: The devices that will run it. Transformers default to bf16 mixed precision, unless
+            one of them lacks it. Convolutions of fp32 models default to tf32 if all of them have that.
 
     Raises:
         UnknownNameError: If the name, an option or its value is unknown.
@@ -64,9 +65,11 @@ def get_workload(text: str, *devices: Device) -> Workload:
 
 
 def find_preset(name: str) -> str | None:
-    """Return the listed name of a preset, or None. Case and punctuation are ignored: "Llama3.1-8B" is llama3-8b."""
+    """Return the listed name of a preset, or None. "Llama3.1-8B" and its name on the Hub are llama3-8b."""
     if name in preset_metadata():
         return name
+    if builtin := find_builtin_hf_config(name.removeprefix(HF_PREFIX)):
+        return next((preset for preset, known in NAMED_CONFIGS.items() if known is builtin), None)
     normalized = _normalize_name(name)
     for preset_name in preset_metadata():
         if _normalize_name(preset_name) == normalized:
@@ -116,8 +119,37 @@ def _source_mtime(name: str) -> int:
 @cache
 def _build_workload(text: str, transformer_dtype: str, mtime: int) -> Workload:
     name, options = parse_workload_name(text)
-    options = replace(options, transformer_dtype=transformer_dtype)
-    cache_key = f"{text} {transformer_dtype}"
+    workload = _load_or_trace(name, replace(options, transformer_dtype=transformer_dtype), text)
+    if workload.compute_element_size != 2:
+        return workload
+    return replace(workload, retrace=partial(_cast_workload, text, transformer_dtype, mtime))
+
+
+@cache
+def _cast_workload(text: str, transformer_dtype: str, mtime: int, fused_kernels: bool) -> Workload:
+    """See `Workload.retrace`."""
+    workload = _build_workload(text, transformer_dtype, mtime)
+    name, options = parse_workload_name(text)
+    changes = fused_kernel_options(workload.recipe) if fused_kernels else {}
+    if not (changes or workload.autocast):
+        return workload
+    model_options = {**changes, **options.model_options}
+    options = replace(options, transformer_dtype=transformer_dtype, autocast=False, model_options=model_options)
+    return _load_or_trace(name, options, text)
+
+
+def fused_kernel_options(recipe: TrainingRecipe) -> dict[str, OptionValue]:
+    """Return the model options that replace the reference code of Transformers, where a trace has run any."""
+    options: dict[str, OptionValue] = {}
+    if recipe.model_options.get("attention") == "auto" and recipe.attention != "fused":
+        options["attention"] = "fused"
+    if recipe.model_options.get("fused_layers") is False:
+        options["fused_layers"] = True
+    return options
+
+
+def _load_or_trace(name: str, options: WorkloadOptions, text: str) -> Workload:
+    cache_key = f"{text} {options}"
     trace = partial(_trace, name, options, text)
     if preset := find_preset(name):
         return load_shipped_trace(preset, options, name=text) or cached_workload(cache_key, trace)

@@ -225,7 +225,7 @@ def _build_rank_memory(
     if rank < placement.num_workers:
         if overhead:  # only GPUs have overhead, and only they have a caching allocator
             cached = cost.cached_memory
-        if cost.retained_inputs:
+        if cost.retained_inputs and kinds.get("activations"):  # the peak may come after backward
             uncertainty = _with_retained_inputs(uncertainty, cost.retained_inputs / kinds["activations"])
         if overhead and cost.expandable_segments:
             cached += overhead.pop("allocator", 0)

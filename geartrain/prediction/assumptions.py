@@ -14,7 +14,7 @@ from geartrain.prediction.run_spec import RunSpec
 _DISPLAY_NAMES = {
     "fused": "fused attention",
     "explicit": "unfused attention",
-    "padded": "fused attention with a padding mask",
+    "padded": "fused attention with a mask",
     "adamw": "AdamW",
     "adamw8bit": "8-bit AdamW",
     "adam": "Adam",

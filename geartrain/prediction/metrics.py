@@ -91,9 +91,9 @@ def step_time_at_peak(spec: RunSpec, placement: Placement, *, count_masked: bool
             peak += num_workers * placement.cluster.node(node)[0].device.peak_flops_for_dtype(dtype)
     except UnknownNameError:
         return None
-    flop_per_sample = spec.workload.model_flop
+    flop_per_sample = spec.workload_in_compute_dtype.model_flop
     if not count_masked:
-        flop_per_sample -= _masked_attention_flop(spec.workload)
+        flop_per_sample -= _masked_attention_flop(spec.workload_in_compute_dtype)
     return spec.batch * flop_per_sample / peak
 
 

@@ -108,7 +108,8 @@ class RunSpec:
     @property
     def workload_in_compute_dtype(self) -> Workload:
         """The workload converted to the dtype that the strategy computes in. MFU and efficiency are based on it."""
-        return with_param_dtype(self.workload, getattr(self.strategy, "param_dtype", None))
+        workload = self.framework_profile.adapt_workload(self.workload)
+        return with_param_dtype(workload, getattr(self.strategy, "param_dtype", None))
 
     @property
     def service_placements(self) -> tuple[ServicePlacement, ...]:

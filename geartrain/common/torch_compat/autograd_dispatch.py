@@ -214,19 +214,16 @@ def in_nested_backward() -> bool:
     return False
 
 
-def meta_flash_attention(q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool) -> Tensor:
-    """Run CUDA's flash attention op on meta tensors and return its differentiable output."""
-    if q.shape[-1] == v.shape[-1]:
+def meta_flash_attention(
+    q: Tensor, k: Tensor, v: Tensor, dropout: float, causal: bool, bias: Tensor | None = None
+) -> Tensor:
+    """Run CUDA's fused attention op on meta tensors and return its differentiable output."""
+    if bias is None and q.shape[-1] == v.shape[-1]:
         outputs = torch.ops.aten._scaled_dot_product_flash_attention(q, k, v, dropout, causal)
-    else:  # as in latent attention, for which SDPA selects another fused kernel
-        outputs = torch.ops.aten._scaled_dot_product_efficient_attention(q, k, v, None, True, dropout, causal)
+    else:  # for a mask or latent attention, SDPA selects another kernel
+        outputs = torch.ops.aten._scaled_dot_product_efficient_attention(q, k, v, bias, True, dropout, causal)
     out: Tensor = outputs[0]
     return out
-
-
-def meta_masked_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor, dropout: float) -> Any:
-    """Run CUDA's memory-efficient attention op with an additive mask on meta tensors, and return all its outputs."""
-    return torch.ops.aten._scaled_dot_product_efficient_attention(q, k, v, mask, True, dropout, False)
 
 
 def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:

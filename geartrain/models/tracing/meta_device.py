@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import cache
 from typing import Any, Literal, Self
 
@@ -14,11 +14,13 @@ from torch.overrides import TorchFunctionMode
 
 from geartrain.common.resource_limits import check_memory
 from geartrain.common.torch_compat import TENSOR_ITEM_OP, DispatchMode, meta_flash_attention
-from geartrain.common.torch_compat.autograd_dispatch import meta_masked_attention
+from geartrain.common.torch_compat.autocast import META_AUTOCAST_DEVICE
 from geartrain.common.torch_compat.introspection import operator_schema
 from geartrain.perf.capture.constant_folding import ConstantFolder
 from geartrain.perf.capture.memory_tracker import map_tensors, storage_key, tensors_in
 from geartrain.training.task.definition import Task
+
+_MAX_CACHED_SHAPES = 20_000
 
 StepFn = Callable[[nn.Module, int], Tensor]
 """Function from a meta module and a batch size to a scalar loss."""
@@ -26,9 +28,9 @@ StepFn = Callable[[nn.Module, int], Tensor]
 OptimizerFactory = Callable[[Iterable[nn.Parameter]], torch.optim.Optimizer]
 
 
-def copy_to_meta(module: nn.Module) -> nn.Module:
-    """Return a copy of `module` on the meta device, without allocating and with weight tying kept."""
-    memo: dict[int, Any] = {}
+def copy_to_meta(module: nn.Module, replacements: Mapping[nn.Module, nn.Module] | None = None) -> nn.Module:
+    """Return a copy of `module` on the meta device, with weight tying kept and some submodules replaced."""
+    memo: dict[int, Any] = {id(old): new for old, new in (replacements or {}).items()}
     for p in module.parameters():
         memo[id(p)] = nn.Parameter(torch.empty_like(p, device="meta"), requires_grad=p.requires_grad)
     for b in module.buffers():
@@ -66,42 +68,6 @@ class FusedDropoutMode(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-class PaddingMaskMode(TorchFunctionMode):
-    """Runs fused attention as SDPA does for a padded batch, whose mask FlashAttention does not accept.
-
-    The other kernel computes masked scores too, and saves the mask and a copy of the keys and values for each head.
-    """
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(func, "__name__", "") != "_scaled_dot_product_flash_attention":
-            return func(*args, **(kwargs or {}))
-        query, key, value, dropout = args[:4]
-        batch, heads, seq_len, _ = query.shape
-        if key.shape[1] != heads:
-            group_size = heads // key.shape[1]
-            key = key.repeat_interleave(group_size, dim=1)
-            value = value.repeat_interleave(group_size, dim=1)
-        mask = query.new_zeros(batch, 1, seq_len, key.shape[2]).expand(-1, heads, -1, -1)
-        return meta_masked_attention(query, key, value, mask, dropout)
-
-
-class AutocastMode(TorchFunctionMode):
-    """Runs matmuls and attention on fp32 tensors in `dtype`, as autocast does on tensors that are not meta."""
-
-    def __init__(self, dtype: torch.dtype) -> None:
-        super().__init__()
-        self._dtype = dtype
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name = getattr(func, "__name__", "")
-        if name in ("linear", "matmul", "bmm", "_grouped_mm") or name.startswith("_scaled_dot_product"):
-            args = map_tensors(args, self._cast)
-        return func(*args, **(kwargs or {}))
-
-    def _cast(self, tensor: Tensor) -> Tensor:
-        return tensor.to(self._dtype) if tensor.dtype == torch.float32 else tensor
-
-
 def check_models_fit_in_ram(task: Task, copies: int, advice: str, seed: int = 0) -> int:
     """Return the bytes of `copies` models with gradients. Raises `ConfigurationError` if they exceed RAM."""
     tensors = [*(model := build_meta_model(task, seed)).parameters(), *model.buffers()]
@@ -109,6 +75,12 @@ def check_models_fit_in_ram(task: Task, copies: int, advice: str, seed: int = 0)
     subject = "a model" if copies == 1 else f"{copies:,} models"
     check_memory(2 * copies * size, f"{subject} of task {task.name!r} with gradients", advice)
     return 2 * copies * size
+
+
+@cache
+def _shared_shapes(default_dtype: torch.dtype) -> dict[Any, _OpOutputMetadata | None]:
+    """Return the outputs of operators by their inputs. Variants of one job mostly run the same operators."""
+    return {}
 
 
 class MetaShapeCache(DispatchMode):
@@ -121,7 +93,9 @@ class MetaShapeCache(DispatchMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self._cache: dict[Any, _OpOutputMetadata | None] = {}
+        if len(_shared_shapes(torch.get_default_dtype())) > _MAX_CACHED_SHAPES:
+            _shared_shapes.cache_clear()
+        self._cache = _shared_shapes(torch.get_default_dtype())
         self._constants = ConstantFolder()
         self._attention = _FusedAttentionPatch()
 
@@ -147,6 +121,10 @@ class MetaShapeCache(DispatchMode):
     def _run_op_with_cached_shapes(self, func: Any, args: Any, kwargs: Any) -> Any:
         if func.__name__ == "_grouped_mm.default" and args[0].is_meta:
             return _grouped_matmul_output(*args[:3])
+        if func.__name__ == "_scaled_dot_product_efficient_attention.default" and args[0].is_meta:
+            # Without the padding of the log-sum-exp to 32 queries, all sizes are polynomials of the sequence length.
+            output, logsumexp, *rng_state = func(*args, **kwargs)
+            return output, logsumexp.new_empty(output.shape[:-1]), *rng_state
         effect = _classify_op_mutation(func)
         key = (func, _cache_key(args), _cache_key(kwargs)) if effect else None
         if key is None or _UNCACHEABLE in key:
@@ -208,9 +186,17 @@ def _fused_sdpa(
     is_causal: bool = False,
     **kwargs: Any,
 ) -> Tensor:
-    mask_requires_grad = attn_mask is not None and attn_mask.requires_grad
-    if query.is_meta and query.dim() == 4 and not mask_requires_grad:
-        return meta_flash_attention(query, key, value, dropout_p, is_causal)
+    if query.is_meta and query.dim() == 4:
+        if torch.is_autocast_enabled(META_AUTOCAST_DEVICE):
+            dtype = torch.get_autocast_dtype(META_AUTOCAST_DEVICE)
+            query, key, value = (tensor.to(dtype) for tensor in (query, key, value))
+        if attn_mask is not None and query.element_size() == 2:  # fp32 traces also predict CPUs, with other kernels
+            if attn_mask.dtype is torch.bool:
+                attn_mask = torch.zeros_like(attn_mask, dtype=query.dtype).masked_fill_(~attn_mask, -torch.inf)
+            bias = attn_mask.to(query.dtype).expand(*query.shape[:-1], key.shape[2])
+            return meta_flash_attention(query, key, value, dropout_p, is_causal, bias)
+        if attn_mask is None or not attn_mask.requires_grad:
+            return meta_flash_attention(query, key, value, dropout_p, is_causal)
     output: Tensor = _original_sdpa(query, key, value, attn_mask, dropout_p, is_causal, **kwargs)
     return output
 

@@ -11,10 +11,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from geartrain.models.tracing.meta_device import FusedDropoutMode, PaddingMaskMode, SkipInitMode
-from geartrain.models.tracing.traceable_model import Model, trace_model
+from geartrain.models.model_trace import ModelTrace
+from geartrain.models.tracing.meta_device import FusedDropoutMode, SkipInitMode
+from geartrain.models.tracing.traceable_model import Model, record_trace
 from geartrain.models.tracing.tracer import OptimizerFactory
-from geartrain.models.workload_options import WorkloadOptions, resolve_preset_options
+from geartrain.models.workload_options import WorkloadOptions, resolve_model_options, resolve_preset_options
 from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.workload.spec import Workload
 from geartrain.perf.workload.transforms import with_zipf_embedding_lookups
@@ -54,33 +55,32 @@ class ModelPreset:
 
     def workload(self, name: str, options: WorkloadOptions | None = None) -> Workload:
         """Trace one training step as workload `name`. This takes under ten seconds and no tensor memory."""
-        given = options or WorkloadOptions()
-        options = resolve_preset_options(name, given, self.options, is_transformer=self.is_transformer)
+        options = resolve_preset_options(
+            name, options or WorkloadOptions(), self.options, is_transformer=self.is_transformer
+        )
+        return self.trace(name, options).workload(name, options)
+
+    def trace(self, name: str, options: WorkloadOptions) -> ModelTrace:
+        """Run one training step of the model, which error messages call `name`."""
+        options = resolve_preset_options(name, options, self.options, is_transformer=self.is_transformer)
         model_options: dict[str, Any] = dict(options.model_options)
         skew = model_options.pop(EMBEDDING_SKEW_OPTION, 0.0)
-        is_padded = model_options.get("attention") == "padded"
-        if is_padded:
-            model_options["attention"] = "fused"
         with explain_trace_errors(name), torch.device("meta"), SkipInitMode():
             module = self.model(**model_options)
             example = self.example_input(**model_options)
+        if self.num_parameters is not None and options.model_options == resolve_model_options(name, {}, self.options):
+            # A mismatch is a bug in the model definition, not a user error.
+            count = sum(parameter.numel() for parameter in module.parameters())
+            assert count == self.num_parameters, f"{name}: {count} != {self.num_parameters}"
         inputs = example if isinstance(example, tuple) else (example,)
         model = Model(module=module, inputs=inputs, loss=self.loss, optimizer=self.optimizer)
-        dropout_mode = FusedDropoutMode() if self.is_transformer else nullcontext()
-        with dropout_mode, PaddingMaskMode() if is_padded else nullcontext():
-            workload = trace_model(model, options, name=name, source=self.source, repeat_blocks=self.repeat_blocks)
-        workload = replace(
-            workload, recipe=replace(workload.recipe, model_type=self.model_type, model_options=model_options)
-        )
+        with FusedDropoutMode() if self.is_transformer else nullcontext():
+            trace = record_trace(model, options, name=name, source=self.source, repeat_blocks=self.repeat_blocks)
+        recipe = replace(trace.step.recipe, model_type=self.model_type, model_options=model_options)
         if "text_len" in model_options:  # a sample is an image or a clip, whatever text comes with it
-            workload = replace(workload, recipe=replace(workload.recipe, seq_len=0))
-        if is_padded:
-            workload = replace(workload, recipe=replace(workload.recipe, attention="padded"))
-        if self.num_parameters is not None and not given.model_options and options.tuning == "full":
-            # A mismatch is a bug in the model definition, not a user error.
-            count = workload.num_parameters + sum(p.numel() for p in module.parameters() if not p.requires_grad)
-            assert count == self.num_parameters, f"{name}: {count} != {self.num_parameters}"
-        return with_zipf_embedding_lookups(workload, skew) if skew else workload
+            recipe = replace(recipe, seq_len=0)
+        step = replace(trace.step, recipe=recipe)
+        return replace(trace, step=with_zipf_embedding_lookups(step, skew) if skew else step)
 
 
 def classification_loss(logits: Tensor) -> Tensor:
@@ -102,7 +102,3 @@ def example_image(size: int = 224) -> Callable[[], Tensor]:
 def example_tokens(seq_len: int, **unused_options: Any) -> Tensor:
     """Return example token ids of shape `(1, seq_len)`, ignoring other model options."""
     return torch.empty(1, seq_len, dtype=torch.long)
-
-
-TEXT_MODEL_OPTIONS: Mapping[str, Any] = {"attention": ("fused", "explicit", "padded")}
-"""Options of text models in addition to `seq_len`; see `geartrain.models.zoo.attention`."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any
@@ -11,15 +11,25 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.common.errors import ConfigurationError
-from geartrain.models.tracing.lora import apply_lora, linear_layers_except_output, with_4bit_weights
-from geartrain.models.tracing.meta_device import AutocastMode
-from geartrain.models.tracing.repeated_blocks import trace_with_repeated_blocks
-from geartrain.models.tracing.tracer import OptimizerFactory, module_blocks, module_tp_analysis, trace_workload
+from geartrain.common.errors import ConfigurationError, TaskError
+from geartrain.common.torch_compat.autocast import meta_autocast
+from geartrain.models.model_trace import ModelTrace, traced_options
+from geartrain.models.tracing.lora import apply_lora, linear_layer_names, with_4bit_weights
+from geartrain.models.tracing.meta_device import copy_to_meta
+from geartrain.models.tracing.repeated_blocks import (
+    copy_without_repeats,
+    find_repeated_blocks,
+)
+from geartrain.models.tracing.tracer import (
+    OptimizerFactory,
+    meta_batch,
+    module_blocks,
+    module_tp_analysis,
+    trace_step,
+)
 from geartrain.models.workload_options import WorkloadOptions
-from geartrain.perf.workload.low_precision import MATMUL_FORMATS, with_8bit_adam_state, with_low_precision_matmuls
+from geartrain.perf.capture.trace_errors import explain_trace_errors
 from geartrain.perf.workload.spec import Layer, Workload
-from geartrain.perf.workload.transforms import with_activation_checkpointing, with_dtype, with_master_weights
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,51 +73,77 @@ _OPTIMIZERS: Mapping[str, OptimizerFactory] = {
     "sgd": sgd,
     "momentum": sgd_with_momentum,
     "adamw": adamw,
-    "adamw8bit": adamw,
 }
-_HALF_DTYPES = {
-    **dict.fromkeys(("bf16", "bf16_mixed", *MATMUL_FORMATS), torch.bfloat16),
-    **dict.fromkeys(("fp16", "fp16_mixed"), torch.float16),
-}
+_HALF_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
-def trace_model(
+def trace_model(model: Model, options: WorkloadOptions, *, name: str, source: str) -> Workload:
+    """Trace a model's step costs with the given dtype, optimizer and checkpointing. A meta model needs no memory."""
+    return record_trace(model, options, name=name, source=source).workload(name, options)
+
+
+def record_trace(
     model: Model, options: WorkloadOptions, *, name: str, source: str, repeat_blocks: bool = False
-) -> Workload:
-    """Trace a model's step costs with the given dtype, optimizer and checkpointing. A meta model needs no memory.
+) -> ModelTrace:
+    """Run a training step on a meta copy of a model.
 
     Args:
-        model: Model to trace. Its module is modified if a 16-bit dtype or LoRA is requested.
+        model: Model to trace.
         options: Workload options. Model-specific ones are ignored.
         name, source: Name and source of the workload.
         repeat_blocks: Whether to trace identical blocks only once. Nothing may run between the blocks.
     """
-    if options.dtype in _HALF_DTYPES:
-        model = _cast_model(model, _HALF_DTYPES[options.dtype])
-    if options.optimizer:
-        model = replace(model, optimizer=_OPTIMIZERS[options.optimizer])
-    linear_layers = set(linear_layers_except_output(model.module))
-    lora = options.lora
-    precision = options.dtype or "fp32"
-    upcasts = bool(lora and lora.prepare_for_kbit)
-    if upcasts and not precision.endswith("_mixed"):
+    if options.lora and options.lora.prepare_for_kbit and not str(options.dtype).endswith("_mixed"):
         raise ConfigurationError(
-            f"prepare_for_kbit=true keeps fp32 weights, unlike dtype={precision}; give dtype=bf16_mixed or fp16_mixed"
+            f"prepare_for_kbit=true keeps fp32 weights, unlike dtype={options.dtype or 'fp32'}; "
+            "give dtype=bf16_mixed or fp16_mixed"
         )
-    quantized = set[str]()
-    if lora:
-        quantized = apply_lora(model.module, lora, fp32_adapters=precision.endswith("_mixed"))
-    trace = partial(_trace_costs_and_structure, model, name, source)
-    with AutocastMode(_HALF_DTYPES[precision]) if upcasts else nullcontext():
-        workload = trace_with_repeated_blocks(model.module, trace) if repeat_blocks else trace()
-    if lora and lora.quantizer:
-        workload = with_4bit_weights(workload, quantized, lora.quantizer)
-    if options.dtype:
-        workload = _adjust_costs_for_precision(workload, options.dtype, linear_layers)
-    if options.optimizer == "adamw8bit":
-        workload = with_8bit_adam_state(workload)
-    workload = replace(workload, recipe=replace(workload.recipe, tuning=options.tuning, lora=lora))
-    return with_activation_checkpointing(workload, options.activation_checkpoint)
+    record = partial(_record_trace, model, traced_options(options), name, source)
+    if repeat_blocks:
+        with suppress(TaskError):  # the blocks do not simply pass one hidden state along
+            return record(find_repeated_blocks(model.module))
+    return record({})
+
+
+def _record_trace(
+    model: Model, options: WorkloadOptions, name: str, source: str, traced_as: Mapping[str, str]
+) -> ModelTrace:
+    dtype, is_mixed, _ = (options.dtype or "").partition("_mixed")
+    half = _HALF_DTYPES.get(dtype)
+    model = replace(model, module=copy_without_repeats(model.module, traced_as))
+    # Parallel layouts divide the model as it is before it gets adapters, and cast it.
+    plain = replace(model, module=copy_to_meta(model.module))
+    if half:
+        plain = _cast_model(plain, half)
+    with explain_trace_errors(name):
+        tp_pairs, sequence_blocks = module_tp_analysis(plain.module, plain.inputs)
+        blocks = module_blocks(plain.module, plain.inputs)
+    linear_layers = tuple(linear_layer_names(plain.module)[:-1])
+    if options.lora or not is_mixed:  # a frozen model is loaded in 16 bits
+        model = plain
+    quantized = apply_lora(model.module, options.lora, fp32_adapters=bool(is_mixed)) if options.lora else set()
+
+    def step(module: nn.Module, samples: int) -> Tensor:
+        with meta_autocast(half if is_mixed else None):
+            return model.loss(module(*(meta_batch(example, samples) for example in model.inputs)))
+
+    optimizer = _OPTIMIZERS[options.optimizer] if options.optimizer else model.optimizer
+    try:
+        workload = trace_step(model.module, step, name=name, source=source, optimizer=optimizer, all_peaks=True)
+    except TaskError as error:
+        if options.lora is None or options.lora.targets:
+            raise
+        raise TaskError(f"{error}\n  it runs without PEFT's adapters; select fewer, like lora_targets=q+v") from error
+    layers = tuple(_mark_attention_recomputation(layer) for layer in workload.layers)
+    workload = replace(workload, layers=layers, blocks=blocks, tp_pairs=tp_pairs, sequence_blocks=sequence_blocks)
+    if is_mixed:
+        workload = replace(workload, dtype=dtype, gradient_dtype=workload.dtype, autocast=True)
+    if options.lora and quantized:
+        workload = with_4bit_weights(workload, quantized, options.lora.quantizer)
+    if traced_as and workload.memory:  # these hold only for the blocks that ran
+        memory = replace(workload.memory, forward=(), backward_fresh=(), backward_kept=())
+        workload = replace(workload, memory=memory, update_operations=())
+    return ModelTrace(workload, traced_as, linear_layers)
 
 
 def _cast_model(model: Model, dtype: torch.dtype) -> Model:
@@ -117,31 +153,6 @@ def _cast_model(model: Model, dtype: torch.dtype) -> Model:
         for name, buffer in module.named_buffers(recurse=False):
             setattr(module, name, cast(buffer))
     return replace(model, module=model.module.to(dtype), inputs=[cast(tensor) for tensor in model.inputs])
-
-
-def _trace_costs_and_structure(model: Model, name: str, source: str) -> Workload:
-    module = model.module
-    inputs = model.inputs
-    workload = trace_workload(module, inputs, model.loss, name=name, source=source, optimizer=model.optimizer)
-    tp_pairs, sequence_blocks = module_tp_analysis(module, inputs)
-    return replace(
-        workload,
-        layers=tuple(_mark_attention_recomputation(layer) for layer in workload.layers),
-        blocks=module_blocks(module, inputs),
-        tp_pairs=tp_pairs,
-        sequence_blocks=sequence_blocks,
-    )
-
-
-def _adjust_costs_for_precision(workload: Workload, precision: str, linear_layers: Collection[str]) -> Workload:
-    """Adjust traced costs for master weights and tf32, fp8 or fp4 matmuls, which single-dtype tracing misses."""
-    if precision == "tf32":
-        return with_dtype(workload, "tf32")
-    if precision in MATMUL_FORMATS:
-        workload = with_low_precision_matmuls(workload, precision, linear_layers)
-    elif not precision.endswith("_mixed"):
-        return workload
-    return replace(with_master_weights(workload), recipe=replace(workload.recipe, precision=precision))
 
 
 def _mark_attention_recomputation(layer: Layer) -> Layer:

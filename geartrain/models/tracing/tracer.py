@@ -30,7 +30,7 @@ from geartrain.perf.capture.kernel_fit import KernelCostFitter
 from geartrain.perf.capture.memory_tracker import (
     AllocationTracker,
     StepMemoryTracker,
-    fit_peak_memory,
+    fit_live_bytes,
     fit_step_memory,
     storage_key,
     tensors_in,
@@ -50,6 +50,7 @@ from geartrain.perf.workload.spec import (
     TrainingRecipe,
     Workload,
 )
+from geartrain.perf.workload.transforms import with_peak_envelopes
 from geartrain.training.core.sparse_gradients import modules_with_sparse_gradients
 from geartrain.training.task.batch import Batch
 from geartrain.training.task.definition import Task
@@ -138,7 +139,7 @@ class _TrainingStepTracer:
     def run(self, step: StepFn, samples: int) -> None:
         """Trace the forward and backward pass at batch size `samples`."""
         with ExitStack() as stack:
-            for name, module in self._module.named_modules():
+            for name, module in _modules_with_layers(self._module):
                 for handle in self._register_hooks(name, module):
                     stack.callback(handle.remove)
             stack.enter_context(torch.enable_grad())
@@ -163,7 +164,7 @@ class _TrainingStepTracer:
         loss.backward()
 
     def _register_hooks(self, name: str, module: nn.Module) -> Iterator[Any]:
-        leaf = all(isinstance(child, nn.ParameterList) for child in module.children())
+        leaf = _is_one_layer(module)
 
         def before(_: nn.Module, inputs: Any) -> None:
             self.assign_nodes_to_current_layer(inputs)
@@ -223,6 +224,20 @@ class _FunctionTracingMode(TorchFunctionMode):
         return out
 
 
+def _is_one_layer(module: nn.Module) -> bool:
+    """Return whether a module is a leaf, a layer with PEFT's adapters, or the stacked experts of Transformers."""
+    is_leaf = all(isinstance(child, nn.ParameterList) for child in module.children())
+    return is_leaf or hasattr(module, "lora_A") or isinstance(getattr(module, "down_proj", None), nn.Parameter)
+
+
+def _modules_with_layers(model: nn.Module) -> list[tuple[str, nn.Module]]:
+    """Return the named modules of a model, except the parts of those that count as one layer."""
+    parts = set[nn.Module]()
+    for module in filter(_is_one_layer, model.modules()):
+        parts.update(part for part in module.modules() if part is not module)
+    return [(name, module) for name, module in model.named_modules() if module not in parts]
+
+
 def _functional_layer_name(parent: str) -> str:
     return f"{parent}.(functional)" if parent else "(functional)"
 
@@ -235,6 +250,7 @@ def trace_step(
     source: str,
     optimizer: OptimizerFactory | None = None,
     meta: bool = True,
+    all_peaks: bool = False,
 ) -> Workload:
     """Trace an arbitrary training step and return its per-layer costs as a `Workload`.
 
@@ -244,13 +260,15 @@ def trace_step(
         name, source: Name and source of the workload.
         optimizer: Function from parameters to the optimizer to trace. Defaults to SGD with momentum.
         meta: If False, run a copy with real tensors instead, and let its errors propagate.
+        all_peaks: Whether a layer's peak memory has a term for each operator, even if that is never the largest.
     """
     costs = OpCostCache()
     shape_cache = MetaShapeCache()
     traces = []
     memory = []
     for samples in _TRACE_BATCH_SIZES:
-        tracer = _TrainingStepTracer(_copy_module(module, meta), costs)
+        copied = _copy_module(module, meta)
+        tracer = _TrainingStepTracer(copied, costs)
         with explain_trace_errors(name) if meta else fork_rng(0), shape_cache:
             tracer.run(step, samples)
         traces.append([record for record in tracer.records if not record.is_empty])
@@ -274,12 +292,12 @@ def trace_step(
     workload = Workload(
         name=name,
         source=source,
-        layers=tuple(layers),
+        layers=tuple(layers if all_peaks else map(with_peak_envelopes, layers)),
         dtype=dtype_key(first.dtype),
         element_size=first.element_size(),
         memory=fit_step_memory(memory[0], memory[1], _TRACE_BATCH_SIZES, update=0),
         frozen_parameters=tuple(
-            ParameterSpec(key, tuple(p.shape), -1, p.element_size())
+            ParameterSpec(key.replace(".base_layer", ""), tuple(p.shape), -1, p.element_size())
             for key, p in module.named_parameters()
             if not p.requires_grad
         ),
@@ -290,7 +308,7 @@ def trace_step(
     if optimizer is None:
         return workload
     with shape_cache:
-        return _with_optimizer_cost(workload, copy_to_meta(module), optimizer, costs)
+        return _with_optimizer_cost(workload, copied if meta else copy_to_meta(module), optimizer, costs)
 
 
 def _infer_recipe(layers: Sequence[Layer], dtype: str) -> TrainingRecipe:
@@ -298,7 +316,10 @@ def _infer_recipe(layers: Sequence[Layer], dtype: str) -> TrainingRecipe:
     kernels = [kernel for layer in layers for kernel in layer.forward_kernels]
     ops = {kernel.op for kernel in kernels}
     attention = ""
-    if any("attention" in op for op in ops):
+    # After queries, keys and values come the mask, if there is one, and the output. Later tensors are not 4D.
+    if any("efficient_attention" in kernel.op and len(kernel.shapes[4]) == 4 for kernel in kernels):
+        attention = "padded"
+    elif any("attention" in op for op in ops):
         attention = "fused"
     elif "aten.bmm.default" in ops and ops & {"aten._softmax.default", "aten._safe_softmax.default"}:
         attention = "explicit"
@@ -350,8 +371,8 @@ def _fit_layer_costs(
         num_backward_kernels=small.backward.num_kernels,
         forward_kernels=kernels.fit_kernels(small.forward.op_costs, large.forward.op_costs),
         backward_kernels=kernels.fit_kernels(small.backward.op_costs, large.backward.op_costs),
-        forward_held=fit_peak_memory(small.forward_live_bytes, large.forward_live_bytes, _TRACE_BATCH_SIZES),
-        backward_held=fit_peak_memory(small.backward_live_bytes, large.backward_live_bytes, _TRACE_BATCH_SIZES),
+        forward_held=fit_live_bytes(small.forward_live_bytes, large.forward_live_bytes, _TRACE_BATCH_SIZES),
+        backward_held=fit_live_bytes(small.backward_live_bytes, large.backward_live_bytes, _TRACE_BATCH_SIZES),
     )
 
 
@@ -412,7 +433,7 @@ def trace_workload(
     """
 
     def step(meta_module: nn.Module, samples: int) -> Tensor:
-        return loss_fn(meta_module(*(_meta_batch(example, samples) for example in example_inputs)))
+        return loss_fn(meta_module(*(meta_batch(example, samples) for example in example_inputs)))
 
     return trace_step(module, step, name=name, source=source, optimizer=optimizer)
 
@@ -490,7 +511,7 @@ def module_blocks(module: nn.Module, example_inputs: Sequence[Tensor]) -> tuple[
     """Divide a module into blocks, the units of FSDP sharding and pipelining, by tracing a meta-device copy."""
     meta_module = copy_to_meta(module)
     samples = _TRACE_BATCH_SIZES[0]
-    inputs = [_meta_batch(example, samples) for example in example_inputs]
+    inputs = [meta_batch(example, samples) for example in example_inputs]
     with MetaShapeCache():
         return trace_blocks(meta_module, lambda: meta_module(*inputs), samples)
 
@@ -504,7 +525,7 @@ def module_tp_analysis(module: nn.Module, example_inputs: Sequence[Tensor]) -> T
     See `geartrain.perf.capture.tp_analysis` and `geartrain.perf.capture.sp_analysis`.
     """
     meta_module = copy_to_meta(module)
-    inputs = [_meta_batch(example, _TRACE_BATCH_SIZES[0]) for example in example_inputs]
+    inputs = [meta_batch(example, _TRACE_BATCH_SIZES[0]) for example in example_inputs]
     with MetaShapeCache():
         return analyze_tensor_parallelism(meta_module, lambda: meta_module(*inputs))
 
@@ -521,12 +542,13 @@ def task_blocks(task: Task, model: nn.Module) -> tuple[Block, ...]:
     if not example.is_pair:
         return ()
     try:
-        return sequential_blocks(task, copy_to_meta(model), _meta_batch(example.inputs, _TRACE_BATCH_SIZES[0]))
+        return sequential_blocks(task, copy_to_meta(model), meta_batch(example.inputs, _TRACE_BATCH_SIZES[0]))
     except TaskError:
         raise
     except Exception:  # the model needs other arguments, or real tensors
         return ()
 
 
-def _meta_batch(example: Tensor, samples: int) -> Tensor:
+def meta_batch(example: Tensor, samples: int) -> Tensor:
+    """Return a meta tensor like `example`, with `samples` entries along dim 0."""
     return torch.empty((samples, *example.shape[1:]), dtype=example.dtype, device="meta")

@@ -17,7 +17,6 @@ arXiv 2305.13245. Fused: Dao et al.: FlashAttention (2022, arXiv 2205.14135).
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
@@ -108,14 +107,6 @@ class SelfAttention(nn.Module):
             q, k, v, dropout_p=dropout, is_causal=self.causal, enable_gqa=is_grouped
         )
         return attended
-
-
-def share_buffers(blocks: Sequence[nn.Module]) -> None:
-    """Make identical transformer blocks use the causal mask and RoPE tables of the first, as libraries do."""
-    for block in blocks[1:]:
-        for name, buffer in blocks[0].named_buffers():
-            owner, _, attribute = name.rpartition(".")
-            setattr(block.get_submodule(owner), attribute, buffer)
 
 
 def _split_heads(x: Tensor, head_dim: int) -> Tensor:

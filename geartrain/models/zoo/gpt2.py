@@ -27,7 +27,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from geartrain.models.tracing.model_preset import TEXT_MODEL_OPTIONS, ModelPreset, example_tokens, language_model_loss
+from geartrain.models.tracing.model_preset import ModelPreset, example_tokens, language_model_loss
 from geartrain.models.tracing.traceable_model import adamw
 from geartrain.models.zoo.attention import SelfAttention
 
@@ -116,49 +116,34 @@ def gpt2(size: GPT2Size) -> nn.Sequential:
     return model
 
 
-def _gpt_preset(size: GPT2Size, num_parameters: int, source: str) -> ModelPreset:
-    """Return a GPT-style preset with AdamW. Longer sequences extend the position embeddings."""
-    dimensions = asdict(replace(size, dropout=float(size.dropout)))
+def _gpt3_preset(variant: str, hidden_size: int, num_layers: int, num_heads: int, num_parameters: int) -> ModelPreset:
+    """Return a preset of GPT-3, which no library defines. Longer sequences extend the position embeddings."""
+    size = GPT2Size(hidden_size=hidden_size, num_layers=num_layers, num_heads=num_heads, seq_len=2048, dropout=0.0)
+    dimensions = asdict(size)
     del dimensions["fused"]
 
-    def model(seq_len: int = size.seq_len, attention: str = "fused", **dimensions: Any) -> nn.Sequential:
-        return gpt2(replace(size, seq_len=max(seq_len, size.seq_len), fused=attention == "fused", **dimensions))
+    def model(
+        seq_len: int = size.seq_len, n_positions: int = size.seq_len, attention: str = "fused", **dimensions: Any
+    ) -> nn.Sequential:
+        return gpt2(replace(size, seq_len=max(seq_len, n_positions), fused=attention == "fused", **dimensions))
 
     return ModelPreset(
         model=model,
         example_input=example_tokens,
         num_parameters=num_parameters,
-        source=source,
+        source=(
+            f"Brown et al. 2020, arXiv 2005.14165, table 2.1 ({variant}); "
+            "dense attention, 2,048 tokens, tied head, AdamW"
+        ),
         loss=language_model_loss,
         optimizer=adamw,
-        options={**dimensions, **TEXT_MODEL_OPTIONS},
+        options={**dimensions, "n_positions": size.seq_len, "attention": ("fused", "explicit")},
         is_transformer=True,
         repeat_blocks=True,
     )
 
 
-def _preset(size: GPT2Size, num_parameters: int, variant: str) -> ModelPreset:
-    return _gpt_preset(
-        size, num_parameters, f"Radford et al. 2019, table 2 ({variant}); 1,024 tokens, tied head, AdamW"
-    )
-
-
 PRESETS = {
-    "gpt2": _preset(GPT2Size(hidden_size=768, num_layers=12, num_heads=12), 124_439_808, "small"),
-    "gpt2-medium": _preset(GPT2Size(hidden_size=1024, num_layers=24, num_heads=16), 354_823_168, "medium"),
-    "gpt2-xl": _preset(GPT2Size(hidden_size=1600, num_layers=48, num_heads=25), 1_557_611_200, "XL"),
-}
-
-
-def _gpt3_preset(variant: str, hidden_size: int, num_layers: int, num_heads: int, num_parameters: int) -> ModelPreset:
-    size = GPT2Size(hidden_size=hidden_size, num_layers=num_layers, num_heads=num_heads, seq_len=2048, dropout=0.0)
-    source = (
-        f"Brown et al. 2020, arXiv 2005.14165, table 2.1 ({variant}); dense attention, 2,048 tokens, tied head, AdamW"
-    )
-    return _gpt_preset(size, num_parameters, source)
-
-
-GPT3_PRESETS = {
     "gpt3-1.3b": _gpt3_preset(
         "XL, with 16 heads of size 128, since the paper's 24 do not match the hidden size", 2048, 24, 16, 1_315_723_264
     ),

@@ -40,8 +40,8 @@ PAPER = PaperSetting(
 # The sizes are those of the authors' profiles. BERT predicts tokens, so it needs GPT-2's head.
 _SIZE = "num_layers=32,hidden_size=1280,num_heads=16,dtype=fp32,attention=explicit"
 MODELS = {
-    "BERT": f"gpt2:{_SIZE},vocab_size=30528,seq_len=512",
-    "ViT": f"bert-large:{_SIZE},vocab_size=1000,seq_len=196",
+    "BERT": f"gpt3-1.3b:{_SIZE},n_positions=1024,dropout=0.1,vocab_size=30528,seq_len=512",
+    "ViT": f"bert-large:{_SIZE},intermediate_size=5120,vocab_size=1000,seq_len=196",
 }
 WORKERS = 8
 LIMITS_GIB = (8, 12, 16, 20)

@@ -52,11 +52,11 @@ class ScriptSetting:
     osdp_slices: int
 
 
-_OPTIONS = "dtype=fp32,attention=explicit"
+_GPT = "gpt3-1.3b:n_positions=1024,dtype=fp32,attention=explicit"
 # The scripts widen OPT's layers but leave its embeddings 768 wide, which is as many weights as 6,912 full rows.
 # OPT has no dropout in attention.
 WIDE = ScriptSetting(
-    workload=f"gpt2:num_layers=8,hidden_size=7168,num_heads=56,vocab_size=6912,seq_len=512,dropout=0,{_OPTIONS}",
+    workload=f"{_GPT},num_layers=8,hidden_size=7168,num_heads=56,vocab_size=6912,seq_len=512",
     limit_gib=16,
     fsdp_samples=1,
     osdp_samples=2,
@@ -64,7 +64,7 @@ WIDE = ScriptSetting(
 )
 # The scripts' flag for the vocabulary is ignored: the model learns to add numbers of two digits.
 DEEP = ScriptSetting(
-    workload=f"gpt2:num_layers=48,hidden_size=1536,num_heads=48,vocab_size=10,seq_len=6,{_OPTIONS}",
+    workload=f"{_GPT},num_layers=48,hidden_size=1536,num_heads=48,vocab_size=10,seq_len=6,dropout=0.1",
     limit_gib=8,
     fsdp_samples=96,
     osdp_samples=96,

@@ -45,10 +45,13 @@ class ConstantFolder:
         storage = storage_key(out)
         if storage in self._values and not mutates:
             return  # a view of a known tensor
+        if out.numel() > _MAX_FOLDED_NUMEL:
+            self._values.pop(storage, None)
+            return
         with without_dispatch_modes():
             known = [self.known_values(tensor) for tensor in tensors_in((args, kwargs))]
             nondeterministic = torch.Tag.nondeterministic_seeded in func.tags or "empty" in operator_schema(func).name
-            if nondeterministic or out.numel() > _MAX_FOLDED_NUMEL or any(values is None for values in known):
+            if nondeterministic or any(values is None for values in known):
                 self._values.pop(storage, None)
                 return
             cpu_kwargs = {**kwargs, "device": torch.device("cpu")} if kwargs.get("device") is not None else kwargs

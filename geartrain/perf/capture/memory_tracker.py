@@ -19,6 +19,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from geartrain.common.torch_compat import DispatchMode, in_backward
 from geartrain.perf.workload.spec import LinearInBatchSize, PeakMemory, StepMemory
+from geartrain.perf.workload.transforms import upper_envelope
 
 
 def fit_step_memory(
@@ -34,21 +35,19 @@ def fit_step_memory(
 
     return StepMemory(
         buffers=small.buffers,
-        forward=fit_peak_memory(small.forward, large.forward, batches),
-        backward_fresh=fit_peak_memory(small.backward_fresh, large.backward_fresh, batches),
-        backward_kept=fit_peak_memory(small.backward_kept, large.backward_kept, batches),
+        forward=upper_envelope(fit_live_bytes(small.forward, large.forward, batches)),
+        backward_fresh=upper_envelope(fit_live_bytes(small.backward_fresh, large.backward_fresh, batches)),
+        backward_kept=upper_envelope(fit_live_bytes(small.backward_kept, large.backward_kept, batches)),
         update=update,
     )
 
 
-def fit_peak_memory(small_bytes: Sequence[int], large_bytes: Sequence[int], batches: tuple[int, int]) -> PeakMemory:
-    """Fit peak memory to the live bytes after each operator at two batch sizes."""
+def fit_live_bytes(small_bytes: Sequence[int], large_bytes: Sequence[int], batches: tuple[int, int]) -> PeakMemory:
+    """Return the live bytes after each operator as a function of the batch size, given those at two sizes."""
     if len(small_bytes) != len(large_bytes):  # the two batch sizes ran different operators
         small_bytes = [max(small_bytes, default=0)]
         large_bytes = [max(large_bytes, default=0)]
-    return upper_envelope(
-        [_fit_bytes_to_batch_size(*pair, batches) for pair in set(zip(small_bytes, large_bytes, strict=True))]
-    )
+    return tuple(_fit_bytes_to_batch_size(*pair, batches) for pair in zip(small_bytes, large_bytes, strict=True))
 
 
 class AllocationTracker(DispatchMode):
@@ -206,16 +205,3 @@ def map_tensors(value: Any, fn: Callable[[Tensor], Tensor]) -> Any:
 def _fit_bytes_to_batch_size(small_bytes: int, large_bytes: int, batches: tuple[int, int]) -> LinearInBatchSize:
     slope = (large_bytes - small_bytes) / (batches[1] - batches[0])
     return small_bytes - batches[0] * slope, slope
-
-
-def upper_envelope(lines: Sequence[LinearInBatchSize]) -> PeakMemory:
-    """Keep those linear fits of memory against batch size that are the maximum at some batch size, by slope."""
-    envelope: list[LinearInBatchSize] = []
-    samples = 1.0
-    while lines:
-        envelope.append(max(lines, key=lambda line: (line[0] + samples * line[1], line[1])))
-        fixed, slope = envelope[-1]
-        lines = [line for line in lines if line[1] > slope]
-        # Advance to the first intersection with a steeper line.
-        samples = min(((fixed - line[0]) / (line[1] - slope) for line in lines), default=samples)
-    return tuple(envelope)

@@ -248,6 +248,8 @@ def _count_flop(
         return 2.0 * int(left.shape[-2:].numel() if right.dim() == 2 else left.numel()) * int(right.shape[-1])
     if op.base_name in _VECTOR_PRODUCTS:
         return 2.0 * int(args[_VECTOR_PRODUCTS[op.base_name]].numel())
+    if op.base_name == "embedding_dense_backward":
+        return float(out.numel())
     if op.base_name in _DATA_MOVEMENT_OPS:
         return 0.0
     if op.base_name in _EMBEDDING_BAG_OPS:

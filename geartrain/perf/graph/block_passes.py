@@ -86,6 +86,15 @@ class BlockSharding:
         """Whether the block is checkpointed, and its input is copied to the host until backward."""
         return self.plan.activation_offload and self.plan.activation_checkpoint == "full"
 
+    @cached_property
+    def autocast_cache_bytes(self) -> int:
+        """The copies of trained weights that checkpointing does not save, but autocast keeps until forward ends."""
+        nbytes = 0.0
+        for item in self.template.layers if self.workload.autocast else ():
+            if item.recomputed or self.plan.activation_checkpoint != "none":
+                nbytes += min(item.layer.fixed_activation, 2 * sum(p.numel for p in item.layer.parameters))
+        return round(nbytes)
+
     def is_tensor_parallel(self, item: TracedLayer) -> bool:
         """Return whether tensor parallelism shards the layer's features or vocabulary."""
         divisible = self.tp > 1 and item.num_slices % self.tp == 0
@@ -200,8 +209,6 @@ def shard_and_fuse_layers(split: BlockSharding) -> tuple[TracedLayer, ...]:
             layer = drop_moe_token_sort_by_rank(layer)
         if lora and split.framework.compile:  # one kernel then casts, scales and adds
             layer = without_adapter_kernels(layer, ("_to_copy", "clone", "mul"))
-        if lora and not (split.casts_weights or lora.prepare_for_kbit):  # PEFT then sees 16-bit adapters
-            layer = without_adapter_kernels(layer, ("_to_copy",))
         layer = shard_layer(layer, "sequence", split.cp, seq_len // split.sequence_parallel_degree(item))
         layer = add_quantization_kernels(layer, quantize_weights)
         # A layer that is described only by totals still has the casts of the trace.

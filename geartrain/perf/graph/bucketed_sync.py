@@ -44,7 +44,7 @@ class BucketedSyncModel(ParameterSyncModel):
             nodes.append(Allocate("gradients", workload.gradient_bytes))
 
     def unshard(self, unit: FSDPUnitSpec, upcoming: Sequence[FSDPUnitSpec]) -> None:
-        if self._workload.has_master_weights:  # the layers' own kernels make these copies
+        if self._workload.casts_whole_model:  # the layers' own kernels make these copies
             self._out.allocate("cast weights", "activations", self._workload.num_parameters * self._param_size)
 
     def add_block_backward(

@@ -295,14 +295,20 @@ class StageGraphBuilder:
         needed_first_in_backward = last_gathered_unit(chunk)
         if chunk.root_unit.numel:
             sync.unshard(upcoming.pop(0), upcoming)
+        cached_bytes = 0
         for index, block in enumerate(self._out.each(chunk.blocks)):
             for _ in block.units:
                 sync.unshard(upcoming.pop(0), upcoming)
             nodes.append(build_block_subgraph(block.sharding, self._block_microbatch_size(block, samples), "F"))
+            if nbytes := block.sharding.autocast_cache_bytes:
+                nodes.append(Allocate("activations", nbytes))
+                cached_bytes += block.copies * nbytes
             nodes.extend(self._reshard_activations(chunk, index, samples, backward=False))
             for unit in block.units:
                 if unit is not needed_first_in_backward:
                     sync.after_forward(unit)
+        if cached_bytes:
+            nodes.append(Allocate("activations", -cached_bytes))
         if self._layout.head:
             head = ShardedClassifierGraphBuilder(self._model.workload, self._layout, self._model.head_layers)
             nodes.extend(head.build(samples))

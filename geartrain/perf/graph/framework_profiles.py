@@ -63,6 +63,8 @@ class FrameworkProfile:
         name, aliases: Names accepted by the `framework` option.
         source: The software that is described.
         validated_on: The models of the measured runs, if they are not typical language model training.
+        own_models: Whether it has its own 16-bit models, with fused attention, experts and Mamba layers, instead of
+            running those of Transformers.
         fused: Traced operators that the framework replaces; see `geartrain.perf.graph.kernel_fusion`.
         compile: Whether `torch.compile` fuses the memory-bound operators of each block. Add `fused=loss` if the loss
             is compiled too.
@@ -113,6 +115,7 @@ class FrameworkProfile:
     source: str
     validated_on: str = ""
     aliases: tuple[str, ...] = ()
+    own_models: bool = False
     fused: frozenset[FusedKernel] = frozenset()
     compile: bool = False
     python_kernels: bool = False
@@ -152,6 +155,13 @@ class FrameworkProfile:
     def is_eager(self) -> bool:
         """Whether the framework runs the same kernels and collectives as geartrain's own worker."""
         return self == load_framework("eager")
+
+    def adapt_workload(self, workload: Workload, casts_parameters: bool = False) -> Workload:
+        """Return the step that this framework runs for a workload, in a layout that may cast its parameters."""
+        casts = casts_parameters or self.flat_buffers or self.zero_engine
+        if workload.retrace and (self.own_models or (casts and workload.autocast)):
+            return workload.retrace(self.own_models)
+        return workload
 
 
 @cache
@@ -213,7 +223,7 @@ def load_framework_for_workload(text: str, workload: Workload) -> FrameworkProfi
     Fused layers are modeled only for 16-bit transformers, and flat buffers only with fp32 master weights.
     """
     profile = load_framework(text)
-    if workload.compute_element_size != 2 or not workload.tp_pairs:
+    if workload.compute_element_size != 2 or not (workload.tp_pairs or workload.recipe.attention):
         profile = replace(profile, fused=profile.fused & {"optimizer"})
     if not workload.has_master_weights:
         profile = replace(profile, flat_buffers=False, reduce_dtype=None)

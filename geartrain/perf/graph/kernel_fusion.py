@@ -96,7 +96,7 @@ def _drop_kernels_replaced_by_fusion(layer: Layer, fused: Collection[FusedKernel
 
 def without_adapter_kernels(layer: Layer, ops: Collection[str]) -> Layer:
     """Remove the operators `ops` on activations from a layer, if it has a LoRA adapter."""
-    has_adapter = any(".adapter." in parameter.name for parameter in layer.parameters)
+    has_adapter = any(".lora_A." in parameter.name for parameter in layer.parameters)
     if not has_adapter:
         return layer
 

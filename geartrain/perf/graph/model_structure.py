@@ -211,7 +211,7 @@ def _strip_checkpointing_and_casts(workload: Workload, layers: Sequence[Layer]) 
             plain = replace(layer, activation=activation, forward_held=forward_held, backward_held=backward_held)
             if layer.recomputed_layers:
                 plain = _without_recomputation(plain, segment)
-            if workload.has_master_weights:
+            if workload.casts_whole_model:
                 plain = _without_weight_casts(plain)
             yield TracedLayer(remove_quantization_kernels(plain), recomputed=recomputed)
         start += len(segment)

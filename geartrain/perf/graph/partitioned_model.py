@@ -10,7 +10,7 @@ from itertools import accumulate, groupby, pairwise
 
 from geartrain.common.errors import StrategyError
 from geartrain.perf.graph.block_passes import BlockSharding
-from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework_for_workload
+from geartrain.perf.graph.framework_profiles import FrameworkProfile, load_framework, load_framework_for_workload
 from geartrain.perf.graph.fsdp_units import enclosing_module, fsdp_unit_modules, padded_shard_numel
 from geartrain.perf.graph.kernel_fusion import contains_op
 from geartrain.perf.graph.kernel_sharding import find_matmul, shard_parameter
@@ -345,7 +345,7 @@ class PartitionedModel:
             ep=self.layout.size(plan.expert),
             allows_uneven_tables=allows_uneven_tables,
             overlaps_all_to_alls=self._is_moe and is_interleaved and self.framework.ep_overlap,
-            casts_weights=self.reduces_in_buckets and self.workload.has_master_weights,
+            casts_weights=self.reduces_in_buckets and self.workload.casts_whole_model,
         )
 
     def _applicable_plan(self, template: BlockLayerCosts, plan: BlockPlan, repeated: bool) -> BlockPlan:
@@ -443,6 +443,8 @@ def partition_workload(
     workload: Workload, layout: ParallelLayout, framework: str, unreduced: MeshAxes = ()
 ) -> PartitionedModel:
     """Partition a workload according to a parallel layout, as the named training framework would."""
+    casts = not layout.is_unsharded or layout.precision.param_dtype is not None
+    workload = load_framework(framework).adapt_workload(workload, casts_parameters=casts)
     workload = with_param_dtype(workload, layout.precision.param_dtype)
     if layout.split_points and has_tp_pairs_across_blocks(workload):
         workload = _drop_cross_stage_tp_pairs(workload, layout.split_points)

@@ -6,7 +6,7 @@ has `fixed + b * per_sample` of each.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -311,6 +311,9 @@ class Workload:
         recipe: Precision, attention kernel, sequence length and other settings.
         unmodeled_ops: Operators without a cost formula. They are charged as one pass over their tensors.
         sparse_gradient_modules: Names of the embedding modules with `sparse=True`. They are traced as dense.
+        autocast: Whether the step ran under autocast, whose copies of weights are in the layers' kernels and memory.
+        retrace: Returns the same job with its weights cast to the compute dtype, as by FSDP, instead of under autocast.
+            Its argument asks for the fused attention, expert and Mamba kernels of a framework with its own models.
     """
 
     name: str
@@ -332,10 +335,12 @@ class Workload:
     recipe: TrainingRecipe = TrainingRecipe()
     unmodeled_ops: tuple[str, ...] = ()
     sparse_gradient_modules: tuple[str, ...] = ()
+    autocast: bool = False
+    retrace: Callable[[bool], Workload] | None = field(default=None, compare=False, repr=False)
 
     def __hash__(self) -> int:
         # Hashing a thousand layers on every lookup is too slow. Equal workloads agree in these fields.
-        return hash((self.name, self.dtype, len(self.layers)))
+        return hash((self.name, self.dtype, self.autocast, len(self.layers)))
 
     def __getstate__(self) -> dict[str, Any]:
         # Cached values are not pickled.
@@ -369,6 +374,11 @@ class Workload:
     def has_master_weights(self) -> bool:
         """Whether parameters are stored in a wider dtype than the one that the model computes in."""
         return self.compute_element_size < self.element_size
+
+    @property
+    def casts_whole_model(self) -> bool:
+        """Whether the step runs on a 16-bit copy of all master weights, which the layers' memory does not include."""
+        return self.has_master_weights and not self.autocast
 
     @property
     def gradient_bytes(self) -> int:

@@ -305,7 +305,7 @@ def with_activation_checkpointing(workload: Workload, mode: str) -> Workload:
             "expected numbered submodules, like layers.0, that contain several layers"
         )
     layers = checkpointed_layers(workload, [RecomputeSegment(segment) for segment in segments])
-    return replace(workload, layers=layers, memory=_memory_with_activation_checkpointing(workload, segments))
+    return replace(workload, layers=layers, memory=step_memory_from_layers(workload, layers), retrace=None)
 
 
 def checkpointed_layers(workload: Workload, segments: Sequence[RecomputeSegment]) -> tuple[Layer, ...]:
@@ -430,72 +430,51 @@ def input_bytes(layer: Layer) -> float:
     return layer.activation
 
 
-def _memory_with_activation_checkpointing(workload: Workload, segments: Sequence[range]) -> StepMemory | None:
-    """Return a step's peak memory under activation checkpointing, where each layer range saves only its input.
-
-    A peak that held some fraction of all activations now holds that fraction of the inputs. New peaks arise during
-    recomputation: one segment's activations, plus the inputs of earlier segments (largest at the last segment) and the
-    gradients of later ones (largest at the first).
-    """
-    memory = workload.memory
-    if memory is None:
+def step_memory_from_layers(workload: Workload, layers: Sequence[Layer]) -> StepMemory | None:
+    """Return the peak memory of each phase of a step, as the maximum over `layers`, which may be checkpointed."""
+    if workload.memory is None:
         return None
-    layers = workload.layers
-    held = [sum(layers[index].activation for index in segment) for segment in segments]
-    inputs = [input_bytes(layers[segment[0]]) for segment in segments]
-    total = sum(layer.activation for layer in layers)
-    recomputed = max(
-        nbytes + _largest_backward_tensor_bytes(layers[index] for index in segment)
-        for nbytes, segment in zip(held, segments, strict=True)
-    )
-
-    copies = [recomputed_weight_bytes(workload, [layers[index] for index in segment]) for segment in segments]
-
-    def reduce_line(line: LinearInBatchSize) -> LinearInBatchSize:
-        fraction = min(1.0, line[1] / total)
-        fixed = line[0] - min(max(line[0], 0.0), fraction * (sum(copies) - max(copies)))
-        return fixed, max(line[1] - fraction * (sum(held) - sum(inputs)), 0.0)
-
-    later_gradients, all_gradients = (
-        float(workload.element_size * sum(p.numel for layer in layers[start:] for p in layer.parameters))
-        for start in (segments[-1].stop, segments[0].start)
-    )
-    last = sum(inputs) + recomputed
-    first = inputs[0] + recomputed
-    gradients = float(workload.gradient_bytes)
+    cast_bytes = workload.num_parameters * workload.compute_element_size if workload.casts_whole_model else 0
+    freed_bytes = [0.0]  # the copies of weights that the checkpointed segments before each layer do not save
+    for end, layer in enumerate(layers, 1):
+        segment = layers[end - layer.recomputed_layers : end]
+        freed_bytes.append(freed_bytes[-1] + sum(member.fixed_activation for member in segment))
+    forward: list[LinearInBatchSize] = []
+    backward_kept: list[LinearInBatchSize] = []
+    backward_fresh: list[LinearInBatchSize] = []
+    gradient_bytes = 0
+    for layer, freed in zip(reversed(layers), reversed(freed_bytes[:-1]), strict=True):
+        cached = min(freed, 2 * workload.num_parameters)  # autocast keeps those of trained weights until forward ends
+        forward += _adjust_peak_memory(layer.forward_held, fixed=cast_bytes - freed + cached)
+        backward_kept += _adjust_peak_memory(layer.backward_held, fixed=cast_bytes - freed)
+        backward_fresh += _adjust_peak_memory(layer.backward_held, fixed=cast_bytes - freed + gradient_bytes)
+        gradient_bytes += workload.element_size * sum(parameter.numel for parameter in layer.parameters)
     return replace(
-        memory,
-        forward=_map_peak_memory(memory.forward, reduce_line),
-        backward_fresh=(
-            *_map_peak_memory(memory.backward_fresh, reduce_line),
-            (later_gradients, last),
-            (all_gradients, first),
-            (gradients, 0.0),
-        ),
-        backward_kept=(*_map_peak_memory(memory.backward_kept, reduce_line), (0.0, last)),
+        workload.memory,
+        forward=upper_envelope(forward),
+        backward_kept=upper_envelope(backward_kept),
+        backward_fresh=upper_envelope(backward_fresh),
     )
 
 
-def recomputed_weight_bytes(workload: Workload, layers: Sequence[Layer]) -> float:
-    """Return the bytes of the copies of weights that `layers` no longer save if they are checkpointed.
+def upper_envelope(lines: Sequence[LinearInBatchSize]) -> PeakMemory:
+    """Keep those linear fits of memory against batch size that are the maximum at some batch size, by slope."""
+    envelope: list[LinearInBatchSize] = []
+    samples = 1.0
+    while lines:
+        envelope.append(max(lines, key=lambda line: (line[0] + samples * line[1], line[1])))
+        fixed, slope = envelope[-1]
+        lines = [line for line in lines if line[1] > slope]
+        # Advance to the first intersection with a steeper line.
+        samples = min(((fixed - line[0]) / (line[1] - slope) for line in lines), default=samples)
+    return tuple(envelope)
 
-    LoRA makes such copies of MoE experts. Those of other workloads come from autocast, whose cache keeps them anyway.
-    """
-    if workload.recipe.lora is None:
-        return 0.0
-    return sum(layer.fixed_activation for layer in layers)
 
-
-def _largest_backward_tensor_bytes(layers: Iterable[Layer]) -> float:
-    """Return the bytes per sample of the largest tensor in the backward pass of `layers`."""
-    kernels = (kernel for layer in layers for kernel in layer.backward_kernels)
-    return max(
-        (tensor_bytes(kernel, index)[1] for kernel in kernels for index in range(len(kernel.shapes))), default=0.0
+def with_peak_envelopes(layer: Layer) -> Layer:
+    """Return the layer with only those terms of its peak memory that are the largest at some batch size."""
+    return replace(
+        layer, forward_held=upper_envelope(layer.forward_held), backward_held=upper_envelope(layer.backward_held)
     )
-
-
-def _map_peak_memory(peak: PeakMemory, fn: Callable[[LinearInBatchSize], LinearInBatchSize]) -> PeakMemory:
-    return tuple(fn(line) for line in peak)
 
 
 def tensor_bytes(kernel: Kernel, index: int) -> LinearInBatchSize:

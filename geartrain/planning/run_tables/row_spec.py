@@ -26,7 +26,7 @@ from geartrain.prediction.run_spec import RunSpec
 from geartrain.prediction.what_if import with_cluster_value
 from geartrain.strategies.model_parallel.parallel import Parallel
 
-_PRESET_BY_FAMILY = {"llama": "llama3-8b", "gpt": "gpt2", "bert": "bert-large"}
+_PRESET_BY_FAMILY = {"llama": "llama3-8b", "gpt": "gpt3-1.3b", "bert": "bert-large"}
 _FUSED_KERNEL_BY_NOTE = {"fused norm": "norm", "fused softmax": "softmax", "fused loss": "loss", "chunked loss": "loss"}
 _DEFAULT_ETHERNET_GBIT = 100
 _OFFLOADING_NOTE = "activations offloaded"
@@ -56,7 +56,7 @@ def build_run_spec(run: RunSettings) -> tuple[RunSpec, list[str]]:
     cluster = _build_cluster(run, assumptions)
     framework = _framework_spec_string(run, assumptions)
     spec = RunSpec(
-        workload=_cached_workload(_workload_spec_string(run, assumptions), cluster.nodes[0].device),
+        workload=_cached_workload(_workload_spec_string(run, framework, assumptions), cluster.nodes[0].device),
         cluster=cluster,
         strategy=_build_parallel_strategy(run, framework, assumptions),
         ranks=run.gpus,
@@ -94,9 +94,12 @@ def _build_cluster(run: RunSettings, assumptions: list[str]) -> Cluster:
     return cluster
 
 
-def _workload_spec_string(run: RunSettings, assumptions: list[str]) -> str:
+def _workload_spec_string(run: RunSettings, framework: str, assumptions: list[str]) -> str:
     """Return the string that selects a run's model: an architecture with its dimensions, or else the model's name."""
     options: dict[str, object] = {"seq_len": run.seq, "dtype": run.precision}
+    profile = load_framework(framework)
+    if profile.own_models:  # saves tracing a step that the framework does not run
+        options["autocast"] = False
     if run.attention:
         options["attention"] = run.attention if run.attention in ("explicit", "padded") else "fused"
     options |= _tuning_options(run, assumptions)
@@ -106,7 +109,9 @@ def _workload_spec_string(run: RunSettings, assumptions: list[str]) -> str:
         assumptions.append("precision is empty: assumed the model's default on that GPU")
     # Only built-in names are accepted: a table must not name code to run.
     names = [name for name in (run.model, run.hf_model) if name and (find_preset(name) or find_builtin_hf_config(name))]
-    if run.family in _PRESET_BY_FAMILY and run.layers and run.hidden:
+    # Unlike other GPTs, that of Transformers computes its GELU in eight kernels.
+    is_library_gpt = run.family == "gpt" and names and profile.name in ("transformers", "deepspeed")
+    if run.family in _PRESET_BY_FAMILY and run.layers and run.hidden and not is_library_gpt:
         name = _PRESET_BY_FAMILY[run.family]
         options |= _transformer_dimensions(run, run.hidden, assumptions)
     elif names:
@@ -177,15 +182,13 @@ def _transformer_dimensions(run: RunSettings, hidden: int, assumptions: list[str
         "vocab_size": run.vocab,
     }
     if run.family == "bert":
-        if run.ffn not in (None, 4 * hidden):
-            raise ConfigurationError(f"ffn is {run.ffn}, but a BERT model can be predicted only with 4 x hidden")
-        return options
+        return options | {"intermediate_size": run.ffn or 4 * hidden}
     options["tie_embeddings"] = run.tied
     if run.family != "gpt":
         return options | {"intermediate_size": run.ffn or hidden * 7 // 2, "num_kv_heads": run.kv_heads or heads}
     if run.kv_heads not in (None, heads):
         raise ConfigurationError(f"kv_heads is {run.kv_heads}, but a GPT model has as many as heads; give family llama")
-    return options | {"intermediate_size": run.ffn or 4 * hidden, "dropout": run.dropout or 0.0}
+    return options | {"intermediate_size": run.ffn or 4 * hidden, "dropout": run.dropout or 0.0, "n_positions": run.seq}
 
 
 def _framework_spec_string(run: RunSettings, assumptions: list[str]) -> str:
