@@ -52,7 +52,7 @@ def tunings(preset):
 def length_ranges(preset):
     """Return the ranges of sequence lengths within which a model is expected to run the same operators."""
     model = PRESETS[preset]
-    if not model.repeat_blocks:
+    if not model.repeat_blocks or model.num_parameters > MAX_FINE_TUNED_PARAMETERS:
         return []
     if model.model_type == "bert":
         return [(SHORTEST, model.options["max_position_embeddings"])]

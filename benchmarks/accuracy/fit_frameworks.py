@@ -56,11 +56,17 @@ MAX_EFFICIENCY = {
 }
 """Training can beat the microbenchmarks only by the error of the kernel model."""
 
-FIXED_TIMING = {"eager": {"collective_efficiency": 1.0}}
-"""geartrain's own layouts compete with strategies outside the step graph, so all must pay the same for a collective."""
+EAGER_PROFILES = ("eager", "transformers", "deepspeed")
+"""These run PyTorch's own kernels, as simulated scripts do, so they are fitted together. `deepspeed` inherits."""
+
+FIXED_TIMING = {"eager": {"collective_efficiency": 1.0, "overlap_slowdown": 0.2, "host_time": 20e-6}}
+"""`eager` shares only the kernels' efficiencies.
+
+geartrain's own layouts compete with strategies outside the step graph, so all must pay the same for a collective.
+"""
 
 MAX_FITTED_CONSTANTS = 5
-MAX_FITTED_RUNS = 160  # per framework; all runs are scored
+MAX_FITTED_RUNS = 160  # per value of the column `framework`; all runs are scored
 MEASUREMENT_NOISE = 0.05
 MAX_INDEPENDENT_RUNS = 40  # runs of one framework resemble each other, so more do not outweigh the prior further
 HOST_TIME_FACTORS = (0.6, 1.5, 2.5, 3.5, 5.5)
@@ -83,6 +89,11 @@ def spec_of_row(row):
     return build_run_spec(RunSettings.from_row(row))[0]
 
 
+def timing_for(spec, fitted):
+    """Return all timing constants of a run, given those that were fitted to its group of frameworks."""
+    return DEFAULT_TIMING | fitted | FIXED_TIMING.get(spec.framework_profile.name, {})
+
+
 def can_be_fitted(row, spec):
     """Return whether a run tells the speed of its framework's profile.
 
@@ -101,7 +112,7 @@ def linearize_step_time(row):
     memory = predict(spec).memory[:1]
 
     def step_time(factors):
-        framework = with_framework_options(spec.framework, **timing_from_cost_factors(factors))
+        framework = with_framework_options(spec.framework, **timing_for(spec, timing_from_cost_factors(factors)))
         varied = replace(spec, framework=framework)
         cost = estimate_step_cost(varied, spec.placement())
         return (
@@ -178,8 +189,8 @@ def cross_validate(rows, fitted_rows, planes_by_id):
     """Return the prediction of each run by id, with timing constants that were fitted without the run's fold."""
     predictions = {}
     for fold in split_into_folds(rows):
-        timing = DEFAULT_TIMING | fit_timing([row for row in fitted_rows if row not in fold], planes_by_id)
-        predictions |= {row["id"]: predict_row(row, **timing) for row in fold}
+        timing = fit_timing([row for row in fitted_rows if row not in fold], planes_by_id)
+        predictions |= {row["id"]: predict_row(row, **timing_for(spec_of_row(row), timing)) for row in fold}
     return predictions
 
 
@@ -222,7 +233,8 @@ def group_by_framework(rows):
     groups = defaultdict(lambda: ([], []))
     for row in sort_for_cache_reuse(rows):
         spec = spec_of_row(row)
-        runs, fittable = groups[spec.framework_profile.name]
+        name = spec.framework_profile.name
+        runs, fittable = groups["eager" if name in EAGER_PROFILES else name]
         runs.append(row)
         if can_be_fitted(row, spec):
             fittable.append(row)
@@ -231,7 +243,9 @@ def group_by_framework(rows):
 
 def linearize_sample(name, rows):
     """Return a sample of a framework's runs, and their `linearize_step_time` by id."""
-    sample = sample_timed_runs(rows, MAX_FITTED_RUNS)
+    sample = []
+    for framework in sorted({row["framework"] for row in rows}):
+        sample += sample_timed_runs([row for row in rows if row["framework"] == framework], MAX_FITTED_RUNS)
     return sample, {row["id"]: linearize_step_time(row) for row in track(sample, name, transient=True)}
 
 
@@ -272,8 +286,9 @@ def main():
         rows += rows_with_reliable_measurements(read_run_table(path))
     for name, (_, fittable) in group_by_framework(rows).items():
         if fittable and name in (options.frameworks or [name]):
-            timing = fit_timing(*linearize_sample(name, fittable)) | FIXED_TIMING.get(name, {})
-            write_profile_timing(name, timing, len(fittable))
+            timing = fit_timing(*linearize_sample(name, fittable))
+            for profile in ("eager", "transformers") if name == "eager" else (name,):
+                write_profile_timing(profile, timing | FIXED_TIMING.get(profile, {}), len(fittable))
             print(f"{name}: {timing}")
 
 

@@ -22,20 +22,19 @@ from rich.progress import track
 from scipy.optimize import minimize
 
 from benchmarks.accuracy.fit_frameworks import (
-    DEFAULT_TIMING,
-    FIXED_TIMING,
     fit_timing,
     format_percent,
     group_by_framework,
     linearize_sample,
     spec_of_row,
+    timing_for,
 )
 from benchmarks.common.results import Header
 from geartrain.common.errors import GeartrainError
 from geartrain.perf.graph.framework_profiles import with_framework_options
 from geartrain.planning.run_tables.columns import read_run_table
-from geartrain.planning.run_tables.predictions import sort_for_cache_reuse
-from geartrain.planning.run_tables.scores import rows_with_reliable_measurements
+from geartrain.planning.run_tables.predictions import predict_rows, sort_for_cache_reuse
+from geartrain.planning.run_tables.scores import ALL_SOURCES, accuracy_by_data_source, rows_with_reliable_measurements
 from geartrain.prediction.analytical import predict
 from geartrain.prediction.error_range import ERROR_WIDTHS_FILE, CauseWeights, CauseWidth, ErrorWidths, error_range
 
@@ -76,7 +75,7 @@ def read_timed_runs(folder):
         for row in sort_for_cache_reuse(rows_with_reliable_measurements(read_run_table(path))):
             if "step_s" not in row:
                 continue
-            row = {**row, "table": path.name}
+            row = {"repo": row["source"], **row, "table": path.name}
             try:
                 spec_of_row(row)
             except GeartrainError:
@@ -99,8 +98,7 @@ def predict_without_own_repository(rows):
         @cache
         def options_without(left_out, name=name, sample=sample, planes=planes):
             others = [row for row in sample if row["repo"] not in left_out]
-            timing = DEFAULT_TIMING | fit_timing(others, planes) | FIXED_TIMING.get(name, {})
-            return timing, len(others)
+            return fit_timing(others, planes), len(others)
 
         for row in track(runs, name, transient=True):
             spec = spec_of_row(row)
@@ -108,7 +106,7 @@ def predict_without_own_repository(rows):
             for other in (None, *sorted(repos - {row["repo"]})):
                 timing, num_runs = options_without(frozenset({row["repo"], other} & repos))
                 num_runs = min(num_runs, spec.framework_profile.measured_runs)  # 0 if the profile is a stand-in
-                framework = with_framework_options(spec.framework, **timing, measured_runs=num_runs)
+                framework = with_framework_options(spec.framework, **timing_for(spec, timing), measured_runs=num_runs)
                 step = predict(replace(spec, framework=framework))
                 log_ratio = math.log(float(row["step_s"]) / step.step_time)
                 by_repo[other] = Outcome(row, log_ratio, step.error_causes, step.hardware_floor)
@@ -222,7 +220,8 @@ def report(scores):
     yield Header("source", "runs", "median error", "90th percentile", "inside the range", "median high / low")
     for table, in_table in group_scores(scores, "table").items():
         for source, in_source in group_scores(in_table, "source").items():
-            yield f"[{source}](https://github.com/{in_source[0].row['repo']})", *summarize(in_source)
+            repo = in_source[0].row["repo"]
+            yield source if repo == source else f"[{source}](https://github.com/{repo})", *summarize(in_source)
         yield f"**all of {table}**", *summarize(in_table)
         other_gpus = [score for score in in_table if "a100" not in score.row["device"]]
         if other_gpus:
@@ -232,9 +231,23 @@ def report(scores):
     yield f"The median source has a median error of {median_source_error(scores)}: {', and '.join(parts)}."
 
 
+def describe_memory(rows):
+    """Memory has no constants that are fitted by source, so nothing is left out here."""
+    scores = accuracy_by_data_source(rows, predict_rows(rows))
+    total = scores.pop(ALL_SOURCES)
+    errors = {source: score.memory_error for source, score in scores.items() if score.memory_error is not None}
+    by_source = ", ".join(f"{source} {format_percent(error, 1)}" for source, error in errors.items())
+    return (
+        f"The median error of the peak memory is {format_percent(total.memory_error, 1)} ({by_source}). "
+        f"Of these runs, which all completed, {format_percent(1 - total.ran_and_fit, 1)} are said not to fit."
+    )
+
+
 def held_out_errors(folder, quick):
     rows, rejected = read_timed_runs(folder)
-    yield from report(score_runs(predict_without_own_repository(rows[: 2 if quick else None]), rejected))
+    rows = rows[: 2 if quick else None]
+    yield from report(score_runs(predict_without_own_repository(rows), rejected))
+    yield describe_memory(rows)
 
 
 def write_widths(outcomes):

@@ -22,7 +22,7 @@ MAX_RATIO_BY_COMMAND = {
     "list strategies": 0.25,
     "predict --workload llama3-8b --gpu h100 --workers 8 --batch 8 --strategies fsdp:activation_checkpoint=full": 0.5,
     "plan --workload llama3-8b --gpu h100 --workers 8": 1.2,
-    "plan --workload llama3-8b:tuning=lora,seq_len=2048 --tokens 50M": 1.6,
+    "plan --workload llama3-8b:tuning=lora,seq_len=3000 --tokens 50M": 1.6,
     "plan --workload llama3-70b --gpu h100 --workers 1024 --tokens 1T": 1.6,
     "plan --workload mixtral-8x7b --gpu h100 --workers 64": 3,
 }

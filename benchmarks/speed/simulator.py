@@ -17,9 +17,7 @@ from benchmarks.common.timing import time_call
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.models.tasks.digits import Digits
 from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.workloads import get_workload
-from geartrain.models.zoo.llama import LlamaSize, llama_preset
 from geartrain.perf.cluster import load_cluster
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, Roofline
 from geartrain.planning.sweep.axis import parse_sweep_axis
@@ -136,18 +134,8 @@ def prepare_sweep(max_ranks: int) -> Callable[[], object]:
 
 def prepare_llama_405b(ranks: int) -> Callable[[], object]:
     """Predict the layout of Grattafiori et al. 2024, arXiv 2407.21783, table 4."""
-    size = LlamaSize(
-        hidden_size=16_384,
-        num_layers=126,
-        num_heads=128,
-        intermediate_size=53_248,
-        num_kv_heads=8,
-        vocab_size=128_256,
-        seq_len=8192,
-    )
-    options = WorkloadOptions(dtype="bf16_mixed", model_options={"attention": "fused"})
     spec = RunSpec(
-        workload=llama_preset(size, None, "arXiv 2407.21783, table 3").workload("llama3-405b", options),
+        workload=get_workload("llama3-405b:autocast=false"),
         cluster=load_cluster("dgx-h100"),
         strategy=parse(f"parallel:dp_shard={ranks // 128},tp=8,pp=16,sequence_parallel=true"),
         ranks=ranks,

@@ -183,6 +183,8 @@ def resolve_model_options(
         if key not in defaults:
             raise UnknownNameError(f"option of workload {name!r}", key, {*COMMON_OPTIONS, *_LORA_OPTIONS, *defaults})
         default = defaults[key]
+        if type(value) is type(default) and value == default:  # which may be 0, unlike other sizes
+            continue
         if isinstance(default, tuple):
             if value not in default:
                 raise UnknownNameError(f"{key} of workload {name!r}", str(value), default)

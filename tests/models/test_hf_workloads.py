@@ -1,14 +1,14 @@
 """Hugging Face models by the names that users type, and their task heads."""
 
+import json
+
 import pytest
 
 import geartrain as gt
 from geartrain.common.errors import TaskError
-from geartrain.models.hf_auto_model import auto_model_preset, language_model_preset
-from geartrain.models.hf_builtin_configs import KNOWN_CONFIGS, NAMED_CONFIGS
-from geartrain.models.workload_options import WorkloadOptions
+from geartrain.models.hf_auto_model import auto_model_preset
+from geartrain.models.hf_builtin_configs import NAMED_CONFIGS
 from geartrain.models.workloads import get_workload
-from geartrain.models.zoo import llama
 
 SIZES = {"hidden_size": 64, "intermediate_size": 256, "num_hidden_layers": 1, "num_attention_heads": 2}
 
@@ -33,40 +33,13 @@ def test_alias_of_an_activation_changes_nothing(tmp_path):
     assert predictions[0] == predictions[1]
 
 
-def _block_activation_bytes(workload):
-    return sum(layer.activation for layer in workload.layers if layer.name != "(loss)")
-
-
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    ("preset", "hub_name", "config_changes"),
-    [
-        # Transformers computes the default, "gelu_new", in eight operators. The preset has the single kernel.
-        ("gpt2:num_layers=2", "gpt2", {"n_layer": 2, "activation_function": "gelu_pytorch_tanh"}),
-        ("bert-base-512:num_layers=2", "bert-base-uncased", {"num_hidden_layers": 2}),
-        ("llama2-7b:num_layers=2", "meta-llama/Llama-2-7b-hf", {"num_hidden_layers": 2}),
-        ("llama3.2-1b:num_layers=2", "meta-llama/Llama-3.2-1B", {"num_hidden_layers": 2}),
-    ],
-)
-def test_own_definition_costs_the_same_as_that_of_transformers(preset, hub_name, config_changes):
-    own = get_workload(preset)
-    config = {**KNOWN_CONFIGS[hub_name].config, **config_changes}
-    options = WorkloadOptions(model_options={"attention": own.recipe.attention})
-    reference = auto_model_preset(config, hub_name).workload(hub_name, options)
-    assert own.num_parameters == reference.num_parameters
-    assert own.model_flop == pytest.approx(reference.model_flop, rel=0.002)
-    expected_bytes = _block_activation_bytes(reference)
-    if own.recipe.model_type == "llama":
-        # Each of the five norms saves its normalized input in fp32 instead of bf16; see docs/decisions.md.
-        expected_bytes += 5 * own.recipe.seq_len * own.recipe.model_options["hidden_size"] * (4 - 2)
-    assert _block_activation_bytes(own) == pytest.approx(expected_bytes, rel=0.002)
-
-
-@pytest.mark.parametrize("name", [name for name in llama.PRESETS if name in NAMED_CONFIGS])
-def test_llama_preset_has_the_dimensions_of_its_config(name):
-    from_config = language_model_preset(NAMED_CONFIGS[name].config, name).options
-    for option, value in llama.PRESETS[name].options.items():
-        assert value == from_config.get(option, False), option
+@pytest.mark.parametrize(("preset", "model_type"), [("gpt2", "gpt2"), ("bert-base-512", "bert"), ("llama-7b", "llama")])
+def test_preset_equals_its_config_file_and_its_hub_name(tmp_path, preset, model_type):
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": model_type}))
+    for name in (str(tmp_path), NAMED_CONFIGS[preset].hub_names[0]):
+        assert get_workload(name).memory == get_workload(preset).memory
+        assert get_workload(name).model_flop == get_workload(preset).model_flop
 
 
 def test_reward_model_has_no_lm_head(tmp_path):

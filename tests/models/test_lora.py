@@ -3,13 +3,9 @@
 import json
 
 import pytest
-import torch
-from torch import nn
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError
-from geartrain.models.tracing.lora import LoRALinear
-from geartrain.models.tracing.meta_device import FusedDropoutMode
 from geartrain.models.workloads import get_workload
 
 transformers = pytest.importorskip("transformers")
@@ -36,19 +32,6 @@ def hf_name(tmp_path, model_type, **values):
     return f"hf:{path}"
 
 
-def saved_bytes(run):
-    """Return the bytes of the distinct storages that `run()` saves for backward."""
-    storages = {}
-
-    def pack(tensor):
-        storages[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
-        return tensor
-
-    with FusedDropoutMode(), torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
-        run()
-    return sum(storage.nbytes() for storage in storages.values())
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("model_type", "targets"),
@@ -60,24 +43,22 @@ def test_lora_trains_as_many_parameters_as_peft(tmp_path, model_type, targets):
     model = transformers.AutoModelForCausalLM.from_config(config)
     total = sum(parameter.numel() for parameter in model.parameters())
     model = peft.get_peft_model(model, peft.LoraConfig(r=8, target_modules=modules))
-    # The small adapters of MoE routers are left out.
-    trained = [p for name, p in model.named_parameters() if p.requires_grad and ".mlp.gate." not in name]
+    trained = [p for p in model.parameters() if p.requires_grad]
     workload = get_workload(f"{hf_name(tmp_path, model_type)}:tuning=lora,lora_rank=8,lora_targets={targets},seq_len=8")
     assert (workload.num_parameters, workload.frozen_bytes) == (sum(p.numel() for p in trained), 2 * total)
 
 
-@pytest.mark.parametrize("dropout", [0.0, 0.1])
-@pytest.mark.parametrize("fp32_adapter", [False, True])
-def test_adapter_saves_what_peft_saves(dropout, fp32_adapter):
-    base = nn.Linear(64, 96, bias=False, dtype=torch.bfloat16).requires_grad_(False)
-    ours = LoRALinear(base, 8, "", dropout, fp32_adapter)
-    config = peft.LoraConfig(r=8, lora_dropout=dropout, target_modules=["0"])
-    theirs = peft.get_peft_model(nn.Sequential(base), config, autocast_adapter_dtype=fp32_adapter)
-    x = torch.ones(100, 64, dtype=torch.bfloat16, requires_grad=True)
-    # Two calls show whether the input is saved itself, which queries, keys and values would share, or a copy.
-    with torch.autocast("cpu", torch.bfloat16):
-        expected = saved_bytes(lambda: (theirs(x), theirs(x)))
-    assert saved_bytes(lambda: (ours(x), ours(x))) == expected
+@pytest.mark.parametrize(("dtype", "element_size"), [("bf16", 2), ("bf16_mixed", 4)])
+def test_adapters_multiply_in_16_bits_however_they_are_stored(dtype, element_size):
+    workload = get_workload(f"llama3.2-1b:tuning=lora,dtype={dtype}")
+    matmuls = [kernel for layer in workload.layers for kernel in layer.forward_kernels if ".mm." in kernel.op]
+    assert (workload.element_size, {kernel.dtype for kernel in matmuls}) == (element_size, {"bf16"})
+
+
+def test_sharded_lora_whose_peak_has_no_activations():
+    workload = "gemma3-27b:tuning=lora,seq_len=512,activation_checkpoint=blocks"
+    memory = predict_memory(workload, 2, 2, strategy="zero3", framework="transformers")
+    assert memory.required_high > memory.required > 27e9
 
 
 @pytest.mark.parametrize(("strategy", "workers"), [("single", 1), ("fsdp", 2)])

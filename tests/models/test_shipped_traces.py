@@ -1,7 +1,6 @@
 """Tests that the traces that come with the package are current, complete, and equal to fresh ones."""
 
 import json
-import lzma
 import multiprocessing
 import re
 import zipfile
@@ -19,10 +18,11 @@ from geartrain.models.shipped_traces import (
     TRACES_SUFFIX,
     current_index,
     describe_presets,
+    evaluate_polynomials,
     load_shipped_trace,
 )
 from geartrain.models.workload_options import parse_workload_name
-from tests.shipped_traces import library_versions, shipped_workloads, trace
+from tests.shipped_traces import fit_polynomials, library_versions, trace, tunings
 
 ROOT = Path(__file__).parents[2]
 REWRITE = "run `python -m tests.shipped_traces`"
@@ -47,11 +47,14 @@ def test_traces_were_made_from_these_sources_and_the_pinned_libraries():
 
 
 def test_every_preset_has_its_traces():
-    shipped = {}
-    for path in TRACES_FOLDER.glob(f"*{TRACES_SUFFIX}"):
-        lines = lzma.decompress(path.read_bytes()).decode().splitlines()
-        shipped[path.name.removesuffix(TRACES_SUFFIX)] = [line.partition("\t")[0] for line in lines]
-    assert shipped == {preset: list(shipped_workloads(preset)) for preset in PRESETS}, REWRITE
+    assert {path.name.removesuffix(TRACES_SUFFIX) for path in TRACES_FOLDER.glob("*.xz")} == set(PRESETS), REWRITE
+
+
+def test_only_polynomials_of_the_length_are_accepted():
+    text = fit_polynomials(lambda length: f"[{3 * length**2 + 5},7]", 31, 131_101)
+    assert evaluate_polynomials(text, 10) == "[305,7]"
+    for size in (lambda length: -(-length // 32) * 32, lambda length: min(length, 4096)):
+        assert fit_polynomials(lambda length, size=size: f"[{size(length)}]", 31, 131_101) is None
 
 
 @pytest.mark.matrix
@@ -61,8 +64,8 @@ def test_every_preset_has_its_traces():
     [
         "resnet18",
         "dlrm",
-        "gpt2:dtype=bf16_mixed,seq_len=1024,attention=fused",
-        "llama3.2-1b:tuning=lora,seq_len=2048,activation_checkpoint=blocks",
+        "gpt2:dtype=bf16_mixed,seq_len=700,attention=auto",
+        "llama3.2-1b:tuning=lora,seq_len=3000,optimizer=adamw8bit,activation_checkpoint=blocks",
         "qwen3-0.6b:tuning=qlora,lora_rank=16,activation_checkpoint=0-3",
     ],
 )
@@ -71,7 +74,11 @@ def test_shipped_trace_equals_a_fresh_one(name):
 
 
 def stale_traces(preset):
-    return [name for name in shipped_workloads(preset).values() if load(name) != trace(name)]
+    assert load(preset) is not None
+    names = [preset]
+    for tuning in tunings(preset) if "seq_len" in PRESETS[preset].options else ():
+        names += [f"{preset}:tuning={tuning},{options}" for options in ("seq_len=3000", "seq_len=333,autocast=false")]
+    return [name for name in names if load(name) and load(name) != trace(name)]
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +101,7 @@ def test_all_shipped_traces_equal_fresh_ones(preset, seeded_process):
 
 @pytest.mark.parametrize(
     "options",
-    ["seq_len=512", "dtype=bf16", "optimizer=sgd", "attention=explicit", "num_layers=2", "tuning=lora,lora_rank=3"],
+    ["seq_len=8", "dtype=fp16", "optimizer=sgd", "attention=explicit", "num_layers=2", "tuning=lora,lora_rank=3"],
 )
 def test_no_trace_is_used_for_other_options(options):
     assert load("llama3-8b") is not None

@@ -9,9 +9,8 @@ from geartrain.models.tracing.traceable_model import Model
 from geartrain.models.tracing.traceable_model import trace_model as traced_model
 from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.zoo.attention import SelfAttention
-from geartrain.models.zoo.bert import bert
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.models.zoo.llama import LlamaSize, RotaryEmbedding, llama
+from tests.llama import LlamaSize, RotaryEmbedding, llama
 
 SMALL_LLAMA = {
     "hidden_size": 8,
@@ -120,13 +119,6 @@ def test_later_token_does_not_affect_earlier_logits(make):
     assert torch.equal(before[:, :4], after[:, :4])
     assert not torch.equal(before[:, 4], after[:, 4])
     assert before.shape == (1, 6, 11)
-
-
-def test_bert_sees_all_tokens():
-    model, other = bert(8, 2, 2, vocab_size=11, seq_len=6).eval(), TOKENS.clone()
-    other[0, 5] = 2
-    assert model(TOKENS).shape == (1, 8)
-    assert not torch.equal(model(TOKENS), model(other))
 
 
 def test_rope_scores_depend_only_on_relative_position():

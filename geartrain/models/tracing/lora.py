@@ -42,7 +42,7 @@ def linear_layer_names(module: nn.Module) -> list[str]:
     return [name for name, child in module.named_modules() if is_linear(child)]
 
 
-def apply_lora(module: nn.Module, settings: LoRASettings, fp32_adapters: bool) -> set[str]:
+def apply_lora(module: nn.Module, settings: LoRASettings, adapter_dtype: torch.dtype) -> set[str]:
     """Freeze `module`, add its adapters, and return the names of the weights that are stored in 4 bits.
 
     Raises:
@@ -74,9 +74,12 @@ def apply_lora(module: nn.Module, settings: LoRASettings, fp32_adapters: bool) -
     config = peft.LoraConfig(r=settings.rank, lora_dropout=settings.dropout, **_peft_targets(adapted, settings))
     with torch.device("meta"), SkipInitMode(), warnings.catch_warnings(action="ignore"):
         try:
-            peft.get_peft_model(adapted, config, autocast_adapter_dtype=fp32_adapters)
+            peft.get_peft_model(adapted, config)
         except ValueError as error:
             raise ConfigurationError(f"PEFT cannot adapt this model; give lora_targets=q+k+v+o\n  {error}") from error
+    for parameter in module.parameters():
+        if parameter.requires_grad:  # on the meta device, PEFT does not set their dtype
+            parameter.data = parameter.data.to(adapter_dtype)
     if settings.quantizer in BITSANDBYTES_QUANTIZERS:
         for layer in module.modules():
             if hasattr(layer, "lora_A"):  # for bitsandbytes, PEFT leaves the input to autocast and copies the output

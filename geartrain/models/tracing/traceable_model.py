@@ -121,7 +121,8 @@ def _record_trace(
     linear_layers = tuple(linear_layer_names(plain.module)[:-1])
     if options.lora or not is_mixed:  # a frozen model is loaded in 16 bits
         model = plain
-    quantized = apply_lora(model.module, options.lora, fp32_adapters=bool(is_mixed)) if options.lora else set()
+    adapter_dtype = half if half and not is_mixed else torch.float32
+    quantized = apply_lora(model.module, options.lora, adapter_dtype) if options.lora else set()
 
     def step(module: nn.Module, samples: int) -> Tensor:
         with meta_autocast(half if is_mixed else None):

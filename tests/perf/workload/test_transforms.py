@@ -14,7 +14,6 @@ from geartrain.models.tracing.traceable_model import adamw
 from geartrain.models.tracing.tracer import trace_workload
 from geartrain.models.zoo.dlrm import DLRM, DLRMSize
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.models.zoo.llama import LlamaSize, llama
 from geartrain.models.zoo.resnet import BasicBlock
 from geartrain.perf.memory import peak_bytes_at_batch_size
 from geartrain.perf.workload.transforms import (
@@ -23,6 +22,7 @@ from geartrain.perf.workload.transforms import (
     with_master_weights,
     with_zipf_embedding_lookups,
 )
+from tests.llama import LlamaSize, llama
 from tests.raising import raises_unknown_name
 
 TOKENS = torch.empty(1, 12, dtype=torch.long)

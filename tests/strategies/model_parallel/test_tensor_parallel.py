@@ -12,7 +12,6 @@ from geartrain.models.tracing.model_preset import classification_loss
 from geartrain.models.tracing.traceable_model import Model, adamw, trace_model
 from geartrain.models.workload_options import WorkloadOptions
 from geartrain.models.zoo.gpt2 import GPT2Size, gpt2
-from geartrain.models.zoo.llama import LlamaSize, llama
 from geartrain.perf.capture.tp_analysis import analyze_tensor_parallelism
 from geartrain.perf.cluster import Placement
 from geartrain.perf.graph.cost import layout_cost
@@ -28,6 +27,7 @@ from tests.conformance.harness import CLUSTER, train
 from tests.conformance.tasks import InfiniteLossTask
 from tests.conformance.test_conformance import assert_passed, checks
 from tests.distributed.parallel.reference import mlp_recipe, residual_mlp
+from tests.llama import LlamaSize, llama
 
 SIZES = {
     "gpt2": lambda: gpt2(GPT2Size(hidden_size=64, num_layers=2, num_heads=4, seq_len=32, vocab_size=100)),
