@@ -49,7 +49,7 @@ def test_commands_work_with_the_newest_dependencies(python, workdir):
     install(python)
     (workdir / "examples").symlink_to(ROOT / "examples")
 
-    predicted = run("predict --workload gpt2:num_layers=1,seq_len=24 --gpu h100 --workers 2")
+    predicted = run("predict --workload gpt3-1.3b:num_layers=1,seq_len=24 --gpu h100 --workers 2")
     assert predicted["predictions"][0]["fits"]
 
     training = "train --task digits --strategy fsdp --workers 2 --steps 4"

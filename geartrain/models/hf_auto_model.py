@@ -66,7 +66,8 @@ def language_model_preset(values: Mapping[str, Any], source: str, seq_len: int |
         positions = _POSITION_TABLE_KEYS.get(values["model_type"], "")
         if positions in config:
             config[positions] = max(config[positions], seq_len)
-        return _build_model(config, source, attention, fused_layers)
+        changed = "".join(f", {option}={value}" for option, value in overrides.items() if value != options.get(option))
+        return _build_model(config, f"the model ({source}{changed})", attention, fused_layers)
 
     return ModelPreset(
         model=model,

@@ -205,7 +205,7 @@ def test_missing_transformers_gives_install_hint(name, workdir, monkeypatch):
     with pytest.raises(ConfigurationError, match="pip install transformers") as caught:
         get_workload(f"{name}:seq_len=7")
     assert name.removeprefix("hf:") in str(caught.value)
-    assert get_workload("llama3-8b:num_layers=1,seq_len=8").tp_pairs
+    assert get_workload("llama3-8b:seq_len=88").tp_pairs
 
 
 def test_user_model_file_is_traced(own):

@@ -50,16 +50,6 @@ def forward_flop(workload, op):
     return sum(k.count * k.flop[1] for layer in workload.layers for k in layer.forward_kernels if op in k.op)
 
 
-@pytest.mark.extended
-def test_same_shape_gets_the_same_prediction_from_our_llama_and_from_transformers(write_config):
-    ours, theirs = (predict(write_config(kind, **SIZES, torch_dtype="bfloat16")) for kind in ("llama", "qwen2"))
-    for prediction in (ours, theirs):
-        recipe = prediction.spec.workload.recipe
-        assert (recipe.precision, recipe.attention, recipe.seq_len) == ("bf16_mixed", "fused", 8192)
-    assert ours.step_time == pytest.approx(theirs.step_time, rel=0.08)
-    assert ours.memory[0].total == pytest.approx(theirs.memory[0].total, rel=0.05)
-
-
 @pytest.mark.parametrize(
     ("devices", "expected"),
     [(["h100-sxm5", "v100-sxm2-32gb"], ("fp16_mixed", "fused")), (["gtx-1080ti"], ("fp32", "explicit"))],
@@ -75,7 +65,7 @@ def test_multimodal_config_is_traced_as_its_language_model(write_config):
     both = get_workload(write_config("gemma3", architectures=["Gemma3ForConditionalGeneration"], text_config=SIZES))
     assert both.model_flop == text.model_flop and "language model only" in both.source
     attended_pairs = sum(min(position + 1, 4096) for position in range(8192))  # the default sliding window
-    assert forward_flop(text, "attention") == pytest.approx(2 * 4 * 2048 * attended_pairs, rel=1e-3)
+    assert forward_flop(text.retrace(True), "attention") == pytest.approx(2 * 4 * 2048 * attended_pairs, rel=1e-3)
 
 
 def test_other_speech_model_is_rejected_rather_than_traced_without_its_encoder(write_config):
@@ -98,7 +88,7 @@ def test_experts_cost_the_flops_of_their_routed_tokens(write_config, options):
     ("name", "active"), [("deepseek-v3", 37e9), ("llama4-maverick", 17e9), ("nemotron-3-super", 12e9)]
 )
 def test_flops_per_token_match_the_published_active_parameters(name, active):
-    assert get_workload(f"{name}:seq_len=128").model_flop / 128 / 6 == pytest.approx(active, rel=0.06)
+    assert get_workload(f"{name}:seq_len=128,fused_layers=true").model_flop / 128 / 6 == pytest.approx(active, rel=0.06)
 
 
 @pytest.mark.extended

@@ -8,7 +8,7 @@ and a linear fit separates fixed from per-sample costs.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -407,35 +407,6 @@ def _with_optimizer_cost(
         update_operations=KernelCostFitter(_TRACE_BATCH_SIZES).fit_kernels(counted.op_costs, counted.op_costs),
         memory=workload.memory and replace(workload.memory, update=tracker.peak_bytes),
     )
-
-
-def trace_workload(
-    module: nn.Module,
-    example_inputs: Sequence[Tensor],
-    loss_fn: Callable[..., Tensor],
-    *,
-    name: str,
-    source: str,
-    optimizer: OptimizerFactory | None = None,
-) -> Workload:
-    """Trace a module's forward pass, loss, backward pass and optimizer step into a workload.
-
-    A model of any size needs no memory if it was built under `torch.device("meta")`.
-
-        trace_workload(nn.Linear(4, 2), [torch.empty(1, 4)], lambda out: out.sum(), name="linear", source="chosen")
-
-    Args:
-        module: Module on any device. Only a meta copy is run.
-        example_inputs: Arguments of its forward, with the batch along dim 0. Only shapes and dtypes matter.
-        loss_fn: Function from the module's output, on the meta device, to a scalar.
-        name, source: Name and source of the workload.
-        optimizer: Function from parameters to the optimizer to trace. Defaults to SGD with momentum.
-    """
-
-    def step(meta_module: nn.Module, samples: int) -> Tensor:
-        return loss_fn(meta_module(*(meta_batch(example, samples) for example in example_inputs)))
-
-    return trace_step(module, step, name=name, source=source, optimizer=optimizer)
 
 
 def task_workload(task: Task, seed: int = 0) -> Workload:

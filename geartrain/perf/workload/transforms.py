@@ -447,7 +447,11 @@ def step_memory_from_layers(workload: Workload, layers: Sequence[Layer]) -> Step
         cached = min(freed, 2 * workload.num_parameters)  # autocast keeps those of trained weights until forward ends
         forward += _adjust_peak_memory(layer.forward_held, fixed=cast_bytes - freed + cached)
         backward_kept += _adjust_peak_memory(layer.backward_held, fixed=cast_bytes - freed)
-        backward_fresh += _adjust_peak_memory(layer.backward_held, fixed=cast_bytes - freed + gradient_bytes)
+        # A layer of stacked experts finishes the gradient of its second weight before it reaches its peak.
+        finished = gradient_bytes + workload.element_size * sum(
+            p.numel for p in layer.parameters[1:] if len(p.shape) == 3
+        )
+        backward_fresh += _adjust_peak_memory(layer.backward_held, fixed=cast_bytes - freed + finished)
         gradient_bytes += workload.element_size * sum(parameter.numel for parameter in layer.parameters)
     return replace(
         workload.memory,

@@ -7,13 +7,13 @@ from torch import nn
 from geartrain.common.errors import TaskError
 from geartrain.common.torch_compat import DispatchMode
 from geartrain.models.tasks.timing_only import TimingOnlyTask
-from geartrain.models.tracing.tracer import trace_workload
 from geartrain.models.workloads import get_workload
 from geartrain.perf.capture import compute_accounting
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, step_times
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
+from tests.tracing import trace_workload
 
 WORKLOAD = Workload(
     name="three layers",

@@ -7,8 +7,9 @@ from torch.nn import functional as F
 
 from geartrain.common.errors import TaskError
 from geartrain.models.tasks.digits import Digits
-from geartrain.models.tracing.tracer import task_workload, trace_workload
+from geartrain.models.tracing.tracer import task_workload
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER
+from tests.tracing import trace_workload
 
 
 def trace(module, *shape, **options):

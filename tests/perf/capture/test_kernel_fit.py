@@ -7,10 +7,10 @@ import torch
 from torch import Tensor, nn
 
 from geartrain.common.torch_compat import DispatchMode
-from geartrain.models.tracing.tracer import trace_workload
 from geartrain.perf.capture.op_cost import ZERO_COST, OpCostCache
 from geartrain.perf.compute.models import backward_op_cost, forward_op_cost, optimizer_step_op_cost
 from geartrain.perf.workload.spec import EmbeddingLookup
+from tests.tracing import trace_workload
 
 
 class Small(nn.Module):

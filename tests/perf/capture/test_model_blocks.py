@@ -48,14 +48,14 @@ def test_each_parameter_belongs_to_exactly_one_block(name):
 
 def test_decoder_is_a_chain_ending_in_logits():
     _, found = preset_blocks("llama2-7b")
-    assert [part.modules for part in found[:2]] == [("embedding",), ("block0",)]
+    assert [part.modules[0] for part in found[:2]] == ["model.model.embed_tokens", "model.model.layers.0"]
     assert [part.shape for part in found[-2:]] == [(4096, 4096), (4096, 32_000)]
     assert all(part.has_single_output and not part.tied_parameters for part in found)
 
 
 def test_tied_embedding_and_lm_head_are_reported():
     _, found = preset_blocks("gpt2")
-    assert [part.modules for part in found if part.tied_parameters] == [("embedding",), ("head",)]
+    assert [part.modules for part in found if part.tied_parameters] == [("model.transformer.wte",), ("model.lm_head",)]
 
 
 def test_decoder_block_output_includes_encoder_states():

@@ -5,8 +5,8 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import TaskError
-from geartrain.models.tracing.tracer import trace_workload
 from geartrain.perf.capture.trace_errors import explain_trace_errors
+from tests.tracing import trace_workload
 
 
 class BranchesOnValues(nn.Linear):

@@ -5,7 +5,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from geartrain.user_scripts.fake_cuda.autocast import (
+from geartrain.common.torch_compat.autocast import (
     BANNED_OP,
     FP32_DTYPE_ARG_OPS,
     LOWER_PRECISION_OPS,
