@@ -27,6 +27,9 @@ def use_flash_attention(model: Any) -> None:
     """Make the traced FLOPs and memory of a Transformers model's attention layers match FlashAttention."""
     import transformers
 
+    has_window = any(getattr(model.config, key, None) for key in ("sliding_window", "attention_chunk_size"))
+    if vars(model.config).get("_attn_implementation_internal") == "sdpa" and not has_window:
+        return  # SDPA selects that kernel itself
     transformers.AttentionInterface.register(_ATTENTION_NAME, _fused_attention)
     transformers.AttentionMaskInterface.register(_ATTENTION_NAME, _placeholder_attention_mask)
     model.set_attn_implementation(_ATTENTION_NAME)

@@ -70,9 +70,10 @@ def test_nccl_buffers_grow_with_the_mesh_and_cpus_have_no_overhead():
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp"])
 def test_checkpointed_block_keeps_what_pytorch_keeps(strategy):
     saved = []
-    block = nn.Sequential(nn.RMSNorm(64), nn.Linear(64, 64)).bfloat16()
+    dtype = torch.bfloat16 if strategy == "fsdp" else torch.float32  # autocast leaves the residual stream in fp32
+    block = nn.Sequential(nn.RMSNorm(64), nn.Linear(64, 64)).to(dtype)
     with torch.autograd.graph.saved_tensors_hooks(lambda tensor: saved.append(tensor.nbytes), lambda packed: packed):
-        checkpoint(block, torch.ones(2048, 64, dtype=torch.bfloat16, requires_grad=True), use_reentrant=False)
+        checkpoint(block, torch.ones(2048, 64, dtype=dtype, requires_grad=True), use_reentrant=False)
     llama = "llama-7b:hidden_size=64,intermediate_size=128,activation_checkpoint=blocks"
     shallow, deep = (predict_memory(f"{llama},num_layers={depth}", 128, 2, strategy=strategy) for depth in (2, 3))
     per_sample = (deep.kinds["activations"] - shallow.kinds["activations"]) / 64

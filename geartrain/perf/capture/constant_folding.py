@@ -45,7 +45,8 @@ class ConstantFolder:
         storage = storage_key(out)
         if storage in self._values and not mutates:
             return  # a view of a known tensor
-        if out.numel() > _MAX_FOLDED_NUMEL:
+        is_token_batch = out.dim() == 2 and len(out) <= 4  # such as the position ids of a million tokens
+        if (out.shape[1] if is_token_batch else out.numel()) > _MAX_FOLDED_NUMEL:
             self._values.pop(storage, None)
             return
         with without_dispatch_modes():

@@ -443,8 +443,7 @@ def partition_workload(
     workload: Workload, layout: ParallelLayout, framework: str, unreduced: MeshAxes = ()
 ) -> PartitionedModel:
     """Partition a workload according to a parallel layout, as the named training framework would."""
-    casts = not layout.is_unsharded or layout.precision.param_dtype is not None
-    workload = load_framework(framework).adapt_workload(workload, casts_parameters=casts)
+    workload = load_framework(framework).adapt_workload(workload, casts_parameters=not layout.is_unsharded)
     workload = with_param_dtype(workload, layout.precision.param_dtype)
     if layout.split_points and has_tp_pairs_across_blocks(workload):
         workload = _drop_cross_stage_tp_pairs(workload, layout.split_points)
