@@ -22,7 +22,7 @@ FOUR_LAYERS = {"num_hidden_layers": 4}
 CHANGES_BY_PRESET = {
     "gpt2": {},
     "bert-large-512": FOUR_LAYERS,
-    "t5-3b": {"num_layers": 2},
+    "t5-3b": {"num_layers": 2, "decoder_start_token_id": 0},
     "llama3-8b": FOUR_LAYERS,
     "llama4-scout": FOUR_LAYERS,
     "qwen3-8b": FOUR_LAYERS,
