@@ -46,6 +46,7 @@ _MIN_ACTIVATION_SAVING = 0.01
 
 _MIN_SPEEDUP_FOR_MORE_WORKERS = 1.01
 """The planner uses more workers only if that multiplies the throughput by at least this factor."""
+_MIN_SPEEDUP_FOR_LIBRARY = 1.1  # for a fused loss or 8-bit AdamW with which memory stays short
 _REPLICA_TOO_LARGE_REASON = "it keeps all weights and gradients on each device, where they do not fit"
 _MAX_SIMULATED_WORKERS = 16
 """Largest world size at which the planner tries strategies that must be simulated for lack of a cost formula."""
@@ -62,7 +63,7 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
         InsufficientMemoryError: If no configuration fits in memory.
         ConfigurationError: If no configuration is valid.
     """
-    plans = []
+    plans: list[Plan] = []
     for variant in _ever_leaner(request):
         try:
             found = _plan(Predictor(variant, progress))
@@ -71,10 +72,11 @@ def plan(request: PlanRequest, progress: ProgressFn = lambda what: None) -> Plan
             continue
         if found.best.analytical.verdict == "fits" and not any(found.best.analytical.peak_memory.host.values()):
             return found
-        plans.append(found)
+        if not plans or found.best.ranking_score * _MIN_SPEEDUP_FOR_LIBRARY < plans[-1].best.ranking_score:
+            plans.append(found)
     if not plans:
         raise shortage
-    return min(plans, key=lambda found: found.best.ranking_score)
+    return plans[-1]
 
 
 def _ever_leaner(request: PlanRequest) -> Iterator[PlanRequest]:

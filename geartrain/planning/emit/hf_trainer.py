@@ -203,13 +203,14 @@ def _script_settings(job: JobEstimate, names: ModelAndClusterNames) -> dict[str,
         model = str(find_config_file(model).parent.absolute())
     sizes = {HF_KEY_BY_MODEL_OPTION.get(key, key): value for key, value in options.model_options.items()}
     sizes.pop("seq_len", None)
-    attention = sizes.pop("attention", None)
+    load_options = {"dtype": _TORCH_DTYPE_NAMES[workload.dtype if workload.recipe.lora else "fp32"]}
+    if kernel := {"explicit": "eager", "fused": "flash_attention_2"}.get(str(sizes.pop("attention", None))):
+        load_options["attn_implementation"] = kernel
     return {
         "model": None if sizes else model,  # a resized model has no checkpoint
         "data": names.data,
         "seq_len": job.seq_len,
-        "dtype": _TORCH_DTYPE_NAMES[workload.dtype if workload.recipe.lora else "fp32"],
-        "attention": {"explicit": "eager", "fused": "flash_attention_2"}.get(str(attention)),
+        "load_options": load_options,
         "config": {**config, **sizes},
     }
 

@@ -19,7 +19,8 @@ def read_settings(name: str) -> Any:
 
 def load_model(job: dict[str, Any], name: str | None) -> Any:
     """Return the pretrained model `name`, or one with random weights, with the plan's quantization and adapters."""
-    options = {"dtype": getattr(torch, job["dtype"]), "attn_implementation": job["attention"]}
+    options = dict(job["load_options"])
+    options["dtype"] = getattr(torch, options["dtype"])
     quantized = {}
     if settings := read_settings("quantization_config.json"):
         quantized["quantization_config"] = transformers.BitsAndBytesConfig(**settings)
