@@ -199,6 +199,8 @@ def predict_path(spec: RunSpec, changes: Sequence[Change]) -> MemoryRemedy:
             if count:
                 labels = _TRAINER_LABELS if prediction.spec.framework_profile.name in TRAINER_FRAMEWORKS else _LABELS
                 name, value = next(iter(changes[count - 1].items()))
+                if name == "strategies":  # its other options would not fit on the line
+                    value = value.partition(":")[0] + (" and CPU offload" if "cpu_offload" in value else "")
                 label = f"{'with' if count == 1 else 'and'} {labels[name].format(value)}"
             peak = prediction.peak_memory
             steps.append(FitStep(label, peak.required, peak.required_high, prediction.verdict, prediction.step_time))

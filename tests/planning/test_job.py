@@ -4,7 +4,7 @@ import json
 import runpy
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import geartrain as gt
@@ -40,7 +40,7 @@ def assert_short(answer):
 
 
 @pytest.mark.extended
-@settings(max_examples=25, deadline=None, derandomize=True)
+@settings(max_examples=25, deadline=None, derandomize=True, phases=[Phase.generate], report_multiple_bugs=False)
 @given(JOBS)
 def test_random_job_gets_an_answer_and_its_advice_holds(job):
     (step,) = gt.predict(**job)
