@@ -5,6 +5,8 @@ import torch
 from torch import nn
 
 from geartrain.common.errors import TaskError
+from geartrain.models.tracing.traceable_model import Model, trace_model
+from geartrain.models.workload_options import WorkloadOptions
 from geartrain.perf.capture.trace_errors import explain_trace_errors
 from tests.tracing import trace_workload
 
@@ -99,8 +101,9 @@ def test_error_in_user_loss_names_its_line():
 
 
 def test_error_without_user_frame_names_the_model():
+    model = Model(module=nn.Linear(4, 2), inputs=[torch.empty(1, 3)], loss=torch.sum)
     with pytest.raises(TaskError, match=r"^mine: it fails on meta tensors: RuntimeError: "):
-        trace_workload(nn.Linear(4, 2), [torch.empty(1, 5)], lambda out: out.sum(), name="mine", source="-")
+        trace_model(model, WorkloadOptions(), name="mine", source="chosen")
 
 
 def test_geartrain_errors_pass_through_unchanged():
