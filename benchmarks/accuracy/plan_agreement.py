@@ -77,7 +77,7 @@ def measure(quick):
             try:
                 memory, time = predicted_over_simulated(preset, tuning)
             except GeartrainError as error:
-                yield preset, tuning, "-", "-", f"fails: {str(error).splitlines()[0][:60]}"
+                yield preset, tuning, "-", "-", f"fails: {type(error).__name__}"
                 continue
             agrees = abs(memory - 1) <= MEMORY_TOLERANCE and abs(time - 1) <= TIME_TOLERANCE
             yield preset, tuning, f"{memory:.3f}", f"{time:.3f}", "yes" if agrees else "no"

@@ -104,6 +104,8 @@ def _peft_targets(module: nn.Module, settings: LoRASettings) -> dict[str, Any]:
     if targets - known:
         raise UnknownNameError("LoRA target", min(targets - known), known)
     modules = [layer for layer in layers if target_name(layer) in targets]
+    if any(layer.endswith(".o_proj") for layer in layers) and "out_proj" not in settings.targets:
+        modules = [layer for layer in modules if not layer.endswith(".out_proj")]  # "o" is not Mamba's output layer
     return {"target_modules": modules, "target_parameters": list(ranks), "rank_pattern": ranks}
 
 
