@@ -47,6 +47,15 @@ def test_deepspeed_zero_matches_a_plain_loop(tmp_path):
     assert "DeepSpeed CPUAdam, DeepSpeed FusedAdam" in " ".join(output.split())
 
 
+@pytest.mark.slow
+def test_check_finds_nothing_in_deepspeed(tmp_path):
+    stages = [{"stage": stage, "reduce_bucket_size": 1000, "overlap_comm": True} for stage in (2, 3)]
+    configs = [json.dumps({"zero_optimization": zero}) for zero in stages]
+    command = [sys.executable, "-m", "geartrain", "check", "--json", HERE / "deepspeed_train.py", *configs]
+    report = json.loads(subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout)
+    assert (report["status"], report["findings"]) == ("passed", [])
+
+
 def test_megatron_layouts_match_a_plain_loop(tmp_path):
     check_losses(simulate_in(tmp_path, HERE / "megatron_train.py"), [1e-4] * 3)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import pairwise
 
 from geartrain.perf.trace.script_findings import Finding
 from geartrain.user_scripts.check.recorded_run import RankRecording, ScriptRecording
@@ -165,7 +166,11 @@ def check_saved_models(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[
 def _is_in_trial(parameter: LocalParameter, step: int) -> bool:
     """Return False for a parameter of a model that is trained before or after the one of `step`."""
     rank = parameter.owner
-    trials = {rank.trial_of(index) for index, snapshot in parameter.snapshots.items() if snapshot.settings}
+    trials = set()
+    for (index, before), (_, after) in pairwise(parameter.snapshots.items()):
+        # An optimizer with flat shards, such as DeepSpeed's, never steps the parameter itself.
+        if before.settings or after.weights.distance(before.weights):
+            trials.add(rank.trial_of(index))
     return not trials or rank.trial_of(step) in trials
 
 
