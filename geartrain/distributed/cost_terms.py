@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 from operator import add
 
@@ -204,6 +204,18 @@ def accumulation_time(
         launch_delay = max(0.0, compute.update_after(add_time, add_host_time) - compute.update)
         seconds += repeats * (compute.forward_backward + add_time + launch_delay)
     return seconds
+
+
+def with_gradient_additions(
+    compute: StepComputeTimes, workload: Workload, placement: Placement, compute_model: ComputeModel
+) -> StepComputeTimes:
+    """Return the times of a backward pass that adds to earlier gradients. The additions hide communication too."""
+    add_time = memory_bound_op_time(placement, 3, len(workload.parameters), workload, compute_model)
+    seconds_per_element = add_time / max(1, workload.num_parameters)
+    backward = []
+    for layer, seconds in zip(workload.layers, compute.backward, strict=True):
+        backward.append(seconds + seconds_per_element * sum(parameter.numel for parameter in layer.parameters))
+    return replace(compute, backward=tuple(backward))
 
 
 def worker_throughputs(

@@ -215,7 +215,7 @@ class Run:
         Example:
             >>> run = Run(workload="resnet50", cluster="ethernet-10g", workers=2)
             >>> round(run.predict().step_time, 4)
-            0.1433
+            0.1399
         """
         from geartrain.prediction.prediction_list import predict_one, with_explanation  # slow to import
 

@@ -141,7 +141,7 @@ def compare(
     Example:
         >>> found = compare(workload="alexnet", cluster="ethernet-10g", strategies=["ddp", "dear"], workers=2)
         >>> [round(result.step_time, 4) for result in found.results]
-        [0.2067, 0.1998]
+        [0.206, 0.1996]
     """
     seed_list = parse_seeds(seeds)
     scales = _parse_distinct_values("lr_scales", lr_scales, float, "numbers, like 0.3,1,3")

@@ -149,7 +149,10 @@ class DDP(WholeModelStrategy):
             bucket_seconds, bucket_traffic = self._bucket_cost(numel, workload, placement, compute_model)
             seconds.append(bucket_seconds)
             traffic.append(bucket_traffic)
-        exposed = cost_terms.exposed_comm_time(compute, workload, groups, seconds, overlap=self.overlap)
+        last_pass = compute
+        if self.num_microbatches > 1:
+            last_pass = cost_terms.with_gradient_additions(compute, workload, placement, compute_model)
+        exposed = cost_terms.exposed_comm_time(last_pass, workload, groups, seconds, overlap=self.overlap)
 
         # Gradients move into the buckets only in the last micro-batch, so until then their sum is a second copy.
         accumulates = self.num_microbatches > 1

@@ -59,7 +59,7 @@ PATCHED_ATTRIBUTES = {
         "torch.cuda": "synchronize",
         "torch.distributed": "Reducer",
         "torch.distributed.Logger": "set_runtime_stats_and_log",
-        "torch.jit.frontend.ExprBuilder": "build_Attribute",
+        "torch.jit.frontend.ExprBuilder": "build_Attribute build_Call",
     },
     "pinned": {
         "torch": " ".join(TENSOR_FACTORIES),

@@ -190,13 +190,14 @@ WITHOUT_CAPABILITIES = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"]
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can drop privileges")
 def test_unprivileged_user_can_emulate(tmp_path):
-    """Run as another user if that user can execute Python, otherwise with all capabilities dropped."""
+    """Run as another user if that user can execute Python and delay packets, otherwise with all capabilities dropped."""
     tmp_path.chmod(0o777)
     for parent in tmp_path.parents[:3]:
         parent.chmod(parent.stat().st_mode | 0o055)
     rights = AS_NOBODY
     try:
         probe = "import os, sys; import pydantic, pyroute2; sys.exit(not os.access(sys.executable, os.X_OK))"
+        probe = f"open('/dev/net/tun', 'rb'); {probe}"
         reached = (
             subprocess.run([*rights, sys.executable, "-c", probe], capture_output=True, timeout=30).returncode == 0
         )
