@@ -63,6 +63,8 @@ def test_output_starts_with_the_answer_and_fits(command, capsys, workdir, monkey
     monkeypatch.setenv("TTY_COMPATIBLE", "1")
     monkeypatch.setenv("COLUMNS", "200")
     details = ["--details" for param in COMMANDS[name].params if param.name == "details"]
+    if command.startswith("check --task"):  # only the check of a script has details
+        details = []
     assert re.match(FIRST_LINES[command], run_within_80_columns(capsys, name, *details, *args))
 
 

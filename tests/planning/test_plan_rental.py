@@ -211,6 +211,6 @@ def test_one_hint_leads_to_the_config_of_an_image_model():
 
 
 def test_many_pcie_cards_lose_to_a_slightly_dearer_but_certain_plan():
-    options = {"workload": "llama3-8b:seq_len=2048", "tokens": "30M", "framework": "deepspeed"}
+    options = {"workload": "llama3-8b:seq_len=2048", "tokens": "20M", "batch": 32, "framework": "deepspeed"}
     plan = gt.plan(**options, gpu="4090,h100", workers=[4, 16])
-    assert plan.job.hardware == "4 x h100-sxm5" and list(plan.as_json()["skipped"]) == ["16 x rtx-4090"]
+    assert plan.job.hardware == "4 x h100-sxm5" and set(plan.as_json()["skipped"]) == {"4 x rtx-4090", "16 x rtx-4090"}

@@ -190,7 +190,7 @@ WITHOUT_CAPABILITIES = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"]
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can drop privileges")
 def test_unprivileged_user_can_emulate(tmp_path):
-    """Run as another user if that user can execute Python and delay packets, otherwise with all capabilities dropped."""
+    """Run as another user if it can execute Python and delay packets, otherwise with all capabilities dropped."""
     tmp_path.chmod(0o777)
     for parent in tmp_path.parents[:3]:
         parent.chmod(parent.stat().st_mode | 0o055)
