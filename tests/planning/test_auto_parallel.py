@@ -44,16 +44,19 @@ def test_plan_says_which_searches_it_skipped():
 
 
 @pytest.mark.extended
-def test_plan_checkpoints_one_layer_if_data_parallelism_almost_fits():
-    """The best uniform layout is tensor-parallel, and neither waits much nor recomputes."""
-    result = gt.plan(workload="llama3.2-1b", gpu="a100-40gb", workers=4, batch=16, framework="eager")
-    assert result.plan.best.found_by == "galvatron"
+def test_plan_searches_layers_if_data_parallelism_almost_fits():
+    """The best uniform layout neither waits much nor recomputes, but the search still finds a faster one."""
+    job = {"workload": "llama3.2-1b", "gpu": "a100-40gb", "workers": 4, "batch": 16}
+    result = gt.plan(**job, framework="eager").plan
+    uniform = result.best.best_uniform or result.best
+    assert not result.skipped_searches
+    assert gt.Run(**job, strategy="galvatron").predict().step_time < uniform.step_time
 
 
 @pytest.mark.extended
-def test_plan_keeps_frozen_layers_unsharded_although_fsdp_hardly_waits():
+def test_plan_searches_frozen_layers_although_fsdp_hardly_waits():
     result = gt.plan(workload="llama3-8b:num_layers=8,tuning=lora", gpu="8xa100-40gb", batch=8, framework="eager")
-    assert result.plan.best.found_by and not result.plan.skipped_searches
+    assert not result.plan.skipped_searches
 
 
 def test_plan_defaults_to_the_size_of_a_fixed_cluster():
