@@ -42,11 +42,11 @@ def test_schedule_equals_brute_force_and_can_beat_a_job_queue():
 
 @pytest.mark.extended
 def test_planned_trials_take_the_time_that_predict_gives(tmp_path):
-    result = gt.plan_many(["gpt2"] * 3, gpu="a100", workers=2, batch=8, tokens="1B")
+    result = gt.plan_many(["gpt2:dtype=bf16"] * 3, gpu="a100", workers=2, batch=8, tokens="1B")
     assert sorted(row["gpus"] for row in result.records()) == [[0], [0, 1], [1]]
     for row in result.records():
         setup = {"gpu": "a100", "workers": len(row["gpus"]), "batch": 8, "strategies": [row["strategy"]]}
-        step_time = gt.predict(workload="gpt2", **setup).records()[0]["step_time"]
+        step_time = gt.predict(workload="gpt2:dtype=bf16", **setup).records()[0]["step_time"]
         assert row["end_time"] - row["start_time"] == pytest.approx(row["steps"] * step_time, rel=1e-3)
     assert repr(result).startswith("3 trials on 2 x a100") and (result.save(tmp_path) / "plan.html").is_file()
 

@@ -137,7 +137,7 @@ def test_megatron_validates_the_flags(model, layout, tmp_path, monkeypatch):
 def test_deepspeed_loads_the_config(layout, stage, tmp_path, monkeypatch):
     deepspeed = pytest.importorskip("deepspeed")
     write_plan(tmp_path, "deepspeed", "llama3-8b", layout)
-    assert script_arguments(tmp_path, layout, "train.py", "--lr=1") == ["--lr=1"]
+    assert script_arguments(tmp_path, layout, "--lr=1") == ["--lr=1"]
     monkeypatch.setattr(deepspeed.comm, "get_rank", lambda: 0)
     monkeypatch.setattr(deepspeed.comm, "get_world_size", lambda: layout.ranks)
     config = deepspeed.DeepSpeedConfig(str(tmp_path / "deepspeed.json"))
