@@ -77,6 +77,7 @@ def papers_page() -> str:
         "# The 42 papers",
         "<!-- Generated from geartrain/papers/recorded by `make papers`. Do not edit. -->",
         recorded.summary,
+        "The records predate the current kernel efficiencies and Transformers' models, so a rerun's times differ.",
         markdown_table(headers, rows),
         METHOD,
         *entries,
