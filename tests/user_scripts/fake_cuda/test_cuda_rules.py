@@ -225,3 +225,22 @@ def test_torchscript_sees_cuda():
         return [scripted(torch.ones(1, device=device)) for device in ("cuda", "cpu")]
 
     assert with_fake_gpus(work) == [(True, "cuda", 3), (False, "cpu", 3)]
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+@pytest.mark.parametrize("product", [torch.nn.functional.conv2d, torch.matmul])
+def test_16_bit_product_is_the_rounded_result_of_fp32(product, dtype):
+    def multiply(images, weight):
+        output = product(images, weight.requires_grad_())
+        output.backward(torch.ones_like(output))
+        return output.detach().cpu(), weight.grad.cpu()
+
+    def work(rank):
+        images = torch.randn(4, 8, 9, 9).to(dtype)
+        weight = torch.randn(4, 8, 9, 3).to(dtype)
+        expected = [result.to(dtype) for result in multiply(images.float(), weight.float())]
+        torch.testing.assert_close(list(multiply(images.cuda(), weight.cuda())), expected)
+        with pytest.raises(RuntimeError):
+            multiply(images.cuda(), weight.float().cuda())
+
+    with_fake_gpus(work)
