@@ -47,7 +47,7 @@ from geartrain.engines.emulated.supervisor_messages import (
 )
 from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
 from geartrain.engines.launch.cleanup import ProcessIdentity, kill_run_processes, register_run, remove_run_folders
-from geartrain.engines.launch.linux_syscalls import adopt_orphans
+from geartrain.engines.launch.linux_syscalls import adopt_orphans, open_pidfd
 
 _MAX_CACHED_NETWORKS = 8  # heuristic
 
@@ -63,7 +63,7 @@ class Supervisor:
 
     def __init__(self, control: Connection, parent: int, run_id: str) -> None:
         self._control = control
-        self._parent = os.pidfd_open(parent)
+        self._parent = open_pidfd(parent)
         self._run_id = run_id
         self._networks: dict[NetworkPlan, EmulatedNetwork] = {}
         self._num_built = 0
@@ -151,7 +151,7 @@ class _SupervisedRun:
                 if child.auxiliary:
                     self._helpers.append(process)
                 else:
-                    self._ranks[os.pidfd_open(process.pid)] = (index, process)
+                    self._ranks[open_pidfd(process.pid)] = (index, process)
             child_socket.close()
             for descriptor in descriptors:
                 os.close(descriptor)

@@ -13,6 +13,7 @@ from geartrain.common.os_features import IS_LINUX
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_SET_TIMERSLACK = 29
 _F_SETSIG = 10
+_PIDFD_OPEN = 434
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 libc: Any = ctypes.CDLL(None, use_errno=True) if IS_LINUX else None
@@ -30,6 +31,11 @@ def die_when_pipe_closed(pipe: int) -> None:
     fcntl.fcntl(pipe, fcntl.F_SETFL, fcntl.fcntl(pipe, fcntl.F_GETFL) | os.O_ASYNC)
     if wait([pipe], 0):
         os._exit(1)
+
+
+def open_pidfd(pid: int) -> int:
+    """Return a file descriptor that becomes readable when the process exits. Conda's Python lacks `os.pidfd_open`."""
+    return call_libc("syscall", _PIDFD_OPEN, pid, 0)
 
 
 def adopt_orphans() -> None:
