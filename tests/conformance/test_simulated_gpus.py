@@ -51,11 +51,14 @@ READ_THE_DEVICE = {
 
 
 def simulate(folder, mode, texts, workers=2):
-    """Run the script once, and return the ranks' reports by strategy and device."""
-    ranks = workers + max(len(parse(text).roles(workers).services) for text in texts)
-    args = [mode, str(workers), *texts]
+    """Run the script once for each number of ranks, and return the ranks' reports by strategy and device."""
+    texts_by_ranks = defaultdict(list)
+    for text in texts:
+        texts_by_ranks[workers + len(parse(text).roles(workers).services)].append(text)
     with contextlib.chdir(folder), contextlib.redirect_stdout(io.StringIO()) as output:
-        simulate_script(simulated_gpu_script.__file__, args, CLUSTER, ranks, seed=0, compute=ConstantCompute(1e-5))
+        for ranks, group in texts_by_ranks.items():
+            args = [mode, str(workers), *group]
+            simulate_script(simulated_gpu_script.__file__, args, CLUSTER, ranks, seed=0, compute=ConstantCompute(1e-5))
     reports = defaultdict(list)
     for line in sorted(output.getvalue().splitlines()):
         report = json.loads(line[line.index("{") :])
