@@ -67,6 +67,10 @@ class ScriptRuns:
         if self.main.has_truncated_epoch and (self.main.error or not self.main.num_steps):
             # The script may rely on whole epochs.
             self.main = self.record(num_ranks, replace(options, shorten_epochs=False))
+        ending = self.main.ranks[0].exit
+        if not (self.main.num_steps or self.main.error) and ending and ending.tail.loss_scale:
+            # A job that was made small for the check can end before its GradScaler has found a scale.
+            self.main = self.record(num_ranks, replace(self.main.options, loss_scale=ending.tail.loss_scale / 64))
         self._private_parameters = self.main.private_parameters()
         options = replace(self.main.options, is_main_run=False)  # further runs start from these
         self.main = replace(self.main, options=options).without_parameters(self._private_parameters)
@@ -168,6 +172,8 @@ class ScriptRuns:
         notes = list(self.main.notes)
         if self._sandbox is None:
             notes.append("There was no sandbox, so each run of the script found the files of the earlier ones.")
+        if scale := self.main.options.loss_scale:
+            notes.append(f"The GradScaler skipped every step of this job, so it was checked with init_scale={scale:g}.")
         if names := sorted(self._private_parameters):
             notes.append(f"Only one rank trains {', '.join(names)}; those steps were not checked.")
         if self.rehearsals and self.rehearsals[0].stop_reason == "time limit" and not self.unreached():

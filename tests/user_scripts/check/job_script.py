@@ -40,9 +40,9 @@ def train(rank, world):
     width = 2**17 if "huge" in WORDS else 4
     net = nn.Sequential(nn.Linear(6, width), nn.Linear(width, width))
     model = net if "no_ddp" in WORDS else nn.parallel.DistributedDataParallel(net)
-    optimizer = torch.optim.SGD(net.parameters(), 0.01, momentum=0.5)
+    optimizer = torch.optim.SGD(net.parameters(), 0.01, momentum=0.5, fused="fused" in WORDS)
     Path("log.txt").write_text("")
-    scaler = torch.amp.GradScaler("cpu", 8.0, enabled="overflow" in WORDS)
+    scaler = torch.amp.GradScaler("cpu", 512.0 if "high_scale" in WORDS else 8.0, enabled="overflow" in WORDS)
     if "overflow" in WORDS:
         net[0].bias.register_hook(lambda gradient: gradient * np.inf if rank and scaler.get_scale() > 4 else gradient)
     start = 0

@@ -46,8 +46,9 @@ def test_gradients_are_compared_despite_fixed_sizes(command):
     assert not report.findings and report.check("gradient-mismatch").status == "passed", report
 
 
-def test_updates_are_compared_although_one_rank_overflows():
-    report = gt.check_script(SCRIPT, ["overflow"])
+@pytest.mark.parametrize("command", ["overflow", "overflow high_scale", "overflow high_scale fused"])
+def test_updates_are_compared_although_one_rank_overflows(command):
+    report = gt.check_script(SCRIPT, command.split())
     assert not report.findings and report.check("update-mismatch").status == "passed", report
 
 

@@ -345,17 +345,18 @@ class TrainingRecorder:
                 "the strategy updates the weights during the next forward pass, which the check cannot follow.\n"
                 "  check the script with ddp, which computes the same weights"
             )
+        loss_scale = scalar_value(getattr(optimizer, "grad_scale", None))  # a fused optimizer unscales
         if self._is_noop_optimizer_step(optimizer):
+            self._tracker.step.loss_scale = loss_scale or self._tracker.step.loss_scale
             return
         updates = {(id(optimizer), id(tensor)) for tensor in _flatten_param_groups(optimizer.param_groups)}
         if updates & self._step_updates:  # a model without modules or matmuls shows no forward pass
             self._on_forward_start()
         self._step_updates |= updates
         name = f"{type(optimizer).__module__}.{type(optimizer).__name__}"
-        loss_scale = scalar_value(getattr(optimizer, "grad_scale", None))  # a fused optimizer unscales
         self._record_weight_update(optimizer.param_groups, name, loss_scale or 1.0)
         step = self._updated_step or self._tracker.step
-        step.loss_scale = step.loss_scale or loss_scale
+        step.loss_scale = loss_scale or step.loss_scale
         created_at = self._optimizer_locations.get(id(optimizer))
         step.optimizer_location = step.optimizer_location or created_at
         self._checkpoints.record_initial_state(optimizer, self._parameters.names(), created_at)
