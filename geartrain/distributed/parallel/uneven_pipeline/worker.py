@@ -107,11 +107,13 @@ class StageWorker(Worker):
             mean = sums.values[0] / torch.where(sums.values[1] > 0, sums.values[1], 1)
             count = DeferredRead(sums.values[2] * (samples / step.batch_size)) if self._counts_items else None
             return StepResult(None, samples, items=count, values=values, deferred_loss=DeferredRead(mean))
+        if self._ctx.uses_meta_tensors:
+            return StepResult(None, samples, values=values)
         weighted_loss, weight, items = sums.read()
-        if weight:
-            self._counts_items = items > 0
-        loss = None if self._ctx.uses_meta_tensors else weighted_loss / (weight or 1.0)
-        return StepResult(loss, samples, items=items * samples / step.batch_size or None, values=values)
+        if not weight:  # a batch without labels must not count as one with a loss of 0
+            return StepResult(0.0, samples, items=0.0, values=values)
+        self._counts_items = items > 0
+        return StepResult(weighted_loss / weight, samples, items=items * samples / step.batch_size or None, values=values)
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
