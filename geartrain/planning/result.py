@@ -20,7 +20,7 @@ from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.types import Plan
 from geartrain.prediction.assumptions import assumptions_as_json, describe_assumptions
 from geartrain.prediction.bottleneck_types import MemoryRemedy
-from geartrain.prediction.prediction import describe_fit
+from geartrain.prediction.prediction import describe_fit, format_memory_use
 from geartrain.run.run import Run
 
 PLAN_FILES = ("plan.html", "plan.json")
@@ -40,6 +40,7 @@ class PlanResult(Result):
         infeasible: Why there is no plan, for each of the other GPU types and counts.
         skipped: The cheaper or unpriced rows of `compared` that were not chosen, grouped by the reason.
         with_fused_loss: The plan on the same devices with a fused loss, if that was worth trying.
+        with_checkpointing: The same with activation checkpointing, if only that fits safely.
         config_files: The text of the files for the `emit` target, by file name.
         emit: That target, if any.
         plan_other_counts: Returns the plans for the further GPU counts that the page offers, which only it waits for.
@@ -54,6 +55,7 @@ class PlanResult(Result):
     infeasible: Mapping[str, str] = field(default_factory=dict)
     skipped: Mapping[str, Sequence[str]] = field(default_factory=dict)
     with_fused_loss: JobEstimate | None = None
+    with_checkpointing: JobEstimate | None = None
     config_files: Mapping[str, str] = field(default_factory=dict)
     emit: str | None = None
     plan_other_counts: Callable[[], Sequence[JobEstimate]] = field(default=tuple, compare=False)
@@ -114,7 +116,7 @@ class PlanResult(Result):
             yield Paragraph(f"{self.path}\n", "code")
         yield Paragraph(summary.describe_settings(self.job), label="Use")
         yield from self._summary_fields() if details else self._short_fields(rows)
-        yield from (Paragraph(text, label="Try") for text in self._faster_variants())
+        yield from (Paragraph(text, label="Try") for text in self._variants())
         yield from (Paragraph(text, "yellow") for text in self.warnings)
         if details:
             if self.plan.runners_up:
@@ -157,7 +159,11 @@ class PlanResult(Result):
         if len(rows) < _NUM_ROWS_IN_SUMMARY:
             yield from self._infeasible_fields()
 
-    def _faster_variants(self) -> Iterator[str]:
+    def _variants(self) -> Iterator[str]:
+        if safer := self.with_checkpointing:
+            memory = format_memory_use(safer.plan.best.analytical)
+            ratio = safer.seconds / self.job.seconds
+            yield f"{Option('gradient_checkpointing', True)}: fits safely in {memory}, and takes {ratio:.2f}x as long"
         saving = 1 - self.with_fused_loss.seconds / self.job.seconds if self.with_fused_loss else 0
         if saving >= _MIN_REPORTED_SAVING:
             yield f"{Option('fused_loss', True)} (use_liger_kernel=True): {saving:.0%} less time"
@@ -206,6 +212,7 @@ class PlanResult(Result):
             "skipped": {name: reason for reason, hardware in self.skipped.items() for name in hardware},
             "length_assumption": self.job.length_assumption,
             "with_fused_loss": self.with_fused_loss.as_json() if self.with_fused_loss else None,
+            "with_checkpointing": self.with_checkpointing.as_json() if self.with_checkpointing else None,
             "config_files": dict(self.config_files),
         }
 

@@ -72,8 +72,20 @@ def test_random_job_gets_an_answer_and_its_advice_holds(job):
         "fused_loss": "use_liger_kernel" in result.config_files["training_args.json"],
     }
     assert all(job.get(name, value) == value for name, value in chosen.items())
+    if result.with_checkpointing:
+        assert result.job.is_memory_tight and "gradient_checkpointing" not in job
     if result.path:
         assert result.path.steps[-1].memory_required == best.analytical.peak_memory.required
+
+
+@pytest.mark.extended
+def test_a_plan_that_may_not_fit_offers_one_that_does(tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "phi3", "sliding_window": 2047}))
+    job = {"gpu": "1xa6000", "optimizer": "adamw8bit", "seq_len": 4096, "dtype": "bf16", "examples": 10_000}
+    result = gt.plan(str(tmp_path), **job)
+    advised = gt.plan(str(tmp_path), gradient_checkpointing=True, **job).job
+    assert result.job.is_memory_tight and not advised.is_memory_tight
+    assert result.with_checkpointing.seconds == advised.seconds
 
 
 def test_flags_arguments_and_workload_options_agree(capsys):
