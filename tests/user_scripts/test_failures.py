@@ -74,6 +74,28 @@ def test_a_missing_set_device_is_found(workdir):
     assert Experiment.OWN_DEVICE.describe_fix() in str(caught.value)
 
 
+def test_a_late_set_device_is_found_and_the_buffer_is_named(workdir):
+    (workdir / "train.py").write_text(
+        "import os, torch\n"
+        "loss = torch.nn.CrossEntropyLoss(torch.ones(3).cuda())\n"
+        "torch.cuda.set_device(int(os.getenv('RANK')))\n"
+        "loss(torch.ones(1, 3).cuda(), torch.tensor([0]).cuda())"
+    )
+    with pytest.raises(RunError, match=r"weight: .* cuda:0") as caught:
+        gt.simulate("train.py", gpu="2xh100")
+    assert Experiment.OWN_DEVICE.describe_fix() in str(caught.value)
+
+
+@pytest.mark.parametrize("min_ranks", [1, 2])
+def test_one_rank_fails_too_only_if_its_error_is_the_same(workdir, min_ranks):
+    (workdir / "train.py").write_text(
+        f"import os, torch\nassert int(os.getenv('WORLD_SIZE')) >= {min_ranks}\ntorch.nn.Linear(2, 2)(torch.ones(3))"
+    )
+    with pytest.raises(RunError) as caught:
+        gt.simulate("train.py", gpu="2xh100")
+    assert (Experiment.ONE_RANK.value in str(caught.value)) == (min_ranks == 1)
+
+
 def test_a_late_failure_that_no_setting_cures_gets_no_fix(workdir):
     cures, tensors = explain(workdir, "self.head(self.body(x.double() if step == 5 else x))")
     assert not cures

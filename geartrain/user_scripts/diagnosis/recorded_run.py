@@ -152,6 +152,8 @@ class RecordedRun:
         record = self.record
         if record.cluster is None or not record.virtual or record.gpu_memory or not self.window.stop:
             return False
+        if record.interrupted:  # ranks report their GPU memory at their end
+            return False
         if record.world_size > 1 and not record.equivalent_ranks:
             return False
         return Placement(record.cluster, record.world_size).device(0).efficiency_profile is not None

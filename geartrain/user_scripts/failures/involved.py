@@ -28,7 +28,7 @@ def describe_involved(error: BaseException, modules: Sequence[nn.Module]) -> lis
     for root in modules:
         if id(root) not in names and not isinstance(root, nn.parallel.DistributedDataParallel):
             parameters += root.parameters()
-            for name, member in (*root.named_modules(), *root.named_parameters()):
+            for name, member in (*root.named_modules(), *root.named_parameters(), *root.named_buffers()):
                 names.setdefault(id(member), name)
 
     # A name in the message may be relative to a submodule.
@@ -46,6 +46,7 @@ def describe_involved(error: BaseException, modules: Sequence[nn.Module]) -> lis
             lines.append(f"  module:  {names[id(module)]} ({kind})" if names[id(module)] else f"  module:  {kind}")
             tensors = {names[id(param)]: param for param in module.parameters(recurse=False)}
             tensors |= {name: value for name, value in variables.items() if isinstance(value, Tensor)}
+            tensors |= {names[id(buffer)]: buffer for buffer in module.buffers(recurse=False)}
         elif not any(isinstance(other.f_locals.get("self"), nn.Module) for other in frames):  # as in an optimizer
             held = set(map(id, variables.values()))
             tensors = {names[id(param)]: param for param in parameters if id(param) in held}

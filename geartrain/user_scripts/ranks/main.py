@@ -214,8 +214,11 @@ def _inspect_failure(error: BaseException, program: SimulatedScript, client: Sch
         program.relevant.add(Experiment.FP32)
     if gpu is None:
         program.relevant.add(Experiment.GPUS)
-    elif gpu.report.gpu_used and torch.cuda.current_device() != gpu.devices.local_index:
-        program.relevant.add(Experiment.OWN_DEVICE)
+    elif gpu.report.gpu_used and gpu.devices.local_index:
+        # A framework may set the device only after the script has put a tensor on the first GPU.
+        involves_first_gpu = "cuda:0" in str(error)
+        if involves_first_gpu or torch.cuda.current_device() != gpu.devices.local_index:
+            program.relevant.add(Experiment.OWN_DEVICE)
     if modules and len(program.environment) > 1:
         program.relevant.add(Experiment.ONE_RANK)
     for line in describe_involved(error, modules):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -27,21 +28,24 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
     steps = max((len(log.step_ends) for log in error.record.logs), default=0) + _STEPS_AFTER_FAILURE
     unchanged = replace(program, steps=steps, looks_ahead=False, observer=None, is_silent=True)
 
-    def succeeds(variant: SimulatedScript) -> bool:
+    def failure_of(variant: SimulatedScript) -> GeartrainError | None:
         try:
             with sandbox.preserve_view():
                 run(variant)
-        except GeartrainError:
-            return False
-        return True
+        except GeartrainError as failure:
+            return failure
+        return None
 
     lines = []
     failed = []
     for experiment in program.relevant.in_order():
-        if not succeeds(_with_experiment(unchanged, experiment, steps)):
-            failed.append(experiment.value)
+        failure = failure_of(_with_experiment(unchanged, experiment, steps))
+        if failure is not None:
+            # A script that insists on several ranks fails on one for another reason, which shows nothing.
+            if experiment is not Experiment.ONE_RANK or _headline(failure) == _headline(error):
+                failed.append(experiment.value)
             continue
-        if program.observer is not None and succeeds(unchanged):
+        if program.observer is not None and failure_of(unchanged) is None:
             lines.append("  rerun:   without the recording of the check, the script gets past this point")
             break
         lines.append(f"  rerun:   with {experiment.value}, the script gets past this point")
@@ -51,6 +55,11 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
     if failed:
         lines.insert(0, f"  rerun:   it also fails with {', and with '.join(failed)}")
     error.args = ("\n".join([error.args[0], *lines]), *error.args[1:])
+
+
+def _headline(error: GeartrainError) -> str:
+    """Return the first line of the message without its numbers, such as ranks, steps and sizes."""
+    return re.sub(r"\d+", "", str(error).partition("\n")[0])
 
 
 def _with_experiment(program: SimulatedScript, experiment: Experiment, steps: int) -> SimulatedScript:

@@ -30,6 +30,7 @@ BUGS = {
         "mixture_of_experts router_not_reduced",
         "learned_temperature outside_ddp",
         "local_sgd undeclared",
+        "update_on_rank_0 not_broadcast",
     ],
     "not-updated": [
         "fsdp2 optimizer_before_shard",

@@ -473,7 +473,7 @@ def update_on_rank_0():
         F.mse_loss(model(x), y).backward()
         if rank == 0:
             optimizer.step()
-        for parameter in model.parameters():
+        for parameter in [] if bug else model.parameters():
             dist.broadcast(parameter.data, 0)
 
 

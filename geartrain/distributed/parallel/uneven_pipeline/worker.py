@@ -113,7 +113,9 @@ class StageWorker(Worker):
         if not weight:  # a batch without labels must not count as one with a loss of 0
             return StepResult(0.0, samples, items=0.0, values=values)
         self._counts_items = items > 0
-        return StepResult(weighted_loss / weight, samples, items=items * samples / step.batch_size or None, values=values)
+        return StepResult(
+            weighted_loss / weight, samples, items=items * samples / step.batch_size or None, values=values
+        )
 
     @property
     def nonfinite_flag_param(self) -> Tensor:

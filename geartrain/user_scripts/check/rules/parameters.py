@@ -23,6 +23,9 @@ def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Itera
     pairs = list(layout.replica_pairs())
     yield Evidence(("replicas-differ",), len(pairs), "pair(s) of replicas")
     for first, second in pairs:
+        if not (first.owner.steps and second.owner.steps):
+            yield from _check_replica_without_steps(first, second)
+            continue
         yield from _check_weights_averaged_not_summed(first, len(run.ranks))
         steps = sorted(first.snapshots.keys() & second.snapshots.keys() & set(range(run.num_steps_on_all_ranks)))
         step = next((step for step in steps if not _have_equal_weights(first, second, step)), None)
@@ -33,6 +36,23 @@ def check_replicas_in_sync(run: ScriptRecording, layout: ReplicaGroups) -> Itera
         synced = have_equal_gradients(first, second, max(step - 1, steps[0]))
         if not (synced and _find_different_setting(first, second, step - 1)):  # which has a rule of its own
             yield _describe_divergence(first, second, step, step == steps[0], synced)
+
+
+def _check_replica_without_steps(first: LocalParameter, second: LocalParameter) -> Iterator[Finding]:
+    """Compare the final weights, which are the only recorded ones of a rank that never steps."""
+    idle, active = sorted((first, second), key=lambda parameter: len(parameter.owner.steps))
+    received = idle.snapshots.get(0)
+    trained = active.snapshots.get(len(active.owner.steps))
+    if active.owner.steps and received and trained and received.weights.norm != trained.weights.norm:
+        yield Finding(
+            rule="replicas-differ",
+            message="Only some ranks step their optimizer, and the others do not receive the new weights.",
+            fix="Call optimizer.step() on every rank.",
+            ranks=(first.owner.rank, second.owner.rank),
+            step=0,
+            tensors=(active.record.name,),
+            location=active.owner.steps[0].location,
+        )
 
 
 def check_gradients_are_exchanged(run: ScriptRecording, layout: ReplicaGroups) -> Iterator[RuleOutcome]:
