@@ -19,7 +19,7 @@ MAX_QUICK_CASES = 6
 """Of that sample, `make test` leaves all but this many, evenly spaced, to `make test-all`."""
 
 LARGE_MATRIX = 13
-LARGE_MATRIX_SAMPLE = 3
+LARGE_MATRIX_SAMPLE = 2
 """Of a matrix with more cases, `make test-all` runs this many in each stride, and `make soak` the others."""
 
 SOAK_TIMEOUT = 900

@@ -70,11 +70,11 @@ def test_missing_script_raises():
 STARVED_GLOO = """
 import os, torch
 import geartrain as gt
-from geartrain.engines.real.script_context import gloo_thread_states
+from pathlib import Path
 
 os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
 ctx = gt.init()
-threads = gloo_thread_states()
+threads = [int(task.name) for task in Path("/proc/self/task").iterdir() if "pt_gloo" in (task / "comm").read_text()]
 for thread in threads:
     os.sched_setscheduler(thread, os.SCHED_IDLE, os.sched_param(0))
 model = torch.nn.Linear(2, 2)
