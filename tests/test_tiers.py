@@ -36,14 +36,14 @@ def test_soak_runs_the_rest_of_a_large_matrix(pytester):
     for selection in (["--tier", "quick"], ["--tier", "extended"], ["-m", "slow"]):
         passed, _, _ = run(pytester, suite, *selection)
         parts.append({report.head_line for report in passed})
-    assert [len(part) for part in parts] == [7, 28, 44]
+    assert [len(part) for part in parts] == [7, 17, 55]
     assert len(set.union(*parts)) == 79
 
 
 def test_a_large_matrix_of_extended_tests_is_divided_too(pytester):
     suite = SUITE.replace("range(7))", "range(77))\n@pytest.mark.extended")
     selections = (["--tier", "quick"], ["--tier", "extended"], ["-m", "slow"])
-    assert [len(run(pytester, suite, *selection)[0]) for selection in selections] == [1, 34, 44]
+    assert [len(run(pytester, suite, *selection)[0]) for selection in selections] == [1, 23, 55]
 
 
 @pytest.mark.parametrize("prefix", ["", "def test_it(): "], ids=["module", "function"])
