@@ -8,7 +8,7 @@ import sys
 from dataclasses import replace
 
 import pytest
-from hypothesis import Phase, given, settings
+from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 
 import geartrain as gt
@@ -47,8 +47,15 @@ def assert_short(answer):
 
 
 @pytest.mark.extended
-@settings(max_examples=25, deadline=None, derandomize=True, phases=[Phase.generate], report_multiple_bugs=False)
+@settings(
+    max_examples=25,
+    deadline=None,
+    derandomize=True,
+    phases=[Phase.explicit, Phase.generate],
+    report_multiple_bugs=False,
+)
 @given(JOBS)
+@example({"workload": "llama3.2-1b", "qlora": True, "seq_len": 4096, "framework": "deepspeed", "gpu": "3xl40s"})
 def test_random_job_gets_an_answer_and_its_advice_holds(job):
     (step,) = gt.predict(**job)
     assert_short(step)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -82,7 +83,8 @@ class FSDPUnitSpec:
         frozen_bytes = 0.0
         for frozen_size, numel in self._frozen_numel_by_size.items():
             frozen_bytes += numel * min(frozen_size, element_size)
-        return self.grad_numel * element_size + round(frozen_bytes)
+        frozen_elements = math.ceil(frozen_bytes / element_size)  # quantized weights are packed into whole elements
+        return (self.grad_numel + frozen_elements) * element_size
 
 
 @dataclass(eq=False, slots=True)  # a frozen one is slow to create, and each layout has one per block
