@@ -69,6 +69,7 @@ def train(rank, world):
         torch.save(net.state_dict(), "final")  # BUG all_save
     if "results" in WORDS:
         Path("results.txt").write_text("done" if "equal" in WORDS else str(rank))  # BUG results
+        sum(range(10**7))  # gives the other rank time to overwrite it
     dist.all_reduce(torch.ones(1))
     if "no_ddp" in WORDS:
         net.load_state_dict(torch.load("final"))

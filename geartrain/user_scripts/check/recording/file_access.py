@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import zlib
 from contextlib import suppress
+from pathlib import Path
 from types import FrameType
 from typing import Any, Literal
 
@@ -21,6 +23,7 @@ from geartrain.user_scripts.check.recording.records import (
 )
 from geartrain.user_scripts.check.recording.tensor_dependencies import TensorDependencyTracker
 from geartrain.user_scripts.check.recording.tensor_summary import hash_bytes
+from geartrain.user_scripts.ranks.futures import real_sleep
 from geartrain.user_scripts.sandbox.outputs import cache_folders
 from geartrain.user_scripts.sandbox.rank_hooks import real_path
 from geartrain.user_scripts.sandbox.view import is_inside, is_kernel_path
@@ -29,6 +32,32 @@ from geartrain.user_scripts.saves import Save, observe_saves
 _AUDIT_EVENTS = frozenset(("open", "os.rename", "os.remove", "fcntl.flock"))
 _HASHED_BYTES = 2**20
 _SERIALIZERS = ("torch.serialization", "torch.jit", "safetensors", "numpy", "pandas", "PIL")
+_LOCK_POLL_SECONDS = 0.01
+_MAX_LOCK_WAIT_SECONDS = 2.0
+
+
+class _PathLocks:
+    """Keeps a rank from overwriting a file before the last writer has recorded it. Ranks run in parallel.
+
+    All waits of a rank share one time limit, because the holder may itself be waiting for this rank.
+    """
+
+    def __init__(self, lock_file: Path) -> None:
+        self._descriptor = os.open(lock_file, os.O_WRONLY | os.O_CREAT, 0o600)
+        self._seconds_left = _MAX_LOCK_WAIT_SECONDS
+
+    def acquire(self, path: str) -> None:
+        os.lseek(self._descriptor, zlib.crc32(os.fsencode(path)), os.SEEK_SET)  # one byte stands for each path
+        while self._seconds_left > 0:
+            with suppress(BlockingIOError, PermissionError):
+                os.lockf(self._descriptor, os.F_TLOCK, 1)
+                return
+            real_sleep(_LOCK_POLL_SECONDS)
+            self._seconds_left -= _LOCK_POLL_SECONDS
+
+    def release_all(self) -> None:
+        os.lseek(self._descriptor, 0, os.SEEK_SET)
+        os.lockf(self._descriptor, os.F_ULOCK, 0)
 
 
 class FileObserver:
@@ -46,6 +75,7 @@ class FileObserver:
         self._caches = [real_path(folder) for folder in cache_folders(os.getcwd())]
         self._busy_threads: set[int] = set()
         self._truncated: dict[str, FileAccess] = {}
+        self._path_locks = _PathLocks(writer.folder / "paths.lock")
         self._lock_count = 0
         self._joined_group = False
 
@@ -69,6 +99,7 @@ class FileObserver:
                 handles = [] if content else psutil.Process().open_files()
                 is_open = any(handle.path == path and handle.fd != file.fileno() for handle in handles)
                 self._writer.write(FileContent(write, hash_bytes(content) if content or is_open else None))
+        self._path_locks.release_all()
         self._busy_threads.discard(threading.get_ident())
 
     def _on_save(self, save: Save) -> None:
@@ -102,6 +133,8 @@ class FileObserver:
         if not writes:
             self._record_access(path, "read")
         elif flags & os.O_TRUNC and (write := self._record_access(path, "write")):
+            if write.step:  # the contents of files from the setup are not compared
+                self._path_locks.acquire(write.path)
             self._truncated[path] = write
 
     def _record_access(self, path: str, kind: Literal["read", "write", "rename"]) -> FileAccess | None:

@@ -524,6 +524,7 @@ class RecordWriter:
     """Appends records to a rank's file without buffering, so that they survive a failed run."""
 
     def __init__(self, folder: Path, rank: int) -> None:
+        self.folder = folder
         # The simulator may start the script again, and then only the last attempt counts.
         self._descriptor = os.open(folder / f"rank-{rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_TRUNC, 0o600)
 
