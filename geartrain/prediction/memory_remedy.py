@@ -108,7 +108,10 @@ def _compromises(spec: RunSpec) -> Iterator[list[Change]]:
     if can_use_8bit_optimizer(spec.workload, device):
         yield [{"optimizer": "adamw8bit"}]
     if not recipe.lora and spec.framework_profile.name in TRAINER_FRAMEWORKS:
-        yield [{**use_strategy(spec, "zero3:cpu_offload=true"), "framework": "deepspeed"}]
+        offload = {**use_strategy(spec, "zero3:cpu_offload=true"), "framework": "deepspeed"}
+        if "loss" in spec.framework_profile.fused and can_fuse_loss(spec.workload, "deepspeed"):
+            offload["fused_loss"] = True  # it is part of the framework, which this replaces
+        yield [offload]
     # Another workload may have to be traced, so first see whether its weights alone would fit.
     bits_per_parameter = 8 * spec.ranks * device.memory / spec.workload.num_parameters
     if not recipe.lora and bits_per_parameter > 16:

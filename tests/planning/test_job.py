@@ -55,6 +55,7 @@ def assert_short(answer):
     report_multiple_bugs=False,
 )
 @given(JOBS)
+@example({"workload": "qwen3-4b", "seq_len": 2048, "framework": "transformers", "gpu": "3x4090", "fused_loss": True})
 @example({"workload": "llama3.2-1b", "qlora": True, "seq_len": 4096, "framework": "deepspeed", "gpu": "3xl40s"})
 def test_random_job_gets_an_answer_and_its_advice_holds(job):
     (step,) = gt.predict(**job)
