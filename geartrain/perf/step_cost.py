@@ -62,6 +62,7 @@ class Cost:
         bubble: Seconds stalled in pipeline bubbles.
         hidden_communication: Seconds of communication overlapped with compute.
         launch: Seconds in which the host launches kernels, mostly while the device computes; None if not estimated.
+        kernels: Seconds of `compute` in which the device does not wait for those launches; None if not estimated.
         sent: Traffic of each rank, workers first and then services.
         memory: Bytes per category ("parameters", "gradients", "optimizer", "buckets", ...) on the worker that needs the
             most.
@@ -82,6 +83,7 @@ class Cost:
     bubble: float = 0.0
     hidden_communication: float = 0.0
     launch: float | None = None
+    kernels: float | None = None
     sent: tuple[Traffic, ...] = ()
     memory: dict[str, int] = field(default_factory=dict)
     host: dict[str, int] = field(default_factory=dict)
@@ -97,7 +99,16 @@ class Cost:
         """Return this step cost with all durations multiplied by `factor`."""
         durations = ("compute", "codec", "exposed_communication", "wait", "bubble", "hidden_communication")
         launch = None if self.launch is None else factor * self.launch
-        return replace(self, launch=launch, **{name: factor * getattr(self, name) for name in durations})
+        kernels = None if self.kernels is None else factor * self.kernels
+        scaled = {name: factor * getattr(self, name) for name in durations}
+        return replace(self, launch=launch, kernels=kernels, **scaled)
+
+    @property
+    def kernel_overlap(self) -> float:
+        """Seconds of communication beside running kernels. What only a slow host hides slows no kernel down."""
+        if self.kernels is None:
+            return self.hidden_communication
+        return min(self.hidden_communication, self.kernels)
 
     @property
     def step_time(self) -> float:

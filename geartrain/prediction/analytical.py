@@ -71,7 +71,7 @@ def step_overheads(
 ) -> tuple[float, float]:
     """Return the seconds that the training loop and overlap, and those that a nearly full device, add to a step."""
     simulated = not spec.strategy.has_analytical_model
-    overhead = metrics.overlap_overhead(spec, placement, cost.hidden_communication, simulated=simulated)
+    overhead = metrics.overlap_overhead(spec, placement, cost.kernel_overlap, simulated=simulated)
     return overhead, metrics.memory_pressure_overhead(spec, memory, cost.step_time)
 
 

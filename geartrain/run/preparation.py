@@ -311,7 +311,7 @@ def with_analytical_model(result: RunResult, run: Run, prepared: PreparedRun, en
     }
     if engines.uses_default_compute(run.cluster):
         slowdown = framework_comm_overheads(_default_compute_model(run)).overlap_slowdown
-        values["analytical_step_time"] = cost.step_time + slowdown * cost.hidden_communication
+        values["analytical_step_time"] = cost.step_time + slowdown * cost.kernel_overlap
     elif result.step_time is not None:
         # The run's own compute time replaces the formula's, so that the two step times are comparable.
         values["analytical_step_time"] = result.compute + cost.step_time - cost.compute - cost.codec

@@ -223,11 +223,15 @@ def step_cost_for_bucket_assignment(
         buckets[-1] = _add_launch_delay_to_last_bucket(buckets, launches, host_lead)
 
     times = estimate_exchange_times(ready, compute.forward_backward, buckets, blocking=blocking)
+    # A stall is not exposed as far as the device would otherwise have waited for the host's launches.
+    update = compute.update_after(times.codec, codec_host)
+    absorbed = update - compute.update_after(times.exposed + times.codec, codec_host)
+    exposed = max(0.0, times.exposed - absorbed)
     return Cost(
-        compute=compute.forward_backward + compute.update_after(times.exposed + times.codec, codec_host),
+        compute=compute.forward_backward + update,
         codec=times.codec,
-        exposed_communication=times.exposed,
-        hidden_communication=times.comm - times.exposed,
+        exposed_communication=exposed,
+        hidden_communication=times.comm - exposed,
         sent=sum_traffic((bucket.sent for bucket in buckets), len(buckets[0].sent)),
         memory=_estimate_memory(workload, compute.max_local_batch_size, buckets, overlap, optimizer_fraction),
         notes=(f"gradients are sent in {len(buckets)} bucket(s)",),

@@ -312,6 +312,7 @@ class StepBounds:
         first_end.add(ends[0][1])
 
         kernels = 0.0
+        busiest_stage = 0.0
         seconds = 0.0
         communication = 0.0
         fill_and_drain = _Work()
@@ -321,6 +322,7 @@ class StepBounds:
             for work in (passes, *ends.get(stage, ())):
                 whole.add(work)
             kernels = max(kernels, whole.kernels)
+            busiest_stage = max(busiest_stage, whole.kernels)
             seconds = max(seconds, whole.seconds)
             communication = max(communication, whole.communication)
             if layout.pp == 1:
@@ -341,9 +343,8 @@ class StepBounds:
                 fill_and_drain.add(first_chunk.later_forward, rounds - 1)
                 fill_and_drain.add(first_chunk.later_backward, rounds)
         exposed = max(0.0, seconds - kernels)
-        cost = Cost(
-            compute=kernels, exposed_communication=exposed, hidden_communication=max(0.0, communication - exposed)
-        )
+        hidden = max(0.0, communication - exposed)
+        cost = Cost(compute=kernels, exposed_communication=exposed, hidden_communication=hidden, kernels=busiest_stage)
         return cost.scale_times(1 - _EXTRAPOLATION_ERROR)
 
     def _work_by_stage(

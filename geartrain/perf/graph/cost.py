@@ -42,7 +42,7 @@ class _StepEstimate:
     """The result of scheduling one training step.
 
     Attributes:
-        seconds: Compute, pipeline bubble, exposed communication, hidden communication and kernel launches.
+        seconds: Compute, pipeline bubble, exposed communication, hidden communication, kernel launches and kernels.
         sent: Bytes and messages that each rank sends, shaped `(world_size, 2)`.
         memory_by_stage: Bytes per category at the peak of each pipeline stage.
         host_memory, cached_memory: See `Cost`.
@@ -101,7 +101,7 @@ def layout_cost(
     schedule_step = partial(_simulate_step_graphs, model, placement, network, timers)
     estimate = _extrapolate_over_microbatches(schedule_step, layout, local_batches)
 
-    compute, bubble, exposed, hidden, launch = estimate.seconds.tolist()
+    compute, bubble, exposed, hidden, launch, kernels = estimate.seconds.tolist()
     memory = dict.fromkeys(_MEMORY_CATEGORIES, 0)
     for category, nbytes in max(estimate.memory_by_stage, key=total_bytes).items():
         if nbytes:
@@ -112,6 +112,7 @@ def layout_cost(
         exposed_communication=exposed,
         hidden_communication=hidden,
         launch=launch,
+        kernels=kernels,
         sent=_traffic_by_rank(estimate.sent),
         memory=memory,
         cached_memory=estimate.cached_memory,
@@ -196,7 +197,7 @@ def _extrapolate_over_pipeline_rounds(
 def _extrapolate_steady_state(short: _StepEstimate, longer: _StepEstimate, periods: int) -> _StepEstimate | None:
     """Extrapolate a pipeline step's cost from two with fewer micro-batches, or return None without a steady state."""
     seconds = short.seconds + periods * (longer.seconds - short.seconds)
-    if (seconds < short.seconds - 0.002 * seconds[:-1].sum()).any():
+    if (seconds < short.seconds - 0.002 * seconds[:-2].sum()).any():
         return None  # stalls that shrink come from a pipeline that is still filling
     memory_by_stage = []
     for before, after in zip(short.memory_by_stage, longer.memory_by_stage, strict=True):
@@ -311,7 +312,7 @@ def _find_slowest_pipeline_replica(
 
 
 def _time_breakdown(stages: Sequence[_RankWork], network: MeshCommCostModel) -> NDArray[np.float64]:
-    """Return the seconds of compute, pipeline bubble, exposed communication, hidden communication and launches.
+    """Return the seconds of compute, pipeline bubble, exposed and hidden communication, launches and kernels.
 
     Compute is that of the busiest stage. The bubble is what a step adds to it if communication is free, and exposed
     communication is what the network adds to both.
@@ -334,7 +335,8 @@ def _time_breakdown(stages: Sequence[_RankWork], network: MeshCommCostModel) -> 
     if communication:
         exposed = max(0.0, simulate_step_time(graphs, timers, network) - compute - bubble)
     launch = max(work.timer(work.graph.nodes).host for work in stages)
-    return np.array([compute, bubble, exposed, max(0.0, communication - exposed), launch])
+    kernels = max(work.timer(work.graph.nodes).device for work in stages)
+    return np.array([compute, bubble, exposed, max(0.0, communication - exposed), launch, kernels])
 
 
 def op_time_estimators_by_rank(placement: Placement, compute_model: ComputeModel) -> list[OpTimeEstimator]:
