@@ -22,12 +22,12 @@ def run(pytester, source, *args):
     return pytester.inline_run("-p", "tests.tiers", *args).listoutcomes()
 
 
-def test_tiers_partition_the_suite(pytester):
+def test_no_test_is_in_both_tiers(pytester):
     quick, extended = (
         {report.head_line for report in run(pytester, SUITE, "--tier", tier)[0]} for tier in ("quick", "extended")
     )
     assert "test_plain" in quick and "test_extended" in extended
-    assert (len(quick), len(extended), quick & extended) == (2, 7, set())
+    assert (len(quick), len(extended), quick & extended) == (2, 2, set())
 
 
 def test_soak_runs_the_rest_of_a_large_matrix(pytester):

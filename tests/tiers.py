@@ -18,9 +18,8 @@ MATRIX_STRIDE = 7
 MAX_QUICK_CASES = 6
 """Of that sample, `make test` leaves all but this many, evenly spaced, to `make test-all`."""
 
-LARGE_MATRIX = 13
-LARGE_MATRIX_SAMPLE = 2
-"""Of a matrix with more cases, `make test-all` runs this many in each stride, and `make soak` the others."""
+CASES_PER_STRIDE = 2
+"""`make test-all` runs this many cases in each stride, and `make soak` the others."""
 
 SOAK_TIMEOUT = 900
 """Seconds after which a test of `make soak` counts as hung, unless it sets its own limit."""
@@ -67,7 +66,7 @@ def _divide_matrices(items: list[pytest.Item]) -> None:
         quick = sample[:: math.ceil(len(sample) / MAX_QUICK_CASES)]
         for index, case in enumerate(cases):
             position = (index - first) % MATRIX_STRIDE
-            if len(cases) > LARGE_MATRIX and position >= LARGE_MATRIX_SAMPLE:
+            if position >= CASES_PER_STRIDE:
                 case.add_marker("slow")
             elif case not in quick:
                 case.add_marker("extended")

@@ -47,7 +47,7 @@ def run_calibration(engine, given, ranks, budget=TINY_BUDGET):
     )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.multi
 def test_two_process_calibration_is_plausible():
     found = run_calibration(RealEngine(device="cpu"), local_cluster(), 2)
@@ -95,6 +95,7 @@ def test_under_launcher_only_rank_zero_writes(tmp_path):
     assert found.name == "lab" and found.measured.ranks == 2
 
 
+@pytest.mark.slow
 @pytest.mark.emu
 def test_emulated_links_measure_configured_goodput():
     link = LinkSpec(bandwidth="16 Mbit/s", latency="0 s", mtu="1500 B")

@@ -30,7 +30,7 @@ def test_demo_trains_compares_and_plans_into_one_report(workdir):
     assert all(title in page for title in ("Training loss", "Time to target", "Memory at its peak"))
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.multi
 def test_planned_run_beats_synchronous():
     done = subprocess.run([sys.executable, EXAMPLES / "plan.py"], capture_output=True, text=True)

@@ -104,7 +104,7 @@ def test_new_strategy_appears_in_compare_and_report(run, tmp_path):
     assert "gathered" in (tmp_path / "run" / "report.html").read_text()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_new_strategy_is_simulated_by_predict_and_plan(run):
     arguments = "--task digits --strategies ddp,gathered --cluster ethernet-1g --workers 4 --json"
     plain, gathered = json.loads(run("predict " + arguments))["predictions"]

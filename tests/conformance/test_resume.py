@@ -126,6 +126,7 @@ EXACT_RESIZABLE_STRATEGIES = [
 ]
 
 
+@pytest.mark.matrix
 @pytest.mark.extended
 @pytest.mark.parametrize("name", EXACT_RESIZABLE_STRATEGIES)
 def test_exact_strategy_keeps_losses_after_resize(name, tmp_path):

@@ -18,6 +18,8 @@ from tests.conformance.harness import CLUSTER
 pytestmark = [pytest.mark.multi, pytest.mark.timeout(900)]
 
 NAMES = [name for name in STRATEGY_REGISTRY.builtin if name != "single"]
+GROUPS = [NAMES[first::7] for first in range(7)]
+"""The strategies of a group share the start of the simulated ranks."""
 
 
 def is_attachable(text):
@@ -104,42 +106,24 @@ def nccl_threads(ranks):
     return [batches for rank in ranks for batches in rank["nccl_calls"].values()]
 
 
-@pytest.fixture(scope="module")
-def all_strategies(tmp_path_factory):
-    return simulate(tmp_path_factory.mktemp("gpus"), "train", NAMES)
-
-
-def uses_all_strategies(test):
-    return pytest.mark.extended(pytest.mark.xdist_group("simulated gpus")(test))
-
-
-@uses_all_strategies
-def test_every_strategy_trains_as_on_the_cpu(all_strategies):
-    assert_gpu_matches_cpu(all_strategies, NAMES)
-
-
-@uses_all_strategies
-def test_no_payload_leaves_the_device_where_nccl_carries_it(all_strategies):
-    without_servers = [name for name in NAMES if not parse(name).roles(2).services]
-    staged = {name for name in without_servers if leaves_the_device(all_strategies[name, "cuda"])}
-    assert staged <= THROUGH_HOST.keys()
-    assert nccl_threads(all_strategies["pipeline", "cuda"])
-
-
-@uses_all_strategies
-def test_steps_that_do_not_log_never_wait_for_the_gpu(all_strategies):
-    waiting = {name for name in NAMES if any(rank["synchronizations"] for rank in all_strategies[name, "cuda"])}
-    has_servers = {name for name in NAMES if parse(name).roles(2).services}
-    assert waiting - has_servers - THROUGH_HOST.keys() == READ_THE_DEVICE
-
-
-@uses_all_strategies
-def test_no_strategy_needs_nccl_to_buffer_messages(all_strategies):
-    for name in NAMES:
-        assert not unmatched_nccl_calls(nccl_threads(all_strategies[name, "cuda"])), name
-
-
 @pytest.mark.extended
+@pytest.mark.matrix
+@pytest.mark.parametrize("names", GROUPS, ids=",".join)
+def test_strategies_train_as_on_the_cpu_and_follow_the_rules_of_gpus(tmp_path, names):
+    reports = simulate(tmp_path, "train", names)
+    assert_gpu_matches_cpu(reports, names)
+    for name in names:
+        ranks = reports[name, "cuda"]
+        assert not unmatched_nccl_calls(nccl_threads(ranks)), f"{name} needs NCCL to buffer messages"
+        if name == "pipeline":
+            assert nccl_threads(ranks)
+        if not parse(name).roles(2).services and name not in THROUGH_HOST:
+            assert not leaves_the_device(ranks), name
+            waits_for_gpu = any(rank["synchronizations"] for rank in ranks)
+            assert waits_for_gpu == (name in READ_THE_DEVICE), name
+
+
+@pytest.mark.slow
 def test_a_loss_that_counts_its_items_never_waits_for_the_gpu(tmp_path):
     texts = ["ddp", "ddp:num_microbatches=2", "fsdp:num_microbatches=2", "pipeline"]
     reports = simulate(tmp_path, "counted", texts)
@@ -176,7 +160,7 @@ def test_replay_of_nccl_calls_finds_hangs():
     assert unmatched_nccl_calls([[[there]], [[["group", True, 0, 1, 8]]]])  # only one end is batched
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_messages_among_three_workers_follow_the_rules_of_nccl(tmp_path):
     algorithms = [f"ddp:exchange={name}" for name in ("ring", "tree", "halving_doubling")]
     texts = [*algorithms, "peer_to_peer:sends=all_at_once", "streams:rounds=2", "dpsgd:graph=exponential", "pipeline"]
@@ -223,5 +207,6 @@ def test_attachable_strategies(tmp_path):
 
 
 @pytest.mark.slow
-def test_all_strategies_checkpoint_and_resume(tmp_path):
-    assert_gpu_matches_cpu(simulate(tmp_path, "resume", NAMES), NAMES)
+@pytest.mark.parametrize("names", GROUPS, ids=",".join)
+def test_strategies_checkpoint_and_resume(tmp_path, names):
+    assert_gpu_matches_cpu(simulate(tmp_path, "resume", names), names)

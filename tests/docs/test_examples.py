@@ -55,7 +55,6 @@ EXTENDED_PAGES = [
     "start/plan.md",
     "research/notebooks.md",
     "research/write-a-strategy.md",
-    "train/own-loop.md",
     "research/lesson.md",
     "start/simulate.md",
     "job/stuck.md",

@@ -50,7 +50,7 @@ def test_everything_but_emulation_works_without_linux(tmp_path):
 
 
 @pytest.mark.multi
-@pytest.mark.extended
+@pytest.mark.slow
 def test_windows_predicts_plans_and_attaches_and_otherwise_points_to_wsl(tmp_path):
     features = "import predict plan compare simulate real train emulate attach"
     failures = run_session(tmp_path, features, PRETEND_PLATFORM="windows")

@@ -18,22 +18,31 @@ def run_without_problems(plan, folder):
     return outcomes
 
 
-@pytest.mark.extended
+CHOSEN_FAULTS = {
+    DDP: [
+        Fault("full disk", "shared", host=0, moment="step"),
+        Fault("pre-emption", "worker", host=2, moment="step", step=3),
+    ],
+    FSDP: [
+        Fault("join", "host", host=0, moment="step", step=3, elastic=True),
+        Fault("pre-emption", "torchrun", host=1, moment="checkpoint", step=3, elastic=True),
+    ],
+    DILOCO: [Fault("freeze", "host", host=2, moment="step", elastic=True)],
+}
+
+
 @pytest.mark.timeout(900)
-def test_trainings_recover_from_chosen_faults(tmp_path):
-    plan = {
-        DDP: [
-            Fault("full disk", "shared", host=0, moment="step"),
-            Fault("pre-emption", "worker", host=2, moment="step", step=3),
-        ],
-        FSDP: [
-            Fault("join", "host", host=0, moment="step", step=3, elastic=True),
-            Fault("pre-emption", "torchrun", host=1, moment="checkpoint", step=3, elastic=True),
-        ],
-        DILOCO: [Fault("freeze", "host", host=2, moment="step", elastic=True)],
-    }
-    outcomes = run_without_problems(plan, tmp_path)
-    assert [outcome.relaunched for outcome in outcomes] == [True, True, False, False, False]
+@pytest.mark.parametrize(
+    ("strategy", "relaunched"),
+    [
+        pytest.param(DDP, [True, True], marks=pytest.mark.slow),
+        pytest.param(FSDP, [False, False], marks=pytest.mark.extended),
+        pytest.param(DILOCO, [False], marks=pytest.mark.slow),
+    ],
+)
+def test_training_recovers_from_chosen_faults(tmp_path, strategy, relaunched):
+    outcomes = run_without_problems({strategy: CHOSEN_FAULTS[strategy]}, tmp_path)
+    assert [outcome.relaunched for outcome in outcomes] == relaunched
 
 
 @pytest.mark.slow

@@ -41,7 +41,7 @@ def test_plan_says_which_searches_it_skipped():
     assert {"osdp", "galvatron"} <= {note.partition(":")[0] for note in result.plan.notes}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_plan_searches_layers_if_data_parallelism_almost_fits():
     """The best uniform layout neither waits much nor recomputes, but the search still finds a faster one."""
     job = {"workload": "llama3.2-1b", "gpu": "a100-40gb", "workers": 4, "batch": 16}

@@ -139,6 +139,7 @@ def traced_forward_flop(workload):
     return sum(kernel.count * sum(kernel.flop) for kernel in kernels if kernel.op in ops)
 
 
+@pytest.mark.matrix
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("model_type", "values", "class_name", "shapes"),

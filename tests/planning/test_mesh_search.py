@@ -37,7 +37,7 @@ def all_layouts(ranks, batch):
             )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("gpu", ["a100-40gb", "rtx-4090"])
 def test_search_is_close_to_exhaustive_optimum(gpu):
     predict = make_predictor(LLAMA, gpu, 4)

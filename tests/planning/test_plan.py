@@ -15,7 +15,7 @@ def found():
     return gt.plan(workload="alexnet", cluster="ethernet-10g", workers=4, batch=128)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_plan_converts_to_run(found):
     best = found.plan.best
     assert (found.run.workers, found.run.batch, found.run.strategy) == (best.ranks, 128, best.strategy)

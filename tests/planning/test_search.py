@@ -143,7 +143,7 @@ def test_failed_simulation_does_not_use_up_a_slot(monkeypatch):
     assert predictor.rejected["simulation of mg_wfbp"] == "no shapes"
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_min_efficiency_limits_worker_count():
     workload, cluster = builders.block_workload(flop=3e8), builders.cluster("10 Gbit/s", memory="64 GiB")
     request = builders.plan_request(cluster=cluster, batch=64, ranks=16, workload=workload)

@@ -91,7 +91,7 @@ def test_diloco_over_fsdp_shards_its_state_and_shares_the_link_between_nodes():
     assert step.step_time == pytest.approx(simulated.step_time, rel=0.02)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_plan_considers_tensor_parallelism_and_diloco_over_shards():
     workload = get_workload("llama2-70b:seq_len=128,num_layers=2,attention=fused,dtype=fp32")
     request = PlanRequest(workload=workload, cluster=load_cluster("p3dn"), ranks=16, batch=32, num_simulated=0)

@@ -202,6 +202,7 @@ def test_report_fits_the_screen_and_is_interactive(folder, tmp_path, width):
     assert seen["opened"] and seen["folded"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 def test_report_prints_to_pdf(folder, tmp_path):
     target = tmp_path / "page.pdf"

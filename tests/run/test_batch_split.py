@@ -65,7 +65,7 @@ def test_loader_without_uneven_split_support_raises():
         SimulatedEngine().run(main, SLOW, workers=3)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_plan_splits_by_speed_on_heterogeneous_cluster():
     slow, alike = (gt.plan(workload="alexnet", cluster=SLOW, workers=workers, batch=96) for workers in (3, 2))
     assert (slow.run.cluster.batch_split, slow.names.batch_split) == ("speed", "speed")

@@ -63,7 +63,7 @@ def test_memory_is_flat(strategy, tmp_path):
     assert float((tmp_path / "growth").read_text()) < MAX_OBJECTS_PER_STEP
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_memory_is_flat_with_several_models(tmp_path):
     gt.train_many({"only": counting_task(tmp_path / "growth", is_alone=True)}, workers=1, batch=2, steps=STEPS)
     assert float((tmp_path / "growth").read_text()) < MAX_OBJECTS_PER_STEP

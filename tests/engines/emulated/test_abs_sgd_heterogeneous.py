@@ -40,6 +40,7 @@ def measure_idle_fractions(text, steps):
     return found, samples
 
 
+@pytest.mark.slow
 def test_abs_sgd_idles_less_than_synchronous_on_heterogeneous_devices():
     """Host load affects timings, so both strategies run back to back and are compared."""
     (*waiting, _), samples = measure_idle_fractions("ddp", 4)

@@ -97,7 +97,7 @@ class Job:
 
 
 @pytest.mark.multi
-@pytest.mark.extended
+@pytest.mark.slow
 def test_slurm_runs_a_comparison(slurm, tmp_path):
     job = Job(slurm, tmp_path, "compare.sbatch")
     job.wait()

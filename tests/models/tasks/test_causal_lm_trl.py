@@ -14,6 +14,7 @@ SEQ_LEN = 96
 STEPS = 3
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_labels_and_losses_equal_those_of_trl(tmp_path):
     import datasets

@@ -48,6 +48,7 @@ def test_predict_and_compare_give_the_same_step_time(question, close, compute):
     assert result.bytes_sent == predicted.bytes_per_rank
 
 
+@pytest.mark.matrix
 @pytest.mark.extended
 @pytest.mark.parametrize("batch", [8, 128], ids=["small steps", "large steps"])
 @pytest.mark.parametrize("strategy", ["ddp", "fsdp", "dear", "powersgd", "spp", "parallel:framework=nanotron"])

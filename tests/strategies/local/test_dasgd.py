@@ -81,7 +81,7 @@ def test_a_displacement_keeps_all_progress_of_the_mean():
         torch.testing.assert_close(run.mean(t + 1), run.mean(t) - THREE.rate * run.mean_gradient(t), **EXACT)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.parametrize("delay", [1, 2, 3])
 def test_round_time_is_flat_until_all_reduce_exceeds_delay(delay):
     for ratio in (0.5, 1.0, 1.5, 2.5, 3.0):
@@ -113,7 +113,7 @@ def test_weak_scaling_is_perfect_while_all_reduce_is_hidden():
 TREE = {"all_reduce": "tree"}
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_learns_like_local_sgd_and_slower_with_longer_delay():
     """Compared by the loss of the averaged model on held-out data, which falls from 2.3."""
     local, late, later = (train(text, Digits())[0]["loss"] for text in ("local_sgd:period=4", "dasgd", "dasgd:delay=3"))

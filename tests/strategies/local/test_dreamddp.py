@@ -157,7 +157,7 @@ def loss_and_drift(text):
     return sum(loss for loss, _ in results) / 4, distances.max().item()
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_loss_and_drift_are_comparable_to_local_sgd():
     (result, distances) = loss_and_drift("dreamddp:period=5,schedule=even")
     (local, local_distance) = loss_and_drift("local_sgd:period=5")

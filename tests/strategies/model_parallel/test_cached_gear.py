@@ -256,7 +256,7 @@ def test_invalid_arguments_raise():
         gt.CachedGear(encoder_workers=2).roles(2)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_recommendation_task_learns_with_less_encoder_work():
     task = get_task("packages-recommend")
     result = gt.train(task, strategy="cached_gear", workers=2, batch=4, steps=100, **SIMULATED)

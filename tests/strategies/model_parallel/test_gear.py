@@ -183,7 +183,7 @@ def test_bottom_gradient_matches_finite_differences():
     assert applied[1, 2].item() == pytest.approx((found[0] - found[1]) / (2 * step), rel=1e-6)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_digits_accuracy_matches_sgd():
     def accuracy(text, workers):
         training = Trainer(strategy=parse(text), task=Digits(), steps=100, batch=64)

@@ -73,6 +73,7 @@ def mixed_layout(name):
     return layout
 
 
+@pytest.mark.matrix
 @pytest.mark.extended
 @pytest.mark.parametrize("name", NAMES)
 def test_mixed_layout_trains_like_a_plain_loop(name):
@@ -80,7 +81,7 @@ def test_mixed_layout_trains_like_a_plain_loop(name):
 
 
 @pytest.mark.multi
-@pytest.mark.extended
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_mixed_layouts_train_like_a_plain_loop_on_real_processes():
     recipe = small_llama()[0]

@@ -87,7 +87,7 @@ def test_unsuitable_models_and_worker_counts_raise():
         gt.Stanza(dense_workers=2).roles(2)
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_plan_names_the_number_of_dense_workers():
     assert "stanza:dense_workers=1" in str(gt.plan(workload="alexnet", cluster="ethernet-10g", workers=8, batch=896))
 

@@ -229,6 +229,7 @@ class _DummyBatches:
         return
 
 
+@pytest.mark.slow
 @pytest.mark.matrix
 @pytest.mark.parametrize("delay", [0, 1, 3])
 def test_stability_boundary_matches_theory(delay):

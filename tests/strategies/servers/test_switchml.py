@@ -227,6 +227,7 @@ def test_real_processes_sum_over_udp(loss):
     assert packets_sent(record, 0)[1] >= least
 
 
+@pytest.mark.slow
 @pytest.mark.emu
 @pytest.mark.xdist_group("processes")
 def test_emulated_switch_aggregates_at_link_bandwidth():

@@ -114,7 +114,7 @@ def test_penalty_on_table_weights_is_rejected(weights):
         )
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_plan_shards_equal_tables_by_table_and_unequal_ones_by_row():
     setup = {"gpu": "a100", "workers": 4, "batch": 8192}
     assert gt.plan(workload="dlrm", **setup).plan.best.strategy.name == "table_wise"

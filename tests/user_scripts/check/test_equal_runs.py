@@ -43,7 +43,7 @@ BUGS = {
 IN_CI = {
     *CORRECT[:5],
     *("accumulation not_divided", "accumulation averaged_early"),
-    *("resumable position", "lightning logged_on_rank_0"),
+    "resumable position",
     *("micro_batches running_count", "micro_batches normalized", "micro_batches padding_counted"),
 }
 

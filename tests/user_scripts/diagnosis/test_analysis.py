@@ -106,7 +106,7 @@ def test_summary_json_and_trace_agree_and_repeat():
     assert sleeps == [(1, f"{SCRIPT}:{summary['causes'][0]['lines'][0]['line']}")] * 5
 
 
-@pytest.mark.extended
+@pytest.mark.slow
 def test_gain_of_overlap_is_bounded_at_full_size():
     slow, repaired = (
         simulate_repeatably("overlap", *args, cluster="ethernet-10g", shapes_only=True) for args in ([], ["repaired"])

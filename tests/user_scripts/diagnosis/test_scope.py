@@ -124,6 +124,7 @@ for _ in range(3):
 """
 
 
+@pytest.mark.matrix
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "source", "workers"),

@@ -67,6 +67,7 @@ def test_trl_matches_a_plain_loop(tmp_path):
     assert "flash-attn, trl's Triton kernels" in " ".join(output.split())
 
 
+@pytest.mark.slow
 def test_torchtitan_with_cuda_graphs_matches_a_planned_recipe_with_flex_attention(tmp_path):
     write_plan(tmp_path, "torchtitan", "llama3.2-1b", CandidateLayout(ranks=2, batch=16, dp_shard=2))
     recipe = tmp_path / "torchtitan_plan.py"

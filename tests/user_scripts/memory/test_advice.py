@@ -27,6 +27,7 @@ def fix_of(run, kind):
     return fix
 
 
+@pytest.mark.matrix
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("args", "dimension"),

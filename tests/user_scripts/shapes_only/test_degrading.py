@@ -77,6 +77,7 @@ def test_triton_kernel_costs_its_bytes_and_writes_only_its_outputs(run):
     assert [use.line for use in kernels] == [(PREAMBLE + TRITON_KERNEL).count("\n")]
 
 
+@pytest.mark.matrix
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("text", "running"),

@@ -102,7 +102,7 @@ class MeasurePeak:
 
 
 @pytest.mark.multi
-@pytest.mark.extended
+@pytest.mark.slow
 def test_no_rank_holds_more_than_40_percent_of_the_training_state(tmp_path):
     """The peak includes start-up, a checkpoint and the final evaluation."""
     recipe = mlp_recipe(lambda: residual_mlp(16, 256), width=256)
