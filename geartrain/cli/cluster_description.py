@@ -13,10 +13,10 @@ from geartrain.perf.cluster import (
     Measurements,
     PresetSummary,
     find_provenance,
-    list_devices,
     load_cluster,
     load_device,
 )
+from geartrain.perf.cluster.device import device_names
 
 _METADATA_FIELDS = ("name", "summary", "source", "origins", "measured", "batch_split")
 _IDENTIFIER_FIELDS = ("name", "kind", "source", "node", "direction", "bidirectional")  # labels, not constants
@@ -26,7 +26,7 @@ _NO_SOURCE_TEXT = "no source given"
 
 def show_cluster(name: str, as_json: bool, details: bool) -> None:
     """Print the hardware constants of a cluster preset, cluster file or device, with their sources."""
-    if name in {device.name for device in list_devices()}:
+    if name in device_names():
         device = load_device(name)
         header = PresetSummary(name, f'a device; a cluster file names it: device = "{name}"', device.source)
         _print_hardware_specs(header, list(iter_hardware_constants(device)), {}, None, as_json, details)

@@ -111,6 +111,8 @@ def print_builtin_list(kind: str, as_json: bool, details: bool) -> None:
     if kind == "strategies" and details:
         fault_tolerant = ", ".join(row["name"] for row in rows if row["lost worker"] == "survives")
         print_text(f"If a worker fails, these continue with the others: {fault_tolerant}.")
+    if kind == "gpus":
+        print_text("Other GeForce and RTX cards work too, such as gtx-1660 or rtx-4070-laptop.")
     if kind in ("strategies", "clusters", "gpus"):
         print_text(f"`geartrain list {kind} NAME` describes one of them.", "dim")
     elif not details:

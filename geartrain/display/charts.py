@@ -108,6 +108,7 @@ class LineSeries:
         markers: Whether to draw point markers.
         thin: Whether to draw it thinner than the others, as for one run beside a mean.
         band: `(x, low, high)` triples of a shaded band behind the line, such as the range over seeds.
+        curve: `(x, y)` pairs that the line follows, if it is not straight between `points`. They get no markers.
     """
 
     name: str
@@ -118,6 +119,7 @@ class LineSeries:
     markers: bool = True
     thin: bool = False
     band: Sequence[tuple[float, float, float]] = ()
+    curve: Sequence[tuple[float, float]] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -199,7 +201,8 @@ def line_chart(
     for index, line in enumerate(series):
         keys: dict[str, Any] = {"line": index, "name": line.name, "variant": line.dash_legend_label}
         rows = [{**keys, "x": px, "y": py} for px, py in line.points if _is_drawable(x, px) and _is_drawable(y, py)]
-        points += rows
+        curve = [{**keys, "x": px, "y": py} for px, py in line.curve if _is_drawable(x, px) and _is_drawable(y, py)]
+        points += curve or rows
         if line.thin:
             thin_lines.add(index)
         label = f"{line.name}, {line.dash_legend_label}" if line.dash_legend_label else line.name
@@ -263,10 +266,10 @@ def line_chart(
     marker = {"type": "point", "size": 45, **clip}
     layers.append(_single_mark_chart(markers, marker, shape=shape, opacity=_unscaled_encoding("opacity"), **shared))
     if winners:
-        rings = [{"x": px, "y": py, "role": "winner"} for px, py in winners]
+        rings = [{"x": px, "y": py, "role": "best strategy"} for px, py in winners]
         ring = {"type": "point", "size": 300, "strokeWidth": 1.2, "opacity": 1}
         legend = _TOP_LEGEND | {"symbolSize": 150}
-        outline = _color_encoding("role", {"winner": COLORS["text"]}) | {"legend": legend}
+        outline = _color_encoding("role", {"best strategy": COLORS["text"]}) | {"legend": legend}
         layers.append(_single_mark_chart(rings, ring, stroke=outline, x=shared["x"], y=shared["y"]))
     return _overlay_layers(layers, title, height=200)
 
@@ -289,9 +292,9 @@ def _target_layers(target: float, text: str, y: Mapping[str, Any]) -> list[alt.C
 
 
 def _winner_change_layer(ranges: Sequence[tuple[float, float]], x: Mapping[str, Any]) -> alt.Chart:
-    rows = [{"x": low, "x2": high, "role": "the winner changes"} for low, high in ranges]
+    rows = [{"x": low, "x2": high, "role": "crossover"} for low, high in ranges]
     legend = _TOP_LEGEND | {"symbolType": "square", "symbolSize": 150}
-    fill = _color_encoding("role", {"the winner changes": COLORS["grid"]}) | {"legend": legend}
+    fill = _color_encoding("role", {"crossover": COLORS["grid"]}) | {"legend": legend}
     return _single_mark_chart(rows, {"type": "rect"}, x=x, x2={"field": "x2"}, fill=fill)
 
 

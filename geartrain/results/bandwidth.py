@@ -6,7 +6,9 @@ import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from geartrain.common.units import format_bandwidth
 from geartrain.display.charts import ChartAxis, LineSeries, line_chart
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     import altair as alt
 
 _DESCRIPTIVE_CLUSTER_FIELDS = ("name", "summary", "source", "origins")
+_SEGMENTS_PER_INTERVAL = 8
 
 
 @dataclass(frozen=True)
@@ -128,7 +131,6 @@ def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> al
     first = sweep[0].verdict.trials[0].runs[0]
     x = ChartAxis(title=axis_title(first, "bandwidth"), quantity="rate", log=True)
     y = ChartAxis(title="time to target", quantity="time", log=True)
-    # Straight lines on these axes cross elsewhere than the interpolated times, so each crossover gets a narrow band.
     marks = [(found.bandwidth / 1.08, found.bandwidth * 1.08) for found in find_crossovers(sweep)]
     return line_chart(series, x, y, winners=winners, winner_changes=marks or winner_changes(sweep))
 
@@ -145,7 +147,22 @@ def _line_segments(trials: Sequence[tuple[float, Trial]], styles: LineStyles) ->
             points.append((bandwidth, time.mean))
             if time.std is not None:
                 band.append((bandwidth, time.mean - time.std, time.mean + time.std))
-        yield replace(styles.make_series(trials[0][1].runs[0], points), band=band)
+        series = styles.make_series(trials[0][1].runs[0], points)
+        yield replace(series, band=_interpolate(band), curve=_interpolate(points))
+
+
+def _interpolate(rows: Sequence[tuple[float, ...]]) -> list[Any]:
+    """Add rows between rows of a bandwidth and times, so that lines cross where `find_crossovers` says they do."""
+    dense = list(rows[:1])
+    for low, high in pairwise(rows):
+        for step in range(1, _SEGMENTS_PER_INTERVAL):
+            bandwidth = low[0] * (high[0] / low[0]) ** (step / _SEGMENTS_PER_INTERVAL)
+            times = []
+            for slow, fast in zip(low[1:], high[1:], strict=True):
+                times.append(float(np.interp(1 / bandwidth, (1 / high[0], 1 / low[0]), (fast, slow))))
+            dense.append((bandwidth, *times))
+        dense.append(high)
+    return dense
 
 
 def bandwidth_figures(verdicts: Sequence[Verdict], styles: LineStyles) -> list[FigureView]:

@@ -5,6 +5,7 @@ import re
 import struct
 from statistics import stdev
 
+import numpy as np
 import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError
@@ -142,6 +143,10 @@ def test_crossover_is_exact_for_compute_plus_bytes_over_bandwidth():
         runs.append(make_run("top_k", cluster=cluster, time=2 + 1 / gbits))
     (crossover,) = find_crossovers(*bandwidth_sweeps(rank_runs(runs)))
     assert vars(crossover) == {"below": "top_k", "above": "ddp", "bandwidth": pytest.approx(3000 * MBIT)}
+    for _, points in lines_of(plot(runs)):
+        log_bandwidths, log_times = np.log(points).T
+        drawn = np.exp(np.interp(np.log(crossover.bandwidth), log_bandwidths, log_times))
+        assert drawn == pytest.approx(1 + 4 / 3, rel=0.01)
 
 
 def test_win_that_turns_into_a_tie_has_a_crossover(sweep_runs):
@@ -159,8 +164,8 @@ def test_several_numbers_of_workers_add_their_scaling():
 
 def test_line_breaks_where_a_strategy_misses_the_target(sweep_runs):
     figure = plot(sweep_runs)
-    pieces = [[x / MBIT for x, _ in points] for name, points in lines_of(figure) if name == "top_k"]
-    assert pieces == [[10], [1000, 10_000]]
+    pieces = [(points[0][0] / MBIT, points[-1][0] / MBIT) for name, points in lines_of(figure) if name == "top_k"]
+    assert pieces == [(10, 10), (1000, 10_000)]
     assert "qsgd (not reached)" in figure.chart.to_json()
 
 

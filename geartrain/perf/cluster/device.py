@@ -14,6 +14,7 @@ from pydantic import (
 from geartrain.common.errors import ClusterError, UnknownNameError
 from geartrain.common.input_files import read_text
 from geartrain.common.units import format_memory
+from geartrain.perf.cluster.desktop_gpus import DesktopGpu, desktop_gpus
 from geartrain.perf.cluster.fields import (
     DataType,
     DurationSeconds,
@@ -39,10 +40,7 @@ _GPU_ALIASES: Mapping[str, tuple[str, ...]] = {
     "h100-sxm5": ("h100", "h100-sxm", "h100-80gb", "h100-sxm5-80gb", "H100 80GB HBM3"),
     "h200-sxm5": ("h200", "h200-sxm"),
     "p100-sxm2": ("p100", "p100-sxm2-16gb"),
-    "rtx-3050-laptop": ("RTX 3050 Laptop GPU",),
     "rtx-3060": ("3060-12gb",),
-    "rtx-3060-laptop": ("RTX 3060 Laptop GPU",),
-    "rtx-6000-ada": ("RTX 6000 Ada Generation",),
     "rtx-pro-6000": ("RTX PRO 6000 Blackwell Server Edition",),
     "v100-sxm2-16gb": ("v100-16gb",),
     "v100-sxm2-32gb": ("v100", "v100-32gb"),
@@ -111,7 +109,33 @@ def load_device(name_or_path: str | Path) -> Device:
 @cache
 def _load_device_preset(preset: str) -> Device:
     """Return one object for all clusters with this device, which then share the times of its kernels."""
+    if preset in desktop_gpus():
+        return _desktop_device(desktop_gpus()[preset])
     return parse_toml_as(Device, preset_files("devices")[preset], f"device {preset}", "device")
+
+
+def _desktop_device(card: DesktopGpu) -> Device:
+    base = _load_device_preset(card.base)
+    flops = {"fp32": 1e11 * round(10 * card.fp32_tflops)}
+    for dtype, rate in base.flops.items():
+        if dtype != "fp32":
+            flops[dtype] = 1e11 * round(10 * card.fp16_tflops * rate / base.flops["fp16"])
+    changes = {
+        "name": card.name,
+        "flops": flops,
+        "memory": card.memory_gib * 2**30,
+        "memory_bandwidth": 1e9 * card.gb_per_second,
+        "l2_cache": round(card.l2_mib * 2**20) if base.l2_cache else None,
+        "power": card.watts or None,
+        "multiprocessors": card.multiprocessors,
+        "source": f"TechPowerUp's GPU database, at the reference clock; kernel efficiencies of {card.base}",
+    }
+    return base.model_copy(update=changes)
+
+
+def device_names() -> list[str]:
+    """Return the names of all device presets and desktop cards."""
+    return [*preset_files("devices"), *desktop_gpus()]
 
 
 def resolve_gpu_name(name: str) -> str:
@@ -130,11 +154,19 @@ def resolve_gpu_name(name: str) -> str:
         return preset
     size = re.fullmatch(r"(\d{1,4}) ?(g|gb|gib)", name.lower())
     if size is None:
-        advice = "name a card with as much memory (`geartrain list gpus`), or describe yours in a cluster file"
-        number = re.match(r"\d{4}", _normalize_gpu_name(name))  # a similar number is another card
-        is_unknown_series = number and not any(number[0] in preset for preset in preset_files("devices"))
-        raise UnknownNameError("device", name, preset_files("devices"), advice if is_unknown_series else None)
+        raise UnknownNameError("device", name, device_names(), _advise_on_model_number(name))
     raise ClusterError(f"{name!r} is a size, not a GPU; name one of these\n  {_describe_gpus_near(int(size[1]) << 30)}")
+
+
+def _advise_on_model_number(name: str) -> str | None:
+    """Return advice for a name such as "4060ti". A similar spelling would be another card, with other memory."""
+    number = re.match(r"\d{4}", _normalize_gpu_name(name))
+    if number is None:
+        return None
+    variants = sorted(known for known in device_names() if number[0] in known)
+    if variants:
+        return f"name one of these: {', '.join(variants)}"
+    return "name a card with as much memory (`geartrain list gpus`), or describe yours in a cluster file"
 
 
 def _describe_gpus_near(nbytes: int) -> str:
@@ -153,7 +185,7 @@ def is_same_device_model(first: str, second: str) -> bool:
 def find_device_preset(name: str) -> str | None:
     """Return the device preset for a GPU's common or driver-reported name, or None."""
     normalized = _normalize_gpu_name(name)
-    for preset in preset_files("devices"):
+    for preset in device_names():
         if normalized in map(_normalize_gpu_name, (preset, *_GPU_ALIASES.get(preset, ()))):
             return preset
     return None
@@ -161,4 +193,4 @@ def find_device_preset(name: str) -> str | None:
 
 @cache
 def _normalize_gpu_name(name: str) -> str:
-    return re.sub(r"nvidia|geforce|tesla|[rg]tx|amd|instinct|[\W_]", "", name.lower())
+    return re.sub(r"nvidia|geforce|tesla|[rg]tx|generation|blackwell|gpu|amd|instinct|[\W_]", "", name.lower())

@@ -8,6 +8,7 @@ from typing import Any
 
 from geartrain.common.errors import ClusterError
 from geartrain.common.units import format_bandwidth
+from geartrain.perf.cluster.desktop_gpus import desktop_gpus
 from geartrain.perf.cluster.device import load_device, resolve_gpu_name
 from geartrain.perf.cluster.parsing import parse_toml_as, preset_files
 from geartrain.perf.cluster.spec import Cluster
@@ -64,7 +65,8 @@ def typical_cluster(
         if value is not None and not 0 < value < math.inf:
             raise ClusterError(f"{name} must be a positive number, not {value!r}")
     gpu = resolve_gpu_name(gpu)
-    preset = _SERVER_PRESET_BY_GPU.get(gpu, "pcie4")
+    card = desktop_gpus().get(gpu)
+    preset = _SERVER_PRESET_BY_GPU.get(card.base if card else gpu, "pcie4")
     server = parse_toml_as(Cluster, preset_files("presets")[preset], f"preset {preset}", "cluster")
     data = server.model_dump(exclude_none=True)
     node = data["nodes"][0]

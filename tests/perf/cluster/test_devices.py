@@ -3,7 +3,17 @@
 import pytest
 
 from geartrain.common.errors import ClusterError
-from geartrain.perf.cluster import list_devices, load_cluster, load_device, parse_cluster
+from geartrain.perf.cluster import (
+    dump_cluster,
+    list_devices,
+    load_cluster,
+    load_device,
+    parse_cluster,
+    resolve_gpu_name,
+    typical_cluster,
+)
+from geartrain.perf.cluster.desktop_gpus import desktop_gpus
+from geartrain.perf.cluster.device import device_names
 from tests.raising import raises_unknown_name
 
 CLUSTER = """
@@ -40,9 +50,6 @@ CHIPS = {
     "l4": (7424, 2.04),
     "rtx-6000-ada": (18176, 2.505),
     "l40s": (18_176, 2.52),
-    "rtx-3050": (2560, 1.78),
-    "rtx-3050-laptop": (2048, 1.5),
-    "rtx-3060-laptop": (3840, 1.425),
     "rtx-3060": (3584, 1.78),
     "rtx-3070": (5888, 1.73),
     "rtx-3080": (8704, 1.71),
@@ -147,3 +154,32 @@ def test_power_and_price_require_units(line, problem):
 def test_price_and_power_convert_to_si_units():
     cluster = parse_cluster(CLUSTER.replace("DEVICE", '"t4"\nprice = "36 USD/h"\npower = "0.2 kW"'))
     assert (cluster.nodes[0].price, cluster.nodes[0].power) == (0.01, 200)
+
+
+@pytest.mark.parametrize(
+    ("driver_name", "gib", "dtype", "tflops"),
+    [
+        ("NVIDIA GeForce GTX 1660 SUPER", 6, "fp32", 5.0),
+        ("Quadro RTX 6000", 24, "fp16", 130.5),
+        ("NVIDIA GeForce RTX 3090 Ti", 24, "tf32", 40.0),
+        ("NVIDIA GeForce RTX 4070 Ti", 12, "bf16", 80.2),
+        ("NVIDIA GeForce RTX 4090 Laptop GPU", 16, "fp32", 33.0),
+        ("NVIDIA RTX 5000 Ada Generation", 32, "fp8", 522.2),
+    ],
+)
+def test_desktop_card_is_found_by_the_name_that_its_driver_reports(driver_name, gib, dtype, tflops):
+    device = load_device(driver_name)
+    assert device.memory == gib * 2**30
+    assert device.flops[dtype] == pytest.approx(1e12 * tflops, rel=0.01)
+
+
+def test_no_name_of_a_device_hides_another():
+    names = device_names()
+    assert len(set(map(resolve_gpu_name, names))) == len(names)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("name", desktop_gpus())
+def test_cluster_of_desktop_cards_is_a_valid_file(name):
+    cluster = typical_cluster(name, 2)
+    assert parse_cluster(dump_cluster(cluster), name).nodes[0].device == load_device(name)
