@@ -15,6 +15,7 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch loads; processes t
 import hypothesis
 import pytest
 import torch
+from hypothesis.internal.conjecture import providers
 
 from geartrain.common.usercode.loader import import_folders
 
@@ -28,6 +29,8 @@ if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
 # Same examples in every run: a failure on one machine is a failure on all.
 hypothesis.settings.register_profile("gate", derandomize=True, deadline=None, print_blob=True)
 hypothesis.settings.load_profile("gate")
+# Hypothesis also draws constants from the modules that are loaded, and so from whichever tests a worker ran before.
+pytest.MonkeyPatch().setattr(providers, "_get_local_constants", providers.Constants)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

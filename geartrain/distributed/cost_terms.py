@@ -284,6 +284,7 @@ def periodic_averaging_cost(
     hidden_steps: int,
     merge: ModelAveragingCost,
     message_numels: Sequence[int] | None = None,
+    accumulates: bool = False,
 ) -> Cost:
     """Return the mean step cost of a strategy that all-reduces its models every `period` steps.
 
@@ -294,6 +295,7 @@ def periodic_averaging_cost(
         hidden_steps: Number of steps overlapped with the all-reduce.
         merge: Memory traffic of applying the average.
         message_numels: Elements in each all-reduce of a period. Default: one all-reduce of the whole model.
+        accumulates: Whether gradients of earlier micro-batches live through a forward pass.
     """
     step = compute.forward_backward + compute.update
     seconds = 0.0
@@ -319,7 +321,7 @@ def periodic_averaging_cost(
         memory=worker_memory(
             workload,
             compute.max_local_batch_size,
-            gradients="fresh",
+            gradients="kept" if accumulates else "fresh",
             averaging=merge.extra_model_copies * workload.gradient_bytes,
         ),
     )

@@ -335,6 +335,9 @@ def cpu_time_limit(given):
     begin = time.process_time()
     try:
         yield
+    except CPUTimeExceeded as error:
+        error.add_note(f"given: {given}")
+        raise
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
         signal.signal(signal.SIGPROF, before)

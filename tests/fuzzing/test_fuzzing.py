@@ -22,6 +22,7 @@ REGRESSION_SEEDS = [
     ("trace", 1),
     ("trace", 4),
     ("trace", 5113),
+    ("strategy", 6732),
     ("sweep", 5050),
     ("workload", 96),
 ]

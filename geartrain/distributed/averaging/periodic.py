@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from geartrain.distributed import cost_terms
 from geartrain.distributed.cost_terms import ModelAveragingCost as ModelAveragingCost
+from geartrain.perf.cluster.batch_split import microbatch_sizes
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE, ComputeModel
 from geartrain.perf.step_cost import Cost
@@ -24,6 +25,7 @@ class ModelAveraging(AccumulationOptions, Strategy):
     effect = "local"
     on_lost_worker: ClassVar[OnLostWorker] = "survives"
     on_resize = "own"
+    cost_includes_accumulation = True
 
     period: Count = 4
 
@@ -54,22 +56,37 @@ class ModelAveraging(AccumulationOptions, Strategy):
         """Return each worker's local batch size, or None for an equal split."""
         return None
 
+    def _compute_times(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
+    ) -> cost_terms.StepComputeTimes:
+        """Return the slowest worker's times. Its earlier micro-batches count as part of the last one's forward pass."""
+        batch_sizes = self.local_batch_sizes(workload, placement, batch, compute_model)
+        microbatches = cost_terms.split_microbatches(placement, batch, self.num_microbatches)
+        if batch_sizes is not None:
+            microbatches = microbatch_sizes(batch_sizes, self.num_microbatches)
+        _, first_sizes = microbatches[0]
+        _, last_sizes = microbatches[-1]
+        last = cost_terms.slowest_worker_compute(
+            workload, placement, batch, compute_model, buckets=False, batch_sizes=last_sizes
+        )
+        earlier = cost_terms.accumulation_time(workload, placement, microbatches, compute_model)
+        return replace(
+            last, forward=earlier + last.forward, host=earlier + last.host, max_local_batch_size=max(first_sizes)
+        )
+
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
-        batch_sizes = self.local_batch_sizes(workload, placement, batch, compute_model)
-        compute = cost_terms.slowest_worker_compute(
-            workload, placement, batch, compute_model, buckets=False, batch_sizes=batch_sizes
-        )
         return cost_terms.periodic_averaging_cost(
             workload,
             placement,
-            compute,
+            self._compute_times(workload, placement, batch, compute_model),
             compute_model,
             period=self.period,
             hidden_steps=self.steps_overlapping_average,
             merge=self.averaging_memory_traffic(len(workload.parameters), placement.num_workers),
             message_numels=self.message_numels(workload),
+            accumulates=self.num_microbatches > 1,
         )
 
 

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
-from geartrain.distributed import cost_terms
 from geartrain.distributed.averaging.periodic import ModelAveraging, ModelAveragingCost
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
 from geartrain.strategies.local.local_sgd import LocalSGD
@@ -124,6 +123,6 @@ class KaldiNGSGD(ModelAveraging):
     ) -> Cost:
         if self.period_seconds is None:
             return super().cost(workload, placement, batch, compute_model)
-        compute = cost_terms.slowest_worker_compute(workload, placement, batch, compute_model, buckets=False)
+        compute = self._compute_times(workload, placement, batch, compute_model)
         period = max(1, round(self.period_seconds / (compute.forward_backward + compute.update)))
         return replace(self, period=period, period_seconds=None).cost(workload, placement, batch, compute_model)
