@@ -30,7 +30,7 @@ from geartrain.planning.gpu_counts import GpuCounts, compare_gpu_counts, list_gp
 from geartrain.planning.gpu_prices import PricesLike, list_priced_gpus, resolve_prices
 from geartrain.planning.job_length import JobLength, length_in_examples, length_in_tokens, length_of_task, parse_epochs
 from geartrain.planning.limits import Limits, choose_job, explain_rejected_hardware
-from geartrain.planning.out_of_memory import any_layout_fits, plain_run, with_ways_to_fit
+from geartrain.planning.out_of_memory import plain_run, with_ways_to_fit
 from geartrain.planning.predictor import ProgressFn
 from geartrain.planning.quantities import parse_deadline, parse_dollars
 from geartrain.planning.rental_cost import JobEstimate
@@ -38,7 +38,13 @@ from geartrain.planning.result import PlanResult
 from geartrain.planning.search import plan as find_plan
 from geartrain.planning.types import Plan, PlanRequest
 from geartrain.prediction.bottleneck_types import MemoryRemedy
-from geartrain.prediction.memory_remedy import Change, can_use_8bit_optimizer, predict_path, use_strategy
+from geartrain.prediction.memory_remedy import (
+    Change,
+    can_use_8bit_optimizer,
+    predict_path,
+    shortest_path_to_fit,
+    use_strategy,
+)
 from geartrain.prediction.settings import (
     TRAINER_FRAMEWORKS,
     can_fuse_loss,
@@ -154,7 +160,7 @@ def plan(given: PlanArguments) -> PlanResult:
             skipped=explain_rejected_hardware(jobs, job, limits),
             path=_path_to_plan(job.plan, options) if len(jobs) == 1 else None,
             with_fused_loss=_plan_with_fused_loss(job, report_status),
-            with_checkpointing=_plan_with_checkpointing(job, report_status),
+            safe_fit=_path_to_safe_fit(job),
             config_files=render_config_files(given.emit, job, names),
             emit=given.emit,
             plan_other_counts=partial(_plan_other_counts, rentals, jobs),
@@ -450,17 +456,11 @@ def _plan_with_fused_loss(job: JobEstimate, progress: ProgressFn) -> JobEstimate
     return replace(job, plan=find_plan(replace(job.plan.request.with_fused_loss(), num_alternatives=0), progress))
 
 
-def _plan_with_checkpointing(job: JobEstimate, progress: ProgressFn) -> JobEstimate | None:
-    """Plan a job that may not fit again with activation checkpointing. Return None unless it then fits safely."""
-    request = job.plan.request
-    if not job.is_memory_tight or job.plan.best.activation_checkpoint or "full" not in request.layout_space.checkpoints:
+def _path_to_safe_fit(job: JobEstimate) -> MemoryRemedy | None:
+    """Return the mildest changes with which a job that may not fit does so safely, if there are any."""
+    if not job.is_memory_tight:
         return None
-    space = replace(request.layout_space, checkpoints=("full",))
-    request = replace(request, layout_space=space, num_alternatives=0)
-    if not any_layout_fits(request):
-        return None
-    safer = replace(job, plan=find_plan(request, progress))
-    return None if safer.is_memory_tight else safer
+    return shortest_path_to_fit(plain_run(job.plan.request, job.plan.best.batch))
 
 
 def _path_to_plan(plan: Plan, options: PlanOptions) -> MemoryRemedy | None:

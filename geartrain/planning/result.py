@@ -20,7 +20,7 @@ from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.types import Plan
 from geartrain.prediction.assumptions import assumptions_as_json, describe_assumptions
 from geartrain.prediction.bottleneck_types import MemoryRemedy
-from geartrain.prediction.prediction import describe_fit, format_memory_use
+from geartrain.prediction.prediction import describe_fit
 from geartrain.run.run import Run
 
 PLAN_FILES = ("plan.html", "plan.json")
@@ -40,7 +40,7 @@ class PlanResult(Result):
         infeasible: Why there is no plan, for each of the other GPU types and counts.
         skipped: The cheaper or unpriced rows of `compared` that were not chosen, grouped by the reason.
         with_fused_loss: The plan on the same devices with a fused loss, if that was worth trying.
-        with_checkpointing: The same with activation checkpointing, if only that fits safely.
+        safe_fit: The changes with which it would fit safely, if the plan may not fit.
         config_files: The text of the files for the `emit` target, by file name.
         emit: That target, if any.
         plan_other_counts: Returns the plans for the further GPU counts that the page offers, which only it waits for.
@@ -55,7 +55,7 @@ class PlanResult(Result):
     infeasible: Mapping[str, str] = field(default_factory=dict)
     skipped: Mapping[str, Sequence[str]] = field(default_factory=dict)
     with_fused_loss: JobEstimate | None = None
-    with_checkpointing: JobEstimate | None = None
+    safe_fit: MemoryRemedy | None = None
     config_files: Mapping[str, str] = field(default_factory=dict)
     emit: str | None = None
     plan_other_counts: Callable[[], Sequence[JobEstimate]] = field(default=tuple, compare=False)
@@ -160,10 +160,9 @@ class PlanResult(Result):
             yield from self._infeasible_fields()
 
     def _variants(self) -> Iterator[str]:
-        if safer := self.with_checkpointing:
-            memory = format_memory_use(safer.plan.best.analytical)
-            ratio = safer.seconds / self.job.seconds
-            yield f"{Option('gradient_checkpointing', True)}: fits safely in {memory}, and takes {ratio:.2f}x as long"
+        if self.safe_fit and (options := self.safe_fit.format_options(omit=["strategies", "batch"])):
+            ratio = self.safe_fit.steps[-1].step_time / self.plan.best.analytical.step_time
+            yield f"{options}: fits safely, and a step takes {ratio:.1f}x as long"
         saving = 1 - self.with_fused_loss.seconds / self.job.seconds if self.with_fused_loss else 0
         if saving >= _MIN_REPORTED_SAVING:
             yield f"{Option('fused_loss', True)} (use_liger_kernel=True): {saving:.0%} less time"
@@ -212,7 +211,7 @@ class PlanResult(Result):
             "skipped": {name: reason for reason, hardware in self.skipped.items() for name in hardware},
             "length_assumption": self.job.length_assumption,
             "with_fused_loss": self.with_fused_loss.as_json() if self.with_fused_loss else None,
-            "with_checkpointing": self.with_checkpointing.as_json() if self.with_checkpointing else None,
+            "safe_fit": asdict(self.safe_fit) if self.safe_fit else None,
             "config_files": dict(self.config_files),
         }
 

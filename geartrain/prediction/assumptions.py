@@ -88,7 +88,18 @@ def list_caveats(spec: RunSpec) -> list[str]:
     lora = spec.workload.recipe.lora
     if lora and lora.quantizer and not lora.quantize_experts and has_experts(spec.workload):
         caveats.append("experts stay in 16 bits, as in Transformers; quantize_experts=true stores them in 4")
+    if "bf16" not in spec.cluster.nodes[0].device.flops and _has_fused_grouped_attention(spec.workload):
+        caveats.append("use PyTorch 2.14 or newer; on this GPU, older ones cannot fuse this attention, and may not fit")
     return caveats
+
+
+def _has_fused_grouped_attention(workload: Workload) -> bool:
+    """Return whether a 16-bit attention kernel gets fewer key heads than query heads."""
+    for layer in workload.layers:
+        for kernel in layer.forward_kernels:
+            if "_scaled_dot_product" in kernel.op and kernel.shapes[0][1] != kernel.shapes[1][1]:
+                return workload.compute_element_size == 2
+    return False
 
 
 def describe_assumptions(spec: RunSpec) -> str:

@@ -80,20 +80,30 @@ def test_random_job_gets_an_answer_and_its_advice_holds(job):
         "fused_loss": "use_liger_kernel" in result.config_files["training_args.json"],
     }
     assert all(job.get(name, value) == value for name, value in chosen.items())
-    if result.with_checkpointing:
-        assert result.job.is_memory_tight and "gradient_checkpointing" not in job
     if result.path:
         assert result.path.steps[-1].memory_required == best.analytical.peak_memory.required
+    if result.safe_fit:
+        assert_advice_cures_tight_plan(result, job)
+
+
+def assert_advice_cures_tight_plan(result, job):
+    advice = {name: value for name, value in result.safe_fit.options.items() if name not in ("strategies", "batch")}
+    assert result.job.is_memory_tight and not gt.plan(**job | advice).job.is_memory_tight
 
 
 @pytest.mark.extended
 def test_a_plan_that_may_not_fit_offers_one_that_does(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "phi3", "sliding_window": 2047}))
     job = {"gpu": "1xa6000", "optimizer": "adamw8bit", "seq_len": 4096, "dtype": "bf16", "examples": 10_000}
-    result = gt.plan(str(tmp_path), **job)
-    advised = gt.plan(str(tmp_path), gradient_checkpointing=True, **job).job
-    assert result.job.is_memory_tight and not advised.is_memory_tight
-    assert result.with_checkpointing.seconds == advised.seconds
+    job["workload"] = str(tmp_path)
+    assert_advice_cures_tight_plan(gt.plan(**job), job)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("gpu", "kv_heads", "is_needed"), [("t4", 8, True), ("t4", 32, False), ("l4", 8, False)])
+def test_grouped_attention_before_ampere_needs_a_new_pytorch(gpu, kv_heads, is_needed):
+    result = gt.plan(f"llama3.2-1b:num_layers=2,num_kv_heads={kv_heads}", lora=True, seq_len=512, gpu=f"1x{gpu}")
+    assert ("2.14 " in str(result)) == is_needed
 
 
 def test_flags_arguments_and_workload_options_agree(capsys):

@@ -115,3 +115,14 @@ def test_check_gives_a_verified_fix_only_to_the_finding_that_it_cures(workdir):
     findings = gt.check_script("train.py", workers=2, steps=3).findings
     is_cured = {finding.rule: Experiment.NON_REENTRANT.describe_fix() in finding.fix for finding in findings}
     assert is_cured["replicas-differ"] and not is_cured["stale-gradient"]
+
+
+@pytest.mark.parametrize(
+    ("skipping_rank", "last_line"), [(0, "dist.barrier(device_ids=[rank])"), (1, "dist.all_reduce(loss.data)"), (1, "")]
+)
+def test_the_rank_with_fewer_backward_passes_is_named(workdir, skipping_rank, last_line):
+    script = SCRIPT.format(forward="self.head(self.body(x))", wrap=DDP)
+    script = script.replace("range(20)", f"range(3 if rank == {skipping_rank} else 4)")
+    (workdir / "train.py").write_text(f"import torch.distributed as dist\n{script}{last_line}")
+    with pytest.raises(RunError, match=f"rank {skipping_rank} ran fewer backward"):
+        gt.simulate("train.py", gpu="h100", workers=2, repeatable=True)

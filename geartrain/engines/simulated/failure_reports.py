@@ -27,6 +27,14 @@ from geartrain.engines.simulated.desync_detector import format_desync_warnings
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.state import SimulationState, format_ranks
 
+_UNEVEN_STEPS_ADVICE = (
+    "\n  change:  give all ranks the same calls and as many batches; to skip a batch or to stop early, all-reduce the "
+    "condition first"
+)
+_UNEVEN_GATHER_ADVICE = (
+    "\n  change:  pad to one shape first (Accelerate: pad_across_processes), or use all_gather_object"
+)
+
 
 class RankProcessError(Exception):
     """Picklable summary of an exception in a rank process, since the original may not be picklable.
@@ -120,13 +128,18 @@ class FailureExplainer:
         awaited = [rank for rank in ended if any(rank in _awaited_ranks(t) for t in self._blocked_threads())]
         awaited = awaited or self._exited_ranks_awaited_by_tasks(ended)
         if awaited:
+            pronoun = _pluralize(awaited, "it", "them")
+            cause = (
+                f"the program of {format_ranks(awaited)} returned or exited before the others were done with "
+                f"{pronoun}; all ranks must make the same calls"
+            )
+            waiting = [thread for thread in self._blocked_threads() if isinstance(_awaited(thread), PendingCollective)]
+            if any(thread.state.rank.reduces_gradients for thread in waiting):
+                cause = f"{format_ranks(awaited)} ran fewer backward passes{_UNEVEN_STEPS_ADVICE}"
             return RankFailed(
-                f"{format_ranks(awaited)} ended while others wait for {'it' if len(awaited) == 1 else 'them'} "
+                f"{format_ranks(awaited)} ended while others wait for {pronoun} "
                 f"(t = {format_time(self.simulation.scheduler.now)})\n"
-                f"{self._format_thread_states()}\n"
-                f"  likely:  the program of {format_ranks(awaited)} "
-                "returned or exited before the others were done with "
-                f"{'it' if len(awaited) == 1 else 'them'}; all ranks must make the same calls"
+                f"{self._format_thread_states()}\n  likely:  {cause}"
                 f"{format_desync_warnings(self.simulation.findings())}",
                 rank=awaited[0],
             )
@@ -238,13 +251,20 @@ class FailureExplainer:
         this_rank = f"rank {thread.rank}"
         others = format_ranks(collective.entered_ranks())
         expected = collective.ops[0]
+        peer = next(other for other in self.simulation.scheduler.threads if other.rank in collective.entered_ranks())
+        if thread.state.rank.reduces_gradients != peer.state.rank.reduces_gradients:
+            ranks, op = (others, expected) if thread.state.rank.reduces_gradients else (this_rank, actual)
+            return f"only {ranks} called this {op.kind}, or {ranks} ran fewer backward passes{_UNEVEN_STEPS_ADVICE}"
         if actual.kind == expected.kind:
             mismatch = describe_mismatch(collective.mismatched_signature, collective.signature)
             if mismatch:
                 return f"{this_rank} {mismatch}"
+            cause = "a smaller last batch, or another shape of the model"
+            if "gather" in actual.kind:
+                cause = f"batches that differ in size or length{_UNEVEN_GATHER_ADVICE}"
             return (
                 f"{this_rank} passes a tensor of a different size than {others} ({format_size(actual.size)}, not "
-                f"{format_size(expected.size)}): a smaller last batch, or another shape of the model"
+                f"{format_size(expected.size)}): {cause}"
             )
         history = [(op.kind, op.size) for op in thread.state.rank.log.ops if op.key[:2] == actual.key[:2]][:-1]
         predicted = _predict_next_collectives(history)

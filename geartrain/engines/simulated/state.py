@@ -61,6 +61,7 @@ class RankState:
     context: Any = None  # the rank's `Context`, once created
     overlap: OverlapSlowdown = field(default_factory=OverlapSlowdown)
     max_log_entries: int | None = None
+    reduces_gradients: bool = False  # whether its latest collective is a reduction in a backward pass
     _first_pending_op: int = 0
     _trace_end: float | None = None
     _traced_lengths: tuple[int, int, int] = (0, 0, 0)

@@ -1,7 +1,8 @@
 """Constant folding for steps that run on meta tensors.
 
 Models build position ids, masks and lengths with `torch.arange` and similar calls, and some branch on them. These
-values are the same in every step, so small tensors are also computed on the CPU.
+values are the same in every step, so small tensors are also computed on the CPU. Others test their activations
+for overflow, and a traced step is one without any.
 """
 
 from __future__ import annotations
@@ -25,12 +26,15 @@ class ConstantFolder:
 
     def __init__(self) -> None:
         self._values: dict[StorageWeakRef, Tensor] = {}
+        self._overflow_tests: dict[StorageWeakRef, bool] = {}
 
     def known_values(self, tensor: Tensor) -> Tensor | None:
         """Return a CPU tensor with the constant values of a meta tensor or its view, or None if they are unknown."""
         if tensor.device.type != "meta":
             return tensor
         stored = self._values.get(storage_key(tensor))
+        if stored is None and tensor.dim() == 0 and storage_key(tensor) in self._overflow_tests:
+            return torch.tensor(self._overflow_tests[storage_key(tensor)], device="cpu")
         if stored is None or stored.dtype != tensor.dtype:
             return None
         return stored.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
@@ -43,6 +47,9 @@ class ConstantFolder:
                 self._values.pop(storage_key(tensor), None)
             return
         storage = storage_key(out)
+        self._overflow_tests.pop(storage, None)
+        if out.dtype is torch.bool and (answer := self._answer_overflow_test(func, args)) is not None:
+            self._overflow_tests[storage] = answer
         if storage in self._values and not mutates:
             return  # a view of a known tensor
         is_token_batch = out.dim() == 2 and len(out) <= 4  # such as the position ids of a million tokens
@@ -59,6 +66,19 @@ class ConstantFolder:
             folded = func(*map_tensors(args, self._require_values), **map_tensors(cpu_kwargs, self._require_values))
             if not mutates:
                 self._values[storage] = torch.empty(0, dtype=folded.dtype).set_(folded.untyped_storage())
+
+    def _answer_overflow_test(self, func: Any, args: Any) -> bool | None:
+        """Return the value of all elements of the result, if it follows from the inputs being finite."""
+        name = func.__name__
+        if name in ("isnan.default", "isinf.default"):
+            return False
+        # `isfinite(x)` arrives as `(x == x) * (x.abs() != inf)`.
+        if (name == "eq.Tensor" and args[0] is args[1]) or (name == "ne.Scalar" and args[1] == torch.inf):
+            return True
+        answers = {self._overflow_tests.get(storage_key(tensor)) for tensor in tensors_in(args)}
+        if name in ("mul.Tensor", "all.default", "any.default") and len(answers) == 1:
+            return answers.pop()
+        return None
 
     def _require_values(self, tensor: Tensor) -> Tensor:
         values = self.known_values(tensor)

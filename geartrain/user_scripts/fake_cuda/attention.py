@@ -243,9 +243,10 @@ def _usable_backends(q: Tensor, k: Tensor, v: Tensor, masked: bool, causal: bool
     grouped = fusable and enable_gqa and k.shape[1] == v.shape[1] and q.shape[1] % k.shape[1] == 0
     half = (same_heads or grouped) and q.dtype in _HALF_DTYPES and major >= 8 and q.shape[-1] <= _MAX_FLASH_HEAD_SIZE
     is_square = fusable and (q.is_nested or q.shape[2] == k.shape[2])
+    efficient_heads = same_heads or (grouped and torch.__version__ >= "2.14")
     supported = {
         "flash": half and not masked and q.shape[-1] == v.shape[-1] and (not causal or is_square),
-        "mem_efficient": same_heads and q.dtype in (torch.float32, *_HALF_DTYPES),
+        "mem_efficient": efficient_heads and q.dtype in (torch.float32, *_HALF_DTYPES),
         "cudnn": half and (major >= 9 or not torch.backends.cuda.math_sdp_enabled()),
         "math": True,
     }

@@ -296,6 +296,8 @@ class RankProxy:
         self._state.results[work_id] = results
         handle = self._state.groups[group]
         group_state = handle.group_state
+        call_site = CollectiveCallSite(progress[0], tuple(self._last_stack), *progress[1:])
+        self._sim_thread.state.rank.reduces_gradients = call_site.purpose == "gradients"
         queue = self._state.nccl_queues[group, None]
         work = self._state.works[work_id] = handle.enter(call, queue.begin_launch() if uses_nccl else ())
         self._state.ops[work_id] = work.op
@@ -305,7 +307,6 @@ class RankProxy:
             self._state.nccl_launches[group_state] += 1
         sequence = handle.sequence - 1
         description = f"{kind} #{sequence} of group {group_state.name}"
-        call_site = CollectiveCallSite(progress[0], tuple(self._last_stack), *progress[1:])
         self._state.desync_detector.record_collective(
             group_state, group_state.num_running, sequence, description, self._sim_thread.rank, call_site
         )

@@ -109,3 +109,14 @@ def test_error_without_user_frame_names_the_model():
 def test_geartrain_errors_pass_through_unchanged():
     with pytest.raises(TaskError, match=r"^as it is$"), explain_trace_errors("mine"):
         raise TaskError("as it is")
+
+
+@pytest.mark.parametrize("overflows", [lambda x: not x.isfinite().all(), lambda x: x.isinf().any() or x.isnan().any()])
+def test_a_traced_step_does_not_overflow(overflows):
+    class Guarded(nn.Linear):
+        def forward(self, x):
+            assert not overflows(x)
+            return super().forward(x)
+
+    workload = trace_workload(Guarded(4, 2), [torch.empty(1, 4)], lambda out: out.sum(), name="mine", source="-")
+    assert workload.num_parameters == 10

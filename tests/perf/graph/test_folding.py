@@ -21,7 +21,7 @@ from geartrain.strategies.model_parallel.parallel import Parallel
 MODELS = ("llama3-8b", "llama3-8b:tuning=lora", "gpt2", "mixtral-8x7b", "resnet50")
 FRAMEWORKS = ("eager", "eager", "megatron", "megatron:dp_overlap=true", "torchtitan", "transformers", "nanotron")
 SHARDS = "dp_shard+cp"
-TIMES = ("compute", "bubble", "exposed_communication", "hidden_communication", "launch")
+TIMES = ("compute", "bubble", "exposed_communication", "hidden_communication", "launch", "kernels")
 
 workload = cache(get_workload)
 

@@ -71,6 +71,17 @@ def test_packed_sequences_match_a_block_mask():
     with_fake_gpus(work)
 
 
+def test_grouped_queries_without_flash_attention_get_the_kernel_that_pytorch_documents():
+    is_supported = "Memory-efficient attention also supports" in sdpa.__doc__
+
+    def work(rank):
+        q, k, v = torch.randn(3, 2, 4, 8, 8)
+        assert_matches_cpu(partial(sdpa, is_causal=True, enable_gqa=True), q, k[:, :2], v[:, :2])
+        assert ("_scaled_dot_product_efficient_attention" in rank.seen) == is_supported
+
+    with_fake_gpus(work)
+
+
 def test_grouped_queries_and_dropout_keep_no_scores():
     def work(rank):
         q = torch.ones(1, 4, 256, 16, device="cuda", dtype=torch.bfloat16, requires_grad=True)
