@@ -274,7 +274,8 @@ class Training:
         output = "\n".join(self._output(host) for host in self._hosts)
         if re.search("^Traceback", output, re.MULTILINE):
             problems.append("a host printed a traceback instead of an error")
-        if fault.kind == "full disk" and "Error" in output and "No space left" not in " ".join(output.split()):
+        has_failed = "Error:" in output  # a note may name an error too, but without a colon
+        if fault.kind == "full disk" and has_failed and "No space left" not in " ".join(output.split()):
             problems.append("the error does not say that the disk is full")
         return problems
 
