@@ -140,7 +140,9 @@ def plan(given: PlanArguments) -> PlanResult:
         rentals = []
         for found in plans:
             job = JobEstimate(found, options.length, prices)
-            if (found.request.gpu, None) in hardware:
+            # A card without a price is most likely the user's only one.
+            is_own_card = job.cost is None and found.best.ranks == 1 and limits == Limits()
+            if (found.request.gpu, None) in hardware and not is_own_card:
                 rentals.append(_gpu_counts(options, job, single_pcie_servers))
             else:
                 jobs.append(job)

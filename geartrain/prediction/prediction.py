@@ -406,8 +406,6 @@ def memory_warnings(prediction: Prediction) -> Iterator[str]:
     memory = prediction.peak_memory
     if prediction.verdict == "tight":
         yield f"It may need {format_memory(memory.required_high)} {memory.uncertainty.reason}."
-    elif prediction.fits and memory.uncertainty.parameters:
-        yield f"A script that calls prepare_model_for_kbit_training may need {format_memory(memory.required_high)}."
     if on_host := sum(memory.host.values()):
         yield f"Offloading needs {format_memory(on_host)} of host memory per device."
 

@@ -220,3 +220,10 @@ def test_many_pcie_cards_lose_to_a_slightly_dearer_but_certain_plan():
     options = {"workload": "llama3-8b:seq_len=2048", "tokens": "20M", "batch": 32, "framework": "deepspeed"}
     plan = gt.plan(**options, gpu="4090,h100", workers=[4, 16])
     assert plan.job.hardware == "4 x h100-sxm5" and set(plan.as_json()["skipped"]) == {"4 x rtx-4090", "16 x rtx-4090"}
+
+
+def test_card_without_a_price_is_planned_alone_unless_a_deadline_needs_more():
+    job = {"workload": "gpt2-medium", "gpu": "1080ti", "tokens": "50M"}
+    alone = gt.plan(**job)
+    assert alone.plan.best.ranks == 1
+    assert gt.plan(**job, max_time=alone.job.seconds).plan.best.ranks > 1

@@ -163,13 +163,14 @@ def collect_missing_dtypes() -> Iterator[list[str]]:
         setattr(MissingDtypeWarningHandler, "handler", previous)  # noqa: B010
 
 
-def _peak_flops(device: Device, dtype: str) -> float:
-    rates = device.flops
-    for known, rate in rates.items():
+def _peak_flops(device: Device, kernel: OpCost) -> float:
+    dtype = kernel.dtype
+    for known, rate in device.flops.items():
         if known == dtype:
             return rate
-    # Without a matrix unit, integers run at the fp32 rate on every device, so no warning is needed.
-    if (device.name, dtype) not in _warned_missing_dtypes and dtype not in ("fp32", "int8"):
+    # Without a matrix unit, integers run at the fp32 rate. Below one FLOP per byte, memory sets the time.
+    rate_matters = dtype not in ("fp32", "int8") and kernel.flop > kernel.nbytes
+    if rate_matters and (device.name, dtype) not in _warned_missing_dtypes:
         _warned_missing_dtypes.add((device.name, dtype))
         MissingDtypeWarningHandler.handler(
             f"device {device.name!r} gives no compute rate for {dtype}; its rate for fp32 is used"
@@ -206,7 +207,7 @@ class Roofline(ComputeModel):
         memory = op_cost.nbytes / device.memory_bandwidth
         if not op_cost.flop:
             return launch + memory
-        return launch + max(op_cost.flop / (_peak_flops(device, op_cost.dtype) * self.efficiency), memory)
+        return launch + max(op_cost.flop / (_peak_flops(device, op_cost) * self.efficiency), memory)
 
 
 @dataclass(frozen=True)
@@ -296,7 +297,7 @@ def _fitted_kernel_seconds(kernel: OpCost, device: Device, efficiency: KernelEff
     derating = device.derating or 1.0
     if kernel.dtype == "fp32":
         derating = min(1.0, derating)
-    flops = _peak_flops(device, kernel.dtype) * derating if kernel.flop else math.inf
+    flops = _peak_flops(device, kernel) * derating if kernel.flop else math.inf
     launch = kernel.num_kernels * device.launch_overhead
     matmul = efficiency.matmul_efficiency_for_dtype(kernel.dtype)
     dims = equivalent_matmul_dims(kernel.key)

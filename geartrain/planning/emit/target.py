@@ -132,5 +132,7 @@ def render_launch_script(job: JobEstimate, usage: str, command: Iterable[str]) -
     if count_nodes(job) > 1:
         paragraphs.append("Run it on every node, with NODE_RANK and MASTER_ADDR set.")
     comments = [f"# {line}" for text in paragraphs for line in textwrap.wrap(text, 100, break_on_hyphens=False)]
-    lines = ["#!/bin/sh", *comments, 'here=$(dirname "$0")', " \\\n  ".join([*command, '"$@"'])]
+    # With `exec`, a scheduler's signal reaches the launcher. A shell would exit and leave it running.
+    launch = "exec env " + " \\\n  ".join([*command, '"$@"'])
+    lines = ["#!/bin/sh", *comments, 'here=$(dirname "$0")', launch]
     return "\n".join(lines) + "\n"

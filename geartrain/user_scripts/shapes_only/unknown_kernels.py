@@ -25,10 +25,11 @@ def _define_operator() -> Any:
     return library
 
 
-def run_unknown_kernel(inputs: Sequence[Tensor], outputs: Sequence[Tensor]) -> None:
+def run_unknown_kernel(inputs: Sequence[Tensor], outputs: Sequence[Tensor], elementwise: bool) -> None:
     """Charge the time to read `inputs` and write `outputs`, which become placeholders."""
     _define_operator()
-    record_placeholder_use("kernel")
+    if not elementwise:
+        record_placeholder_use("kernel")
     if not inputs and not outputs:
         return
     # Autograd does not see a kernel's writes, so they must not count as new versions of a saved tensor.

@@ -240,15 +240,17 @@ assert (pynvml.nvmlDeviceGetCount(), used) == (8, [x.nbytes, 0])
 
 
 @pytest.mark.extended
-def test_c_functions_of_bitsandbytes_cost_their_bytes(run):
+@pytest.mark.parametrize(("function", "is_guess"), [("cdequantize_blockwise_bf16_nf4", False), ("cigemmlt_32", True)])
+def test_c_functions_of_bitsandbytes_cost_their_bytes(run, function, is_guess):
     (run.folder / "bitsandbytes").mkdir()
     (run.folder / "bitsandbytes/cextension.py").write_text("lib = None")
-    text = """
+    text = f"""
 sys.path.insert(0, "")
 import ctypes
 from bitsandbytes.cextension import lib
-def dequantize(source, target, unused):
-    lib.cdequantize(None, source.data_ptr(), ctypes.c_void_p(target.data_ptr()), 64)
-def launch(): dequantize(x, y, torch.empty_like(x))
+def kernel(source, target, unused):
+    lib.{function}(None, source.data_ptr(), ctypes.c_void_p(target.data_ptr()), 64)
+def launch(): kernel(x, y, torch.empty_like(x))
 """
-    assert "kernel" in {use.effect for use in run(text + TIME_KERNEL).placeholder_uses}
+    effects = {use.effect for use in run(text + TIME_KERNEL).placeholder_uses}
+    assert ("kernel" in effects) == is_guess

@@ -24,7 +24,8 @@ class _NativeFunction:
         variables = sys._getframe(1).f_locals.values()
         tensors = [value for value in variables if isinstance(value, Tensor) and value.data_ptr() in addresses]
         if tensors and self.__name__ != "cprefetch":
-            launch_cuda_kernel(f"bitsandbytes.{self.__name__}", tensors)
+            elementwise = "quant" in self.__name__ or "_grad" in self.__name__  # conversions and optimizers
+            launch_cuda_kernel(f"bitsandbytes.{self.__name__}", tensors, elementwise)
         return 0  # success
 
 

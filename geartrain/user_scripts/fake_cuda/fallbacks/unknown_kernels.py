@@ -19,8 +19,8 @@ from geartrain.common.errors import ScriptError
 from geartrain.common.options import Option
 from geartrain.user_scripts.fake_cuda.unsupported import unsupported_message
 
-KernelRunner = Callable[[Sequence[Tensor], Sequence[Tensor]], None]
-"""Takes the tensors that a kernel only reads, and those that it writes."""
+KernelRunner = Callable[[Sequence[Tensor], Sequence[Tensor], bool], None]
+"""Takes the tensors that a kernel only reads, those that it writes, and whether it is known to be elementwise."""
 
 _runners: list[KernelRunner] = []
 
@@ -30,14 +30,16 @@ def set_unknown_kernel_runner(runner: KernelRunner) -> None:
     _runners[:] = [runner]
 
 
-def launch_unknown_kernel(description: str, read: Iterable[Any], written: Iterable[Any]) -> None:
+def launch_unknown_kernel(
+    description: str, read: Iterable[Any], written: Iterable[Any], elementwise: bool = False
+) -> None:
     """Launch a kernel, given its arguments. Raises `ScriptError` if the simulation computes values."""
     if not _runners:
         suggestion = f"use {Option('shapes_only', True)}, which guesses its time, or PyTorch's own operations"
         raise ScriptError(unsupported_message(f"launches {description}", suggestion))
     outputs = _distinct_tensors(written)
     inputs = [tensor for key, tensor in _distinct_tensors(read).items() if key not in outputs]
-    _runners[0](inputs, list(outputs.values()))
+    _runners[0](inputs, list(outputs.values()), elementwise)
 
 
 def _distinct_tensors(values: Iterable[Any]) -> dict[int, Tensor]:
@@ -52,11 +54,11 @@ def _distinct_tensors(values: Iterable[Any]) -> dict[int, Tensor]:
     return tensors
 
 
-def launch_cuda_kernel(name: str, arguments: Iterable[Any]) -> None:
+def launch_cuda_kernel(name: str, arguments: Iterable[Any], elementwise: bool = False) -> None:
     """C++ is not analyzed. Floating-point tensors may be results; integers are taken to be indices, which must last."""
     tensors = _distinct_tensors(arguments).values()
     results = [tensor for tensor in tensors if tensor.is_floating_point()]
-    launch_unknown_kernel(f"the CUDA kernel {name}", tensors, results)
+    launch_unknown_kernel(f"the CUDA kernel {name}", tensors, results, elementwise)
 
 
 class _CompiledKernel:
