@@ -38,7 +38,7 @@ _UNGROUPED = "Other options"
 _OPTION_GROUPS = {
     "Arguments": "module",
     "Model and strategy": "config task workload strategy strategies framework layer-groups vary runs",
-    "Settings": "lora qlora lora-rank seq-len dtype optimizer micro-batch gradient-checkpointing fused-loss",
+    "Settings": "lora qlora lora-rank seq-len image-size dtype optimizer micro-batch gradient-checkpointing fused-loss",
     "Hardware": "gpu cluster workers engine device compile price",
     "Training": (
         "steps epochs completed-steps tokens examples data batch batch-per-worker batch-split seed seeds lr-scales"

@@ -27,6 +27,7 @@ _JOB_FLAGS = {
     "qlora": _flag(bool, None, "The same on 4-bit weights.", "--qlora"),
     "lora_rank": _flag(int, "N", "Rank of the adapters. (default: 16)"),
     "seq_len": _flag(int, "N", "Tokens per sequence. (default: the model's)"),
+    "image_size": _flag(int, "N", "Height and width, for timm and Hugging Face models. (default: the model's)"),
     "dtype": _flag(str, "NAME", "bf16_mixed (with fp32 weights), bf16, fp16_mixed, fp32, fp8 or another format."),
     "optimizer": _flag(str, "NAME", "adamw, adamw8bit, sgd or momentum."),
     "micro_batch": _flag(int, "N", "The Trainer's per_device_train_batch_size."),

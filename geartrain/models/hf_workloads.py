@@ -73,6 +73,13 @@ def _has_input_embeddings(model: Any) -> bool:
     return True
 
 
+def _can_segment(model_type: str) -> bool:
+    """Return whether classifiers of this type are also the checkpoints from which segmentation models start."""
+    from transformers.models.auto.modeling_auto import MODEL_FOR_SEMANTIC_SEGMENTATION_MAPPING_NAMES
+
+    return model_type in MODEL_FOR_SEMANTIC_SEGMENTATION_MAPPING_NAMES
+
+
 def _describe_untraced_component(config: Config) -> str:
     """Name the costly part of a configured model that tracing leaves out, or return "" if there is none."""
     if config.get("model_type") in CONTRASTIVE_TYPES:
@@ -81,7 +88,9 @@ def _describe_untraced_component(config: Config) -> str:
         return "the image or audio encoder"
     for class_name in config.get("architectures") or ():
         if class_name.endswith(("ForMaskedLM", "ForPreTraining")):
-            return "the pretraining head and its logits"
+            return "a pretraining head"
+        if class_name.endswith("ForImageClassification") and _can_segment(config["model_type"]):
+            return "a segmentation head"
         if class_name.endswith(("ForInstanceSegmentation", "ForUniversalSegmentation")):
             return "the head that predicts each pixel, and its loss"
     if config.get("num_nextn_predict_layers"):

@@ -31,6 +31,8 @@ def describe_training_settings(workload: Workload) -> str:
         parts.append(_DISPLAY_NAMES[recipe.attention])
     if recipe.seq_len:
         parts.append(f"sequence length {recipe.seq_len}")
+    elif size := recipe.model_options.get("image_size"):
+        parts.append(f"image size {size}")
     parts.append(_DISPLAY_NAMES.get(recipe.optimizer, recipe.optimizer))
     if recipe.lora:
         parts.append(_describe_lora(recipe.lora))
@@ -129,6 +131,7 @@ def assumptions_as_json(spec: RunSpec, errors: ErrorRange | None) -> dict[str, A
             "precision": _effective_precision(spec.workload_in_compute_dtype),
             "attention": recipe.attention or None,
             "seq_len": recipe.seq_len or None,
+            "image_size": recipe.model_options.get("image_size"),
             "batch": spec.batch,
             "optimizer": recipe.optimizer,
             "tuning": recipe.tuning,

@@ -33,6 +33,7 @@ class JobConfig:
         lora, qlora: Train adapters on frozen weights of 16 or 4 bits.
         lora_rank: The rank of the adapters. Default: 16.
         seq_len: Tokens per sequence. Default: the model's.
+        image_size: Height and width in pixels, for a model of timm or Hugging Face. Default: the model's.
         dtype: Such as "bf16_mixed", the default of transformers, or "bf16" without fp32 master weights.
         optimizer: "adamw", "adamw8bit", "sgd" or "momentum". The Trainer's names for AdamW work too.
         micro_batch: Samples per device and forward pass, the Trainer's `per_device_train_batch_size`.
@@ -53,6 +54,7 @@ class JobConfig:
     qlora: bool = False
     lora_rank: int | None = None
     seq_len: int | None = None
+    image_size: int | None = None
     dtype: str | None = None
     optimizer: str | None = None
     micro_batch: int | None = None
@@ -68,7 +70,7 @@ class JobConfig:
     def __post_init__(self) -> None:
         if self.batch is not None:
             arguments.validate_batch_size(self.batch)
-        for name in ("lora_rank", "seq_len", "micro_batch"):
+        for name in ("lora_rank", "seq_len", "image_size", "micro_batch"):
             if getattr(self, name) is not None:
                 check_int_range(Option(name), arguments.require_int(name, getattr(self, name)), minimum=1)
         for name in ("lora", "qlora", "gradient_checkpointing", "fused_loss"):
@@ -78,7 +80,7 @@ class JobConfig:
     def configured_workload(self) -> WorkloadLike | None:
         """Return `workload` with the fields that change its trace. They replace the options that follow its name."""
         if not isinstance(self.workload, str):
-            for name in ("lora", "qlora", "lora_rank", "seq_len", "dtype", "optimizer"):
+            for name in ("lora", "qlora", "lora_rank", "seq_len", "image_size", "dtype", "optimizer"):
                 if getattr(self, name):
                     raise ConfigurationError("{} needs the name of a model, like Qwen/Qwen3-8B", Option(name))
             return self.workload
@@ -91,6 +93,7 @@ class JobConfig:
             lora_rank=self.lora_rank,
             prepare_for_kbit="false" if self.qlora and self.framework == "unsloth" else None,  # it has its own
             seq_len=self.seq_len,
+            image_size=self.image_size,
             dtype=self.dtype,
             optimizer=_OPTIMIZER_BY_TRAINER_NAME.get(str(self.optimizer), self.optimizer),
         )
@@ -112,6 +115,12 @@ class JobConfig:
         try:
             yield
         except (UnknownNameError, TaskError) as error:
+            if self.image_size and "'image_size'" in str(error):
+                raise ConfigurationError(
+                    "{} cannot change {}; name an image model of timm or Hugging Face, like timm:resnet50",
+                    Option("image_size"),
+                    self.workload,
+                ) from None
             is_other_mistake = getattr(error, "kind", "").startswith(("device", "cluster", "option", "strategy"))
             if self.workload is not None and not is_other_mistake:
                 error.add_note(f"  For any other model, method or trainer, run:\n  {self.simulate_command()}")

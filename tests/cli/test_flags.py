@@ -16,6 +16,7 @@ JOB_SETTINGS = [
     "--dtype",
     "--fused-loss",
     "--gradient-checkpointing",
+    "--image-size",
     "--lora",
     "--lora-rank",
     "--micro-batch",

@@ -56,6 +56,14 @@ def test_omitted_masked_lm_head_is_recorded(tmp_path):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize(("head", "is_partial"), [("ImageClassification", True), ("SemanticSegmentation", False)])
+def test_backbone_of_a_segmentation_model_is_recorded_as_partial(tmp_path, head, is_partial):
+    transformers = pytest.importorskip("transformers")
+    transformers.SegformerConfig(depths=[1] * 4, architectures=[f"SegformerFor{head}"]).save_pretrained(tmp_path)
+    assert bool(get_workload(str(tmp_path)).recipe.omitted_part) == is_partial
+
+
+@pytest.mark.extended
 def test_model_that_checks_its_input_for_padding_is_traced(tmp_path):
     transformers = pytest.importorskip("transformers")
     config = transformers.DebertaV2Config(**SIZES, relative_attention=True, position_buckets=8, pos_att_type="p2c|c2p")

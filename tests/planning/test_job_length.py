@@ -211,7 +211,7 @@ def test_contrastive_batch_gets_more_gpus_instead_of_microbatches(tmp_path):
 @pytest.mark.parametrize(("name", "size"), [("resnet18", 224), ("vit_tiny_patch16_224", 160)])
 def test_timm_model_is_planned_by_samples(name, size):
     timm = pytest.importorskip("timm")
-    job = gt.plan(workload=f"timm:{name}:image_size={size}", examples=800, **ONE_GPU).job
+    job = gt.plan(workload=f"timm:{name}", image_size=size, examples=800, **ONE_GPU).job
     assert (job.work_unit, job.num_steps) == ("samples", 100)
 
     model = timm.create_model(name, **({"img_size": size} if "vit" in name else {}))

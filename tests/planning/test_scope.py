@@ -25,6 +25,11 @@ def test_assumed_length_of_examples_is_stated_for_either_outcome():
         gt.plan(**TEXT, examples="200k", budget=0.01)
 
 
+def test_image_size_of_a_preset_is_refused():
+    with pytest.raises(ConfigurationError, match="timm:"):
+        gt.plan("resnet50", gpu="1xt4", image_size=512)
+
+
 def test_tokens_on_given_gpus_have_no_conditions():
     assert gt.plan(**TEXT, tokens="1B", budget=100).warnings == []
 

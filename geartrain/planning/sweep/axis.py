@@ -39,7 +39,7 @@ DEFAULT_NUM_VALUES = 25
 
 MAX_NUM_VALUES = 10_000
 
-SWEEPABLE_RUN_PARAMETERS = ("ranks", "batch", "batch_per_worker", "micro_batch", "seq_len", "lora_rank")
+SWEEPABLE_RUN_PARAMETERS = ("ranks", "batch", "batch_per_worker", "micro_batch", "seq_len", "image_size", "lora_rank")
 """Keys of the integer fields of a job. Its other fields take words."""
 
 JOB_KEYS = frozenset({*SWEEPABLE_RUN_PARAMETERS, *(field.name for field in fields(JobConfig))})

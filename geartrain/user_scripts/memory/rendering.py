@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from geartrain.common.units import format_memory
@@ -35,9 +35,9 @@ def memory_headline(memory: MemoryVerdict) -> Paragraph:
     if memory.verdict == "not checked":
         answer = "May not fit" if _is_short(memory) else "Fits so far"
         return Paragraph(f"{answer}: {need}, but {memory.scope.doubts[0]}", "yellow")
-    answer = "The training steps fit" if memory.scope.evaluation == "none" and memory.scope.steps else "Fits"
     if memory.verdict == "tight":
-        answer += " tightly"
+        return Paragraph(f"May not fit: {need} leaves too little room for fragmentation", "yellow")
+    answer = "The training steps fit" if memory.scope.evaluation == "none" and memory.scope.steps else "Fits"
     return Paragraph(f"{answer}: {need}", "bold")
 
 
@@ -125,6 +125,8 @@ def describe_advice(memory: MemoryVerdict, advice: MemoryAdvice, details: bool) 
 
 
 def _describe_limit(name: str, limit: SizeLimit) -> str:
+    if limit.with_margin < limit.current <= limit.largest:  # already tight, so only a safe size is of use
+        limit = replace(limit, largest=limit.with_margin)
     if not limit.largest:
         return f"no {name} is small enough by itself"
     text = f"a {name} of {limit.largest:,} fits"

@@ -38,6 +38,7 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
 
     lines = []
     failed = []
+    cure = None
     for experiment in program.relevant.in_order():
         failure = failure_of(_with_experiment(unchanged, experiment, steps))
         if failure is not None:
@@ -46,14 +47,19 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
                 failed.append(experiment.value)
             continue
         if program.observer is not None and failure_of(unchanged) is None:
-            lines.append("  rerun:   without the recording of the check, the script gets past this point")
+            lines.append("  rerun:   it passed without the check, so it depends on timing or on the recording")
             break
+        cure = experiment
         lines.append(f"  rerun:   with {experiment.value}, the script gets past this point")
         if fix := experiment.describe_fix():
             lines.append(f"  fix:     {fix}")
         break
-    if failed:
-        lines.insert(0, f"  rerun:   it also fails with {', and with '.join(failed)}")
+    has_advice = "\n  change:" in str(error)
+    if failed and not lines and not has_advice:
+        lines.append(f"  rerun:   it also fails with {', and with '.join(failed)}")
+    ranks_may_differ = cure in (None, Experiment.ONE_RANK) and Experiment.ONE_RANK.value not in failed
+    if lines and len(program.environment) > 1 and ranks_may_differ and not has_advice and program.observer is None:
+        lines.append("  next:    run `geartrain check`, which compares the ranks' calls, data and files")
     error.args = ("\n".join([error.args[0], *lines]), *error.args[1:])
 
 
