@@ -132,7 +132,9 @@ def _strip_code_references(value: Any, source: str, key: str = "") -> Any:
                 stripped[child] = _strip_code_references(item, source, f"{key}.{child}".lstrip("."))
         return stripped
     if name == "model_type" and str(value).startswith("timm_"):
-        raise TaskError(f"{source}: {key}: timm would load the files and URLs that it names\n  {_CUSTOM_MODEL_HINT}")
+        raise TaskError(
+            f"{source}: {key} names a model of timm, which is not built from a file\n  {_CUSTOM_MODEL_HINT}"
+        )
     for pattern, limit in _MAX_VALUE_BY_KEY_PATTERN.items():
         if type(value) is int and value > limit and re.fullmatch(pattern, name):
             _validate_against_schema(Annotated[int, Field(le=limit)], value, source, key)

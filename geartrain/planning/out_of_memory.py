@@ -12,6 +12,7 @@ from geartrain.perf.rank_memory import RankMemory
 from geartrain.planning.mesh_search import MeshSearch
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.types import PlanRequest
+from geartrain.prediction.assumptions import list_caveats
 from geartrain.prediction.memory_remedy import larger_world_sizes, shortest_path_to_fit
 from geartrain.prediction.prediction import format_memory_use
 from geartrain.prediction.run_spec import RunSpec
@@ -83,8 +84,9 @@ def plain_run(request: PlanRequest, batch: int) -> RunSpec:
 
 def with_ways_to_fit(error: InsufficientMemoryError, request: PlanRequest) -> InsufficientMemoryError:
     """Return `error` with the shortest path to a fit on the same devices, and with how many would be enough."""
-    lines = [str(error)]
-    if remedy := shortest_path_to_fit(plain_run(request, request.batch or request.ranks)):
+    spec = plain_run(request, request.batch or request.ranks)
+    lines = [str(error), *(f"  {caveat}" for caveat in list_caveats(spec))]
+    if remedy := shortest_path_to_fit(spec):
         lines += ["", str(remedy), "", f"It fits with {remedy.format_options(omit=['strategies', 'batch'])}"]
     lines.append(_describe_sufficient_devices(request.with_fused_loss()))
     return InsufficientMemoryError(

@@ -89,7 +89,7 @@ def list_caveats(spec: RunSpec) -> list[str]:
         )
     lora = spec.workload.recipe.lora
     if lora and lora.quantizer and not lora.quantize_experts and has_experts(spec.workload):
-        caveats.append("experts stay in 16 bits, as in Transformers; quantize_experts=true stores them in 4")
+        caveats.append("Transformers keeps experts in 16 bits; for other trainers, try MODEL:quantize_experts=true")
     if "bf16" not in spec.cluster.nodes[0].device.flops and _has_fused_grouped_attention(spec.workload):
         caveats.append("use PyTorch 2.14 or newer; on this GPU, older ones cannot fuse this attention, and may not fit")
     return caveats

@@ -30,7 +30,9 @@ _LIGER_MODEL_TYPES = frozenset(
 
 def with_workload_options(text: str, **options: object) -> str:
     """Return a workload string with these options added or replaced. Those that are None are left as they are."""
-    name, _ = parse_workload_name(text)
+    name, colon, tail = text.rpartition(":")  # the options may be valid only together with the new ones
+    if not colon or "=" not in tail:
+        name, _ = parse_workload_name(text)
     merged: dict[str, object] = dict(parse_key_values(text[len(name) + 1 :], text, ConfigurationError))
     merged |= {key: value for key, value in options.items() if value is not None}
     pairs = ",".join(f"{key}={value}" for key, value in merged.items())

@@ -70,16 +70,6 @@ def _split_off_bandwidth(run: RunResult) -> tuple[float, str] | None:
     return bandwidth, json.dumps(rest, sort_keys=True)
 
 
-def winner_changes(sweep: Sequence[BandwidthVerdict]) -> list[tuple[float, float]]:
-    """Return the ranges of bandwidth between one strategy's last win and another's first."""
-    decided = [point for point in sweep if point.verdict.winner is not None]
-    ranges = []
-    for slower, faster in pairwise(decided):
-        if slower.verdict.winner != faster.verdict.winner:
-            ranges.append((slower.bandwidth, faster.bandwidth))
-    return ranges
-
-
 @dataclass(frozen=True)
 class Crossover:
     """The bandwidth in bytes per second below which the strategy `below` reaches the target before `above`."""
@@ -132,7 +122,7 @@ def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> al
     x = ChartAxis(title=axis_title(first, "bandwidth"), quantity="rate", log=True)
     y = ChartAxis(title="time to target", quantity="time", log=True)
     marks = [(found.bandwidth / 1.08, found.bandwidth * 1.08) for found in find_crossovers(sweep)]
-    return line_chart(series, x, y, winners=winners, winner_changes=marks or winner_changes(sweep))
+    return line_chart(series, x, y, winners=winners, winner_changes=marks)
 
 
 def _line_segments(trials: Sequence[tuple[float, Trial]], styles: LineStyles) -> Iterator[LineSeries]:

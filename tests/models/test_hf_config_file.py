@@ -46,7 +46,7 @@ def load(tmp_path, monkeypatch):
         ({**QWEN2, "experts_implementation": "a/b"}, "experts_implementation"),
         ({"model_type": "llava", "text_config": {**QWEN2, "attn_implementation": "a/b"}}, "text_config.attn_"),
         ({"model_type": "dpt", "backbone": "somebody/model"}, "does not download"),
-        ({"model_type": "timm_wrapper", "architecture": "hf-hub:somebody/model"}, "timm would load"),
+        ({"model_type": "timm_wrapper", "architecture": "hf-hub:somebody/model"}, "model of timm"),
         ({"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}, "custom Python code"),
     ],
 )

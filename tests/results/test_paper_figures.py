@@ -10,7 +10,7 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.perf.cluster.files import load_cluster
-from geartrain.results.bandwidth import bandwidth_sweeps, find_crossovers, winner_changes
+from geartrain.results.bandwidth import bandwidth_sweeps, find_crossovers
 from geartrain.results.comparison_figures import MAX_CURVE_POINTS
 from geartrain.results.page import report_html
 from geartrain.results.run_result import Baseline, RunResult
@@ -131,7 +131,6 @@ def sweep_runs():
 def test_rings_are_the_winners_of_the_verdicts_and_a_tie_has_none(sweep_runs):
     (sweep,) = bandwidth_sweeps(rank_runs(sweep_runs))
     assert [point.verdict.winner for point in sweep] == ["diloco", "diloco", None, "ddp"]
-    assert winner_changes(sweep) == [(100 * MBIT, 10_000 * MBIT)]
     rings = [(row["x"] / MBIT, row["y"]) for row in rows_of(plot(sweep_runs), "point")]
     assert rings == [(10, 4.0), (100, 3.0), (10_000, 1.0)]
 

@@ -66,6 +66,12 @@ def test_the_setting_that_cures_a_failure_is_found(workdir, forward, wrap, cures
     assert explain(workdir, forward, wrap)[0] == cures
 
 
+def test_parameter_that_differs_between_ranks_is_named(workdir):
+    wrap = f"model.update(dict(head=torch.nn.Linear(4, 4 + rank).cuda())) or {DDP}"
+    _, tensors = explain(workdir, "self.head(self.body(x))", wrap)
+    assert set(tensors) == {"head.weight"}
+
+
 def test_a_missing_set_device_is_found(workdir):
     (workdir / "train.py").write_text(
         "import os, torch\ntorch.ones(2).cuda() + torch.ones(2).cuda(int(os.getenv('RANK')))"

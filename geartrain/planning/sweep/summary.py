@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 
+from geartrain.common.options import Option
 from geartrain.planning.sweep.axis import AxisValue, SweepAxis
 from geartrain.planning.sweep.grid import SINGLE_NODE_LABEL, StrategyCrossover, SweepGrid, SweepPoint
 from geartrain.prediction.prediction import Prediction, convergence_warnings
@@ -47,7 +48,7 @@ def _summarize_curve(grid: SweepGrid, fixed: Mapping[str, AxisValue], points: Se
 
     too_large = [point for point in points if point.fastest is not None and not point.fastest.fits]
     if len(too_large) == len(points):
-        yield f"{prefix}nothing fits in memory at any value of {axis.key}."
+        yield f"{prefix}nothing fits in memory at any value of {axis.key}; try a smaller {Option('micro_batch')}."
         return
     others = [point for point in points if point.fastest is None or point.fastest.fits]
     verdict = _describe_fastest_strategies(grid, others, between_strategies)

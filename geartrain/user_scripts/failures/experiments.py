@@ -31,7 +31,7 @@ class Experiment(Enum):
     def describe_fix(self) -> str:
         """Return how a user makes this change, or "" if it only narrows down the cause."""
         fixes = {
-            Experiment.WRAPPED_MODULE: "write model.module.NAME for model.NAME (Accelerate: unwrap_model)",
+            Experiment.WRAPPED_MODULE: "take it from getattr(model, 'module', model) (Accelerate: unwrap_model)",
             Experiment.OWN_DEVICE: "call torch.cuda.set_device(local_rank) at the start",
             Experiment.NON_REENTRANT: "pass use_reentrant=False to checkpoint (Transformers: in "
             "gradient_checkpointing_kwargs)",

@@ -36,6 +36,11 @@ def describe_involved(error: BaseException, modules: Sequence[nn.Module]) -> lis
     tensors = {names[id(param)]: param for param in parameters if f".{names[id(param)]}".endswith(suffixes)}
     lines: list[str] = []
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__) if is_function_frame(frame)]
+    if frames and frames[-1].f_code.co_name == "_verify_param_shape_across_processes":
+        lines.append("  change:  build and freeze the model alike on all ranks; take no size from a rank's own data")
+        if number := re.search(r"params\[(\d+)\]", str(error)):
+            differing = frames[-1].f_locals["tensors"][int(number[1])]
+            tensors = {names[id(differing)]: differing}
     for frame in reversed(frames):
         if tensors or lines:
             break

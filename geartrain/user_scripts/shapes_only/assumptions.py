@@ -11,7 +11,7 @@ from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.script_memory import PlaceholderEffect, short_source_line
 
 _EFFECT_SENTENCES: Mapping[PlaceholderEffect, str] = {
-    "routing": "Routing is assumed to be balanced at {}.",
+    "routing": "A top-k or sort, as in routing, is assumed to choose evenly at {}.",
     "branch": "A condition depends on a made-up value at {}.",
     "shape": "A tensor's size depends on made-up values at {}.",
     "empty": "A mask of made-up values selected nothing at {}.",

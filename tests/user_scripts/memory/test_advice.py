@@ -41,6 +41,15 @@ def test_the_largest_size_fits_and_a_tenth_more_does_not(args, dimension):
     assert simulate(*args, f"--{dimension}", limit.largest + max(1, limit.largest // 10)).memory.fits is False
 
 
+@pytest.mark.extended
+def test_a_tight_run_is_told_only_the_size_that_is_safe():
+    largest = simulate().memory_advice.batch.largest
+    run = simulate("--batch", largest)
+    limit = run.memory_advice.sequence
+    assert run.memory.verdict == "tight" and limit.with_margin < limit.current < limit.largest
+    assert f"{limit.with_margin:,}" in str(run) and f"{limit.largest:,}" not in str(run)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("args", "kind"),

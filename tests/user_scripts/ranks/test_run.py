@@ -375,7 +375,7 @@ logging.error("kept until the end")
 
 @pytest.mark.extended
 def test_missing_device_spec_is_a_note_not_a_warning(simulate, capsys):
-    text = "import torch\ntorch.ones(2, 2, dtype=torch.bfloat16) @ torch.ones(2, 2, dtype=torch.bfloat16)\n"
+    text = "import torch\ntorch.ones(64, 64, dtype=torch.bfloat16) @ torch.ones(64, 64, dtype=torch.bfloat16)\n"
     record = simulate(text, compute=Roofline(), cluster=load_cluster("local"))
     assert record.notes == ["device 'cpu' gives no compute rate for bf16; its rate for fp32 is used"]
     assert not capsys.readouterr().err
