@@ -44,7 +44,8 @@ def _reopen(descriptor: int, view: FileView) -> None:
     if not flags or is_output or is_inside(path, [str(view.spec.folder.parent), *KERNEL_FOLDERS]):
         return
     try:
-        replacement = os.open(view.redirect(path), flags)
+        # A copy of the caller's log would pass for the script's output as soon as the real one grows.
+        replacement = os.open(view.redirect(path) if flags & os.O_RDWR else os.devnull, flags)
     except OSError:
         replacement = os.open(os.devnull, flags)
     os.lseek(replacement, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)

@@ -131,6 +131,14 @@ def test_without_a_backend_the_script_starts_only_on_request_and_is_not_fast_for
     assert Path("started").exists() and Path("out").exists()
 
 
+def test_log_of_the_caller_is_no_output_of_the_script(backend, tmp_path, monkeypatch):
+    with open("caller.log", "ab", buffering=0) as log:
+        monkeypatch.setitem(sys.modules, "shared", types.SimpleNamespace(log=log))
+        simulate("from shared import log\ntrain(2)\nlog.write(b'x')\n", out=tmp_path / "kept")
+    assert Path("caller.log").read_bytes() == b""
+    assert not (tmp_path / "kept/caller.log").exists()
+
+
 def test_what_the_caller_has_open_is_protected(backend, store, monkeypatch):
     connection = http.client.HTTPConnection("127.0.0.1", store.server_port)
     connection.connect()
