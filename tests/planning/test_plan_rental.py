@@ -178,7 +178,7 @@ def test_emitted_config_trains_the_planned_run(tmp_path, capsys):
     plan = gt.plan(task="digits", gpu="h100", workers=2, emit="geartrain")
     (tmp_path / "train.toml").write_text(plan.config_files["train.toml"])
     script = plan.config_files["train.sh"].replace("$here", str(tmp_path))
-    words = shlex.split(script[script.index("\ngeartrain train") :].replace("\\\n", ""))[1:-1]
+    words = shlex.split(script[script.index(" geartrain train") :].replace("\\\n", ""))[1:-1]
     assert run([*words, "--steps=2", f"--out={tmp_path}", "--engine=simulated", "--cluster=dgx-h100"], capsys)[0] == 0
     trained = tomllib.loads((tmp_path / "run.toml").read_text())
     best = plan.plan.best
