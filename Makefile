@@ -126,7 +126,7 @@ test-oldest: .venv-oldest/.all
 soak: .venv/.all .venv-frameworks/.all test-oldest
 	$(BIN)/pytest -q -n $(JOBS) --dist worksteal -m "slow and not (frameworks or emu)"
 	$(BIN)/pytest -q -m "slow and emu" $(call marked,emu)
-	.venv-frameworks/bin/python -m pytest -q -m "slow and frameworks" $(call marked,frameworks)
+	.venv-frameworks/bin/python -m pytest -q -n $(JOBS) -m "slow and frameworks" $(call marked,frameworks)
 
 docs: .venv/.dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict
