@@ -384,10 +384,9 @@ class SimulatedGroupState:
 
     def _format_mismatch(self, collective: PendingCollective, group_rank: int, call_sig: tuple[Any, ...]) -> str:
         return (
-            f"collective #{collective.sequence} of group {self.name} is not the same call on all ranks\n"
+            f"the ranks differ in collective #{collective.sequence} of group {self.name}, which can hang\n"
             f"  {format_ranks(collective.entered_ranks())} entered: {format_signature(collective.signature)}\n"
-            f"  rank {self.ranks[group_rank]} entered: {format_signature(call_sig)}\n"
-            "  expected: the same call, reduction, root, number of elements and type on every rank, in the same order"
+            f"  rank {self.ranks[group_rank]} entered: {format_signature(call_sig)}"
         )
 
     # --- messages ---------------------------------------------------------------------------------------------------

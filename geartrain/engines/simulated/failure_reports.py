@@ -129,10 +129,7 @@ class FailureExplainer:
         awaited = awaited or self._exited_ranks_awaited_by_tasks(ended)
         if awaited:
             pronoun = _pluralize(awaited, "it", "them")
-            cause = (
-                f"the program of {format_ranks(awaited)} returned or exited before the others were done with "
-                f"{pronoun}; all ranks must make the same calls"
-            )
+            cause = f"{format_ranks(awaited)} left out that call, which all ranks must make"
             waiting = [thread for thread in self._blocked_threads() if isinstance(_awaited(thread), PendingCollective)]
             if any(thread.state.rank.reduces_gradients for thread in waiting):
                 cause = f"{format_ranks(awaited)} ran fewer backward passes{_UNEVEN_STEPS_ADVICE}"
@@ -182,7 +179,7 @@ class FailureExplainer:
         ended = set(self._exited_ranks())
         for thread in self.simulation.scheduler.threads:
             if thread is raised and error is not None:
-                text = f"raised this\n{_format_stack(_error_stack(error, thread), 3)}"
+                text = f"made the other call\n{_format_stack(_error_stack(error, thread), 3)}"
             elif thread is running:
                 text = f"is running\n{_format_thread_stack(thread, now=True)}"
             elif thread.daemon and ended.isdisjoint(_awaited_ranks(thread)):
@@ -254,7 +251,7 @@ class FailureExplainer:
         peer = next(other for other in self.simulation.scheduler.threads if other.rank in collective.entered_ranks())
         if thread.state.rank.reduces_gradients != peer.state.rank.reduces_gradients:
             ranks, op = (others, expected) if thread.state.rank.reduces_gradients else (this_rank, actual)
-            return f"only {ranks} called this {op.kind}, or {ranks} ran fewer backward passes{_UNEVEN_STEPS_ADVICE}"
+            return f"{ranks} ran fewer backward passes, or called this {op.kind} alone{_UNEVEN_STEPS_ADVICE}"
         if actual.kind == expected.kind:
             mismatch = describe_mismatch(collective.mismatched_signature, collective.signature)
             if mismatch:
@@ -266,22 +263,7 @@ class FailureExplainer:
                 f"{this_rank} passes a tensor of a different size than {others} ({format_size(actual.size)}, not "
                 f"{format_size(expected.size)}): {cause}"
             )
-        history = [(op.kind, op.size) for op in thread.state.rank.log.ops if op.key[:2] == actual.key[:2]][:-1]
-        predicted = _predict_next_collectives(history)
-        actual_call = (actual.kind, actual.size)
-        expected_call = (expected.kind, expected.size)
-        if predicted[:1] == [expected_call]:
-            if actual_call in predicted:
-                return f"{this_rank} skipped {expected.kind} #{expected.key[2]}"
-            return f"{this_rank} added {actual.kind} #{actual.key[2]}, which earlier rounds do not have"
-        if predicted[:1] == [actual_call]:
-            verb = "skipped" if expected_call in predicted else "did not make"
-            return f"{others} {verb} {actual.kind} #{actual.key[2]}, which earlier rounds have here"
-        return (
-            f"{this_rank} left out {expected.kind} #{expected.key[2]}, "
-            f"or {others} left out {actual.kind} #{actual.key[2]}, "
-            "for instance in a condition that only some ranks meet"
-        )
+        return f"{this_rank} skipped the {expected.kind}, or {others} the {actual.kind}"
 
     # --- a rank raised ----------------------------------------------------------------------------------------------
 
@@ -328,14 +310,6 @@ def _awaited_ranks(thread: SimThread) -> list[int]:
 
 def _pluralize(ranks: Sequence[int], singular: str, plural: str) -> str:
     return singular if len(ranks) == 1 else plural
-
-
-def _predict_next_collectives(past: Sequence[tuple[str, int]]) -> list[tuple[str, int]]:
-    """Return the collectives expected next if a rank's call history ends in a repeating cycle, otherwise []."""
-    for period in range(1, len(past) // 2 + 1):
-        if past[-period:] == past[-2 * period : -period]:
-            return list(past[-period:])
-    return []
 
 
 def _find_wait_cycle(awaited: dict[int, list[int]]) -> list[int]:

@@ -15,7 +15,6 @@ from geartrain.user_scripts.check.ignored_findings import IgnoredRule, partition
 from geartrain.user_scripts.check.observations import count_observations
 from geartrain.user_scripts.check.rules import (
     accumulation,
-    collectives,
     data_loading,
     outputs,
     parameters,
@@ -108,7 +107,7 @@ def _check_replicas(runs: ScriptRuns) -> Iterator[RuleOutcome]:
 
 def _check_coordination(runs: ScriptRuns) -> Iterator[RuleOutcome]:
     for run in (runs.main, *runs.rehearsals):
-        yield from collectives.check_collectives(run)
+        yield from run.findings
         yield from outputs.check_file_races(run, runs.ranks_per_host)
         yield from outputs.check_files_across_hosts(run, run, runs.ranks_per_host)
 

@@ -81,8 +81,8 @@ class StreamSanitizer:
         self._forward_streams: dict[int, int] = {}  # by the sequence number of the autograd node
 
     def end_setup(self) -> None:
-        """On the first call, take the kernels so far as finished: starting cuBLAS and cuDNN outlasts them."""
-        self._setup_end = self._setup_end or next(self._numbers)
+        """Take the kernels so far as finished: starting cuBLAS and cuDNN outlasts them."""
+        self._setup_end = next(self._numbers)
 
     def on_event(self, event: ActivityEvent) -> None:
         """Follow the recording of a CUDA event, or a wait of a stream or the host."""

@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 import re
+import tempfile
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 
 from geartrain.common.errors import GeartrainError, RunError
+from geartrain.engines.simulated.failure_reports import RankProcessError
 from geartrain.perf.trace.rank_log import RunRecord
+from geartrain.user_scripts.failures.branches import describe_branches
 from geartrain.user_scripts.failures.experiments import Experiment
 from geartrain.user_scripts.ranks.main import SimulatedScript
 
 _STEPS_AFTER_FAILURE = 2
 """The step that failed, and one more, since DDP reports some mistakes only in the next forward pass."""
+_MAX_MESSAGE_LENGTH = 400
+_BRANCH_ADVICE = (
+    "  change:  run code that communicates or sets up state on all ranks; keep only printing and writing files on one"
+)
 
 
 def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[SimulatedScript], RunRecord]) -> None:
@@ -36,6 +44,7 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
             return failure
         return None
 
+    has_advice = "\n  change:" in str(error)
     lines = []
     failed = []
     cure = None
@@ -52,15 +61,31 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
         cure = experiment
         lines.append(f"  rerun:   with {experiment.value}, the script gets past this point")
         if fix := experiment.describe_fix():
-            lines.append(f"  fix:     {fix}")
+            lines.append(f"  change:  {fix}")
+            _shorten_exception(error)
         break
-    has_advice = "\n  change:" in str(error)
     if failed and not lines and not has_advice:
         lines.append(f"  rerun:   it also fails with {', and with '.join(failed)}")
     ranks_may_differ = cure in (None, Experiment.ONE_RANK) and Experiment.ONE_RANK.value not in failed
-    if lines and len(program.environment) > 1 and ranks_may_differ and not has_advice and program.observer is None:
-        lines.append("  next:    run `geartrain check`, which compares the ranks' calls, data and files")
-    error.args = ("\n".join([error.args[0], *lines]), *error.args[1:])
+    has_raised_early = error.__cause__ is not None and Experiment.ONE_RANK not in program.relevant.in_order()
+    if len(program.environment) > 1 and ranks_may_differ and not has_raised_early:
+        folder = Path(tempfile.mkdtemp(dir=program.run_folder))
+        branches = describe_branches(folder) if failure_of(replace(unchanged, jump_folder=folder)) else []
+        lines += branches
+        if branches and not has_advice:
+            lines.append(_BRANCH_ADVICE)
+        elif lines and not has_advice and program.observer is None:
+            lines.append("  next:    run `geartrain check`, which compares the ranks' calls, data and files")
+    report, label, advice = error.args[0].partition("\n  change:")
+    error.args = ("\n".join([report, *lines]) + label + advice, *error.args[1:])
+
+
+def _shorten_exception(error: RunError) -> None:
+    """Cut a long message of the script's exception after its first sentence. Its advice is no longer needed."""
+    cause = error.__cause__
+    if isinstance(cause, RankProcessError) and len(cause.message) > _MAX_MESSAGE_LENGTH:
+        first_sentence = cause.message.partition(". ")[0]
+        error.args = (error.args[0].replace(cause.message, first_sentence), *error.args[1:])
 
 
 def _headline(error: GeartrainError) -> str:

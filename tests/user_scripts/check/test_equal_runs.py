@@ -38,7 +38,6 @@ BUGS = {
     "resumable average": "resume-mismatch",
     "resumable random_state": "resume-mismatch",
     "resumable wrong_key": "resume-mismatch",
-    "lightning logged_on_rank_0": "out-of-step",
 }
 IN_CI = {
     *CORRECT[:5],
@@ -98,7 +97,13 @@ def test_merged_batch_gives_no_error_for_a_reasonable_loss(command):
 @pytest.mark.parametrize("command", with_tiers(BUGS))
 def test_bug_is_an_error_on_the_line_to_edit(command):
     rule = BUGS[command]
-    report = check(command, workers=2 if rule in ("gradient-mismatch", "out-of-step") else 1)
+    report = check(command, workers=2 if rule == "gradient-mismatch" else 1)
     findings = report.warnings if "random_state" in command else report.errors  # only dropout masks repeat
     marks = [finding.source_line.partition("# BUG")[2].split() for finding in findings if finding.rule == rule]
     assert marks and command.split()[1] in marks[0], report
+
+
+@pytest.mark.slow
+def test_metric_that_one_rank_logs_is_shown_with_the_hang():
+    report = check("lightning logged_on_rank_0", workers=2)
+    assert "# BUG logged_on_rank_0" in report.error, report

@@ -8,20 +8,13 @@ from typing import Any
 
 from torch import Tensor
 
-from geartrain.common.torch_compat import in_backward
-from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file, is_geartrain_file, user_stack
+from geartrain.common.usercode.stack_frames import SourceLocation, is_called_from_file, is_geartrain_file
 from geartrain.perf.trace.script_findings import format_file_and_line
 from geartrain.user_scripts.check.recording.faults import FaultReporter, ScriptFault
 from geartrain.user_scripts.check.recording.forward_observer import ForwardObserver
 from geartrain.user_scripts.check.recording.parameter_observer import ParameterObserver
 from geartrain.user_scripts.check.recording.patches import replaces
-from geartrain.user_scripts.check.recording.records import (
-    ActivationExchange,
-    DeferredCollective,
-    RecordWriter,
-    Scaling,
-    current_script_location,
-)
+from geartrain.user_scripts.check.recording.records import ActivationExchange, Scaling, current_script_location
 from geartrain.user_scripts.check.recording.tensor_dependencies import (
     ACTIVATION,
     BATCH_STATISTICS,
@@ -35,8 +28,6 @@ from geartrain.user_scripts.check.recording.tensor_summary import hash_tensors
 from geartrain.user_scripts.fake_cuda.sanitizer import HOST, StreamLaunch, StreamSanitizer
 from geartrain.user_scripts.ranks.process_group import SchedulerBackedWork
 
-_MAX_METRIC_SIZE = 1024
-
 
 class CommunicationObserver:
     """Propagates dependencies through communication, and reports buffers that are used while in flight."""
@@ -46,12 +37,10 @@ class CommunicationObserver:
         tracker: TensorDependencyTracker,
         forward: ForwardObserver,
         parameters: ParameterObserver,
-        writer: RecordWriter,
         reporter: FaultReporter,
     ) -> None:
         self._reporter = reporter
         self._tracker = tracker
-        self._writer = writer
         self._forward = forward
         self._parameters = parameters
         self._reported: set[SourceLocation | None] = set()
@@ -84,7 +73,6 @@ class CommunicationObserver:
         tracker = self._tracker
         location = current_script_location()
         tracker.step.num_comms += 1
-        self._record_deferred_collective(kind, inputs)
         tracker.step.joined |= is_called_from_file(sys._getframe(), "algorithms", "join.py") and not self._forward.depth
         bits = tracker.combined_dependency_mask(inputs) | tracker.functional_input_bits
         if kind not in ("barrier", "broadcast") and bits != MODEL and tracker.step.inputs:
@@ -101,26 +89,6 @@ class CommunicationObserver:
             state.writes += 1
             state.unwritten_since = None
         self.sanitizer.on_communication(work, kind, inputs, outputs)
-
-    def record_origin(self, inputs: Sequence[Tensor], output: Tensor) -> None:
-        """Remember which line a possible metric comes from. Frameworks reduce metrics after that line has returned."""
-        is_activation = output.numel() > 1 and any(tensor.requires_grad for tensor in inputs)
-        if output.numel() <= _MAX_METRIC_SIZE and not is_activation:
-            stack = user_stack(sys._getframe())
-            self._tracker.storage_state_of(output).origin = self._deeper_origin(inputs, stack) or stack
-
-    def _deeper_origin(self, tensors: Sequence[Tensor], stack: Sequence[SourceLocation]) -> Sequence[SourceLocation]:
-        """Return the origin of a tensor that was computed in a callback of the call at the end of `stack`."""
-        for tensor in tensors:
-            origin = self._tracker.storage_state_of(tensor).origin
-            if len(origin) > len(stack) and origin[: len(stack)] == stack:
-                return origin
-        return ()
-
-    def _record_deferred_collective(self, kind: str, inputs: Sequence[Tensor]) -> None:
-        origin = self._deeper_origin(inputs, user_stack(sys._getframe()))
-        if origin and not in_backward():
-            self._writer.write(DeferredCollective(kind, self._tracker.step.index, origin[-1]))
 
     def _report_race(self, tensor: Tensor, earlier: StreamLaunch, later: StreamLaunch, access: str) -> None:
         if earlier.location in self._reported:

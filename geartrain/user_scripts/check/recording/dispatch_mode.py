@@ -143,7 +143,6 @@ class TensorDependencyMode(DispatchMode):
         if not _is_backward_running() and not self.in_optimizer_step():
             self._model_state.record_operator(op, arguments, tensors, outputs)
             self._operands.record_operator(op.name, arguments, tensors, outputs[0], bits)
-            self._comm.record_origin(tensors, outputs[0])
             self._gradient_path.record_operator(op.name, arguments, tensors, outputs, bits)
         kind = self._kind_of_taped_value(op, arguments, tensors, bits, result)
         if kind is not None:

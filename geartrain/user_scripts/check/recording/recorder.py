@@ -155,7 +155,7 @@ class TrainingRecorder:
         is_probed = options.probe is not None and options.probe.rank == client.sim_thread.rank
         self._forward = ForwardObserver(tracker, options.probe if is_probed else None)
         self._parameters = ParameterObserver(tracker, self._forward, writer, options.record_values)
-        self._comm = CommunicationObserver(tracker, self._forward, self._parameters, writer, reporter)
+        self._comm = CommunicationObserver(tracker, self._forward, self._parameters, reporter)
         plan = options.replay
         if plan is not None and plan.copies:
             plan = replace(plan, ranks=[plan.ranks[client.sim_thread.rank % len(plan.ranks)]])
@@ -173,6 +173,7 @@ class TrainingRecorder:
         self._weights_perturbed_in: ScriptStep | None = None
         self._step_updates: set[tuple[int, int]] = set()
         self._has_optimizer = False
+        self._has_called_model = False
         self._is_distributed = False
         self._optimizer_locations: dict[int, SourceLocation | None] = {}
         self._generators_at_forward: int | None = None
@@ -251,7 +252,7 @@ class TrainingRecorder:
         self._comm.install()
         self._tape.install()
         self._gradient_path.install()
-        self._model_state.install()
+        self._model_state.install(self._comm.sanitizer)
         observe_data_attribute(nn.Parameter)
         DATA_OBSERVER.set(self)
         _observe_seeding(self._tracker)
@@ -301,7 +302,9 @@ class TrainingRecorder:
         environment_class.__getitem__ = record_and_look_up
 
     def _on_model_call(self, model: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        self._comm.sanitizer.end_setup()
+        if not self._has_called_model:
+            self._has_called_model = True
+            self._comm.sanitizer.end_setup()
         self._tape.replay_weights(self._parameters.parameters_around(model))
         self._model_state.on_model_call(model)
         return tuple(self._tape.pass_model_input(value) for value in args)

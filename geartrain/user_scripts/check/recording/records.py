@@ -160,15 +160,6 @@ class ActivationExchange:
 
 
 @dataclass(frozen=True)
-class DeferredCollective:
-    """A collective that a framework started. `origin` is the line of the script that handed over its input."""
-
-    kind: str
-    step: int
-    origin: SourceLocation
-
-
-@dataclass(frozen=True)
 class EvalOutputRecord:
     """Text that the script printed after an evaluation pass."""
 

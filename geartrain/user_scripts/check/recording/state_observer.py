@@ -32,6 +32,7 @@ from geartrain.user_scripts.check.recording.tensor_dependencies import (
 )
 from geartrain.user_scripts.check.recording.tensor_summary import TensorSketcher, local_shard_to_numpy, tensor_norm
 from geartrain.user_scripts.fake_cuda.import_hooks import patch_on_import
+from geartrain.user_scripts.fake_cuda.sanitizer import StreamSanitizer
 from geartrain.user_scripts.saves import Save, observe_saves
 
 _ALLOCATING_OPS = frozenset(("empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided"))
@@ -154,7 +155,7 @@ class StateObserver:
         self._broadcast_buffers: dict[int, _WatchedBuffer] = {}
         self._state_dict_entries = WeakIdKeyDictionary()
 
-    def install(self) -> None:
+    def install(self, sanitizer: StreamSanitizer) -> None:
         """Observe how modules get, convert and load their parameters."""
         register_module_parameter_registration_hook(self._record_tie)
         for name in _CONVERTING_METHODS:
@@ -171,7 +172,7 @@ class StateObserver:
 
         self._observe_state_dict()
         observe_saves(self._on_save)
-        self._observe_ddp()
+        self._observe_ddp(sanitizer)
         patch_on_import({"transformers.modeling_utils": self._observe_from_pretrained})
 
     def _observe_from_pretrained(self, module: Any) -> None:
@@ -230,7 +231,7 @@ class StateObserver:
             if entry.step >= first_step and id(state) in trained and (was_trained or was_replaced):
                 self._reporter.report(faults.ALIASED_STATE_DICT, (key,), entry.location)
 
-    def _observe_ddp(self) -> None:
+    def _observe_ddp(self, sanitizer: StreamSanitizer) -> None:
         """Keep DDP's broadcasts from counting as writes on their source, which gets its own values back."""
         initialize: Callable[..., None] = DistributedDataParallel.__init__
 
@@ -238,6 +239,7 @@ class StateObserver:
         def initialize_and_restore(ddp: Any, module: nn.Module, *args: Any, **kwargs: Any) -> None:
             restore = self._save_allocations(module)
             initialize(ddp, module, *args, **kwargs)
+            sanitizer.end_setup()  # PyTorch advises to build DDP on a side stream, and Lightning does
             if ddp.process_group.rank() == 0:
                 restore()
 

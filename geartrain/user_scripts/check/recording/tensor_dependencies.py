@@ -6,7 +6,7 @@ as a batch. All bits but `MODEL`, and `REPLAYED` on plain data, expire at the en
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -31,7 +31,6 @@ class StorageDependencyState:
         last_comm: Sequence number of the latest communication that it depends on.
         gradient_use: "consumed" once an optimizer has used it, and "stale" if backward then added to it. Likewise
             "unused" if a step has ended without using it, and "leftover" if backward then added to it.
-        origin: For a small tensor, the script's call stack when it last took part in computing the values.
         unwritten_since: If nothing has written it before the first step, the line that allocated it, in a tuple.
         is_random: Whether it was computed from nothing but random numbers, before the first step.
         loss_terms: For a scalar that the model computed, the reductions that it is a weighted sum of.
@@ -48,7 +47,6 @@ class StorageDependencyState:
     writes: int = 0
     is_parameter: bool = False
     gradient_use: Literal["", "consumed", "stale", "unused", "leftover"] = ""
-    origin: Sequence[SourceLocation] = ()
     unwritten_since: tuple[SourceLocation | None] | None = None
     is_random: bool = False
     loss_terms: tuple[LossTerm, ...] = ()
