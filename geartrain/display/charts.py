@@ -181,7 +181,6 @@ def line_chart(
     series: Sequence[LineSeries],
     x: ChartAxis,
     y: ChartAxis,
-    title: str = "",
     *,
     target: float | None = None,
     winners: Sequence[tuple[float, float]] = (),
@@ -271,7 +270,7 @@ def line_chart(
         legend = _TOP_LEGEND | {"symbolSize": 150}
         outline = _color_encoding("role", {"best strategy": COLORS["text"]}) | {"legend": legend}
         layers.append(_single_mark_chart(rings, ring, stroke=outline, x=shared["x"], y=shared["y"]))
-    return _overlay_layers(layers, title, height=200)
+    return _overlay_layers(layers, height=200)
 
 
 def _series_legend(names: Sequence[str]) -> dict[str, Any]:
@@ -583,13 +582,12 @@ def _single_mark_chart(rows: Sequence[Mapping[str, Any]], mark: Mapping[str, Any
     return alt.Chart({"values": list(rows)}, **properties)
 
 
-def _overlay_layers(layers: Sequence[alt.Chart], title: str = "", *, height: int) -> alt.LayerChart:
+def _overlay_layers(layers: Sequence[alt.Chart], *, height: int) -> alt.LayerChart:
     """Overlay `layers` and apply the theme. `height` is that of the plot area in pixels."""
     import altair as alt
 
     return alt.LayerChart(
         layer=list(layers),
-        title=title or alt.Undefined,
         width=WIDTH_PIXELS,
         height=height,
         autosize={"type": "fit-x", "contains": "padding"},

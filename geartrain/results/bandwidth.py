@@ -99,6 +99,22 @@ def find_crossovers(sweep: Sequence[BandwidthVerdict]) -> Iterator[Crossover]:
             yield Crossover(below, above, 1 / ((1 - share) / low.bandwidth + share / high.bandwidth))
 
 
+def describe_sweep(sweep: Sequence[BandwidthVerdict]) -> list[str]:
+    """Return sentences on who wins at which bandwidth: the crossovers, or else the range in which each winner won."""
+    if crossovers := list(find_crossovers(sweep)):
+        return [str(crossover) for crossover in crossovers]
+    if not any(point.verdict.winner for point in sweep):
+        return []
+    clauses = []
+    for winner, points in groupby(sweep, key=lambda point: point.verdict.winner):
+        lowest, *higher = (format_bandwidth(point.bandwidth) for point in points)
+        span = f"from {lowest} to {higher[-1]}" if higher else f"at {lowest}"
+        clauses.append(f"{winner or 'no strategy'} wins {span}")
+    if len(clauses) == 1:
+        return [f"{clauses[0]}, at every bandwidth that was tried."]
+    return [f"{'; '.join(clauses)}."]
+
+
 def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> alt.LayerChart:
     """Return the time to target against bandwidth, with a ring around each verdict's winner."""
     trials_by_line: dict[tuple[str, int], list[tuple[float, Trial]]] = {}
@@ -159,7 +175,7 @@ def bandwidth_figures(verdicts: Sequence[Verdict], styles: LineStyles) -> list[F
     """Return the report's figure for each of the `bandwidth_sweeps`."""
     figures = []
     for sweep in bandwidth_sweeps(verdicts):
-        caption = " ".join([*map(str, find_crossovers(sweep)), "A bandwidth without a ring has no winner."])
+        caption = " ".join([*describe_sweep(sweep), "A bandwidth without a ring has no winner."])
         if any(len(trial.runs) > 1 for trial in sweep[0].verdict.trials):
             caption += " Mean and standard deviation over seeds."
         figures.append(FigureView("Time to target vs. bandwidth", caption, bandwidth_chart(sweep, styles)))

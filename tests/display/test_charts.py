@@ -60,7 +60,7 @@ def test_band_surrounds_its_line_in_the_same_color():
 @pytest.mark.parametrize(("suffix", "magic"), [("pdf", b"%PDF"), ("png", b"\x89PNG"), ("svg", b"<svg")])
 def test_chart_saves_to_a_file(tmp_path, suffix, magic):
     path = tmp_path / f"loss.{suffix}"
-    line_chart([BANDED], X, Y, "Loss").save(path)
+    line_chart([BANDED], X, Y).save(path)
     assert path.read_bytes().startswith(magic)
 
 

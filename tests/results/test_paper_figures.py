@@ -10,7 +10,7 @@ import pytest
 
 from geartrain.common.errors import ConfigurationError, TaskError
 from geartrain.perf.cluster.files import load_cluster
-from geartrain.results.bandwidth import bandwidth_sweeps, find_crossovers
+from geartrain.results.bandwidth import bandwidth_sweeps, describe_sweep, find_crossovers
 from geartrain.results.comparison_figures import MAX_CURVE_POINTS
 from geartrain.results.page import report_html
 from geartrain.results.run_result import Baseline, RunResult
@@ -152,6 +152,18 @@ def test_win_that_turns_into_a_tie_has_a_crossover(sweep_runs):
     verdicts = rank_runs([run for run in sweep_runs if run.cluster != "ethernet-10g"])
     (crossover,) = find_crossovers(*bandwidth_sweeps(verdicts))
     assert crossover.below == "diloco" and 900 * MBIT < crossover.bandwidth < 1000 * MBIT
+
+
+@pytest.mark.parametrize(
+    ("last_time", "bandwidths"), [(1.98, ["10 Mbit", "100 Mbit", "1 Gbit"]), (1.0, ["10 Mbit", "1 Gbit"])]
+)
+def test_winner_that_keeps_first_place_gets_a_range_of_bandwidths(last_time, bandwidths):
+    runs = []
+    for cluster, time in {"ethernet-10m": 1.0, "ethernet-100m": 1.0, "ethernet-1g": last_time}.items():
+        for seed in (0, 1):
+            runs += [make_run("ddp", seed, cluster, 2.0), make_run("diloco", seed, cluster, time)]
+    (answer,) = describe_sweep(*bandwidth_sweeps(rank_runs(runs)))
+    assert answer.startswith("diloco") and re.findall(r"\d+ .bit", answer) == bandwidths
 
 
 def test_several_numbers_of_workers_add_their_scaling():

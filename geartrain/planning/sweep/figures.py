@@ -55,6 +55,11 @@ def sweep_line_charts(grid: SweepGrid) -> list[FigureView]:
             throughput.append(
                 LineSeries(name=SINGLE_NODE_LABEL, points=baseline, color=GRAY_PALETTE_INDEX, dash=1, markers=False)
             )
+        changes = []
+        for crossover in grid.crossovers:
+            names = (crossover.faster_below, crossover.faster_above)
+            if crossover.other_axis_value == fixed and SINGLE_NODE_LABEL not in names:
+                changes.append((crossover.value / 1.03, crossover.value * 1.03))
         exposed = _strategy_series(grid, points, _exposed_communication_percent)
         for title, caption, y_title, series in (
             ("Samples per second", _THROUGHPUT_CAPTION, "samples per second", throughput),
@@ -62,7 +67,7 @@ def sweep_line_charts(grid: SweepGrid) -> list[FigureView]:
         ):
             if series:
                 y = auto_axis([value for line in series for _, value in line.points], y_title)
-                figures.append(FigureView(title + suffix, caption, line_chart(series, x, y)))
+                figures.append(FigureView(title + suffix, caption, line_chart(series, x, y, winner_changes=changes)))
     return figures
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from geartrain.display.result import DisplayItem, Paragraph, Result
@@ -16,6 +17,8 @@ from geartrain.prediction.prediction import Prediction
 
 MAX_PRINTED_ROWS = 60
 """Maximum number of points for which the table is printed without `details`."""
+MAX_CURVE_ROWS = 10
+"""Without `details`, a comparison along one parameter prints about this many of its points."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -39,8 +42,12 @@ class Sweep(Result):
         answer, *others = (line[:1].upper() + line[1:] for line in summarize_sweep(self.grid))
         yield Paragraph(answer, "bold")
         yield from map(Paragraph, others)
-        if details or len(self.grid.points) <= MAX_PRINTED_ROWS:
-            yield from (Paragraph(""), sweep_table(self.grid), Paragraph(""))
+        points = self.grid.points
+        if not details and len(self.grid.axes) == 1 and len(self.grid.strategies) > 1:
+            stride = math.ceil(len(points) / MAX_CURVE_ROWS)
+            points = (*points[:-1:stride], points[-1])
+        if details or len(points) <= MAX_PRINTED_ROWS:
+            yield from (Paragraph(""), sweep_table(replace(self.grid, points=points)), Paragraph(""))
             if len(self.grid.strategies) > 1:
                 yield Paragraph(TABLE_FOOTNOTE, "dim")
         yield Paragraph(self.setup, "dim")

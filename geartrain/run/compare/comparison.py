@@ -13,7 +13,7 @@ from geartrain.display.figure import Figure
 from geartrain.display.latex import latex_comment
 from geartrain.display.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.perf.trace.run_files import pretty_json
-from geartrain.results.bandwidth import Crossover, bandwidth_sweeps, find_crossovers
+from geartrain.results.bandwidth import Crossover, bandwidth_sweeps, describe_sweep, find_crossovers
 from geartrain.results.learning_curves import Quality
 from geartrain.results.page import report_html
 from geartrain.results.run_result import Baseline, RunResult
@@ -158,12 +158,12 @@ class Comparison(Result):
         verdicts = self.verdicts
         for line in _out_of_memory_messages(verdicts):
             yield Paragraph(line, "yellow")
-        crossovers = self.crossovers
-        for crossover in crossovers:
-            yield Paragraph(str(crossover), "bold")
+        by_bandwidth = [line for sweep in bandwidth_sweeps(verdicts) for line in describe_sweep(sweep)]
+        for line in by_bandwidth:
+            yield Paragraph(line, "bold")
         for verdict in verdicts:
             yield Paragraph(verdict.headline, "bold")
-            if details or not crossovers:
+            if details or not by_bandwidth:
                 yield from map(Paragraph, verdict.reasons)
         for warning in _distinct_warnings(verdicts):
             yield Paragraph(warning, "yellow")

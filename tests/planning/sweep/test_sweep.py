@@ -95,3 +95,9 @@ def test_summary_says_that_clipping_prevents_overlap():
 def test_lead_that_alternates_within_a_tie_is_not_reported():
     found = gt.sweep("workers=1..32", cluster="dgx-a100", workload="resnet50", batch=256, strategies="ddp,fsdp")
     assert "fsdp" not in str(found).splitlines()[0]
+
+
+def test_long_curve_prints_a_sample_of_its_points_with_both_ends():
+    found = gt.sweep("links.bandwidth=1Gbit/s..400Gbit/s", workload="vgg16", strategies="ddp,stanza")
+    rows = [line.split()[0] for line in str(found).splitlines() if line[:1].isdigit()]
+    assert (len(found.grid.points), len(rows), rows[0], rows[-1]) == (25, 9, "1", "400")
