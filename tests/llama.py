@@ -58,6 +58,26 @@ class RotaryEmbedding(nn.Module):
         return x * self.cos[:seq_len] + torch.cat([-second, first], dim=-1) * self.sin[:seq_len]
 
 
+class LlamaAttention(SelfAttention):
+    """Self-attention with RoPE, grouped queries and no biases."""
+
+    def __init__(self, size: LlamaSize) -> None:
+        super().__init__(size.hidden_size, size.num_heads, seq_len=size.seq_len, fused=size.fused)
+        self.rotary = RotaryEmbedding(self.head_dim, size.seq_len)
+        self.group_size = size.num_heads // (size.num_kv_heads or size.num_heads)
+        self.query = nn.Linear(size.hidden_size, size.hidden_size, bias=False)
+        self.key = nn.Linear(size.hidden_size, size.hidden_size // self.group_size, bias=False)
+        self.value = nn.Linear(size.hidden_size, size.hidden_size // self.group_size, bias=False)
+        self.out = nn.Linear(size.hidden_size, size.hidden_size, bias=False)
+
+    def attend(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        k = self.rotary(k)
+        if self.group_size > 1:
+            k = k.repeat_interleave(self.group_size, dim=1)
+            v = v.repeat_interleave(self.group_size, dim=1)
+        return super().attend(self.rotary(q), k, v)
+
+
 class GatedMLP(nn.Module):
     """The SwiGLU MLP: `W2 (silu(W1 x) * W3 x)`."""
 
@@ -79,15 +99,7 @@ class LlamaBlock(nn.Module):
         super().__init__()
         hidden_size = size.hidden_size
         self.norm1 = nn.RMSNorm(hidden_size, eps=_RMS_NORM_EPS)
-        self.attention = SelfAttention(
-            hidden_size,
-            size.num_heads,
-            seq_len=size.seq_len,
-            bias=False,
-            rotary=RotaryEmbedding(hidden_size // size.num_heads, size.seq_len),
-            num_kv_heads=size.num_kv_heads,
-            fused=size.fused,
-        )
+        self.attention = LlamaAttention(size)
         self.norm2 = nn.RMSNorm(hidden_size, eps=_RMS_NORM_EPS)
         self.mlp = GatedMLP(hidden_size, size.intermediate_size)
 

@@ -166,15 +166,13 @@ MicrobatchSizes = Sequence[tuple[int, list[int]]]
 """The micro-batches of a step, run-length encoded as `(repeat count, samples per data-parallel rank)`."""
 
 
-def split_microbatches(
-    placement: Placement, batch: int, count: int, shard: DataShardFn = batch_split.one_data_shard_per_rank
-) -> MicrobatchSizes:
+def split_microbatches(placement: Placement, batch: int, count: int) -> MicrobatchSizes:
     """Split each local batch into `count` micro-batches.
 
     Raises:
         StrategyError: If a rank has fewer than `count` samples.
     """
-    batch_sizes = local_batch_sizes(placement, batch, shard)
+    batch_sizes = local_batch_sizes(placement, batch)
     if min(batch_sizes) < count:
         raise StrategyError(
             f"num_microbatches={count}: a batch of {batch} gives a worker {min(batch_sizes)} sample(s), "

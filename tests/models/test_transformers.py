@@ -38,34 +38,21 @@ def seeded():
         yield
 
 
-@pytest.mark.parametrize("length", [None, 6])
-def test_attention_matches_torch_sdpa(length):
-    attention, x = SelfAttention(8, 2, seq_len=length), torch.randn(3, 5, 8)
+def test_attention_matches_torch_sdpa():
+    attention, x = SelfAttention(8, 2, seq_len=6), torch.randn(3, 5, 8)
     q, k, v = (
         part(x).unflatten(-1, (2, 4)).transpose(1, 2) for part in (attention.query, attention.key, attention.value)
     )
-    attended = F.scaled_dot_product_attention(q, k, v, is_causal=length is not None)
+    attended = F.scaled_dot_product_attention(q, k, v, is_causal=True)
     expected = attention.out(attended.transpose(1, 2).flatten(2))
     torch.testing.assert_close(attention(x), expected)
 
 
-@pytest.mark.parametrize("length", [None, 5])
-def test_fused_attention_matches_explicit(length):
-    explicit, fused = (SelfAttention(8, 4, seq_len=length, num_kv_heads=2, fused=fused) for fused in (False, True))
+def test_fused_attention_matches_explicit():
+    explicit, fused = (SelfAttention(8, 4, seq_len=5, fused=fused) for fused in (False, True))
     fused.load_state_dict(explicit.state_dict())
     x = torch.randn(3, 5, 8)
     torch.testing.assert_close(explicit(x), fused(x))
-
-
-def test_groups_of_heads_share_keys_and_values():
-    """Grouped-query attention equals multi-head attention with repeated key and value weights."""
-    groups, heads = SelfAttention(8, 4, num_kv_heads=2), SelfAttention(8, 4)
-    weights = groups.state_dict()
-    for name in ("key.weight", "key.bias", "value.weight", "value.bias"):
-        weights[name] = weights[name].unflatten(0, (2, 2)).repeat_interleave(2, dim=0).flatten(0, 1)
-    heads.load_state_dict(weights)
-    x = torch.randn(3, 5, 8)
-    torch.testing.assert_close(groups(x), heads(x))
 
 
 def test_fused_attention_does_not_materialize_scores():
