@@ -161,7 +161,7 @@ def plan(given: PlanArguments) -> PlanResult:
             limits=limits,
             skipped=explain_rejected_hardware(jobs, job, limits),
             path=_path_to_plan(job.plan, options) if len(jobs) == 1 else None,
-            with_fused_loss=_plan_with_fused_loss(job, report_status),
+            variants=dict(_plan_variants(job, options, report_status)),
             safe_fit=_path_to_safe_fit(job),
             config_files=render_config_files(given.emit, job, names),
             emit=given.emit,
@@ -451,11 +451,19 @@ def _summarize_error(error: ConfigurationError) -> str:
     return " ".join(str(error).split())
 
 
-def _plan_with_fused_loss(job: JobEstimate, progress: ProgressFn) -> JobEstimate | None:
-    """Plan the job again with a fused loss, if the memory that it frees may replace recomputation."""
-    if not (job.plan.request.may_fuse_loss and job.plan.best.activation_checkpoint):
-        return None
-    return replace(job, plan=find_plan(replace(job.plan.request.with_fused_loss(), num_alternatives=0), progress))
+def _plan_variants(job: JobEstimate, options: PlanOptions, progress: ProgressFn) -> Iterator[tuple[str, JobEstimate]]:
+    """Plan a job that recomputes again, with each setting that frees memory instead. Yield it with the new job."""
+    request = replace(job.plan.request, num_alternatives=0)
+    if not job.plan.best.activation_checkpoint:
+        return
+    if request.may_fuse_loss:
+        plan = find_plan(request.with_fused_loss(), progress)
+        yield f"{Option('fused_loss', True)} (use_liger_kernel=True)", replace(job, plan=plan)
+    if (options.job.micro_batch or 1) > 1:
+        given = options.build_request(request.gpu or request.cluster, job.plan.best.ranks, uniform_only=True)
+        plan = find_plan(replace(given, layout_space=replace(given.layout_space, microbatch_size=None)), progress)
+        if plan.best.layout:
+            yield str(Option("micro_batch", plan.best.layout.microbatch_size)), replace(job, plan=plan)
 
 
 def _path_to_safe_fit(job: JobEstimate) -> MemoryRemedy | None:

@@ -9,7 +9,6 @@ from functools import cached_property
 from itertools import pairwise
 from typing import Any
 
-from geartrain.common.options import Option
 from geartrain.common.terminal_text import expand_plural_markers, wrap_command, wrap_text
 from geartrain.display.number_format import format_duration, format_number
 from geartrain.display.result import DisplayItem, Paragraph, Result
@@ -39,7 +38,7 @@ class PlanResult(Result):
         limits: The deadline and the budget.
         infeasible: Why there is no plan, for each of the other GPU types and counts.
         skipped: The cheaper or unpriced rows of `compared` that were not chosen, grouped by the reason.
-        with_fused_loss: The plan on the same devices with a fused loss, if that was worth trying.
+        variants: The job on the same devices with one setting changed, by that setting.
         safe_fit: The changes with which it would fit safely, if the plan may not fit.
         config_files: The text of the files for the `emit` target, by file name.
         emit: That target, if any.
@@ -54,7 +53,7 @@ class PlanResult(Result):
     limits: Limits = field(default_factory=Limits)
     infeasible: Mapping[str, str] = field(default_factory=dict)
     skipped: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    with_fused_loss: JobEstimate | None = None
+    variants: Mapping[str, JobEstimate] = field(default_factory=dict)
     safe_fit: MemoryRemedy | None = None
     config_files: Mapping[str, str] = field(default_factory=dict)
     emit: str | None = None
@@ -163,9 +162,10 @@ class PlanResult(Result):
         if self.safe_fit and (options := self.safe_fit.format_options(omit=["strategies", "batch"])):
             ratio = self.safe_fit.steps[-1].step_time / self.plan.best.analytical.step_time
             yield f"{options}: fits safely, and a step takes {ratio:.1f}x as long"
-        saving = 1 - self.with_fused_loss.seconds / self.job.seconds if self.with_fused_loss else 0
-        if saving >= _MIN_REPORTED_SAVING:
-            yield f"{Option('fused_loss', True)} (use_liger_kernel=True): {saving:.0%} less time"
+        for setting, variant in self.variants.items():
+            saving = 1 - variant.seconds / self.job.seconds
+            if saving >= _MIN_REPORTED_SAVING and not variant.is_memory_tight:
+                yield f"{setting}: {saving:.0%} less time"
         if faster := self.plan.faster_inexact_candidates:
             saving = 1 - faster[0].effective_time_per_sample / self.plan.best.effective_time_per_sample
             yield f"{faster[0].strategy} saves {saving:.0%} per sample, but changes convergence"
@@ -210,7 +210,7 @@ class PlanResult(Result):
             "infeasible": dict(self.infeasible),
             "skipped": {name: reason for reason, hardware in self.skipped.items() for name in hardware},
             "length_assumption": self.job.length_assumption,
-            "with_fused_loss": self.with_fused_loss.as_json() if self.with_fused_loss else None,
+            "variants": {setting: job.as_json() for setting, job in self.variants.items()},
             "safe_fit": asdict(self.safe_fit) if self.safe_fit else None,
             "config_files": dict(self.config_files),
         }

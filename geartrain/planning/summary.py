@@ -23,6 +23,7 @@ from geartrain.planning.auto_parallel_summary import (
     describe_gain_over_uniform_layout,
 )
 from geartrain.planning.emit.hf_trainer import planned_arguments, zero_stage
+from geartrain.planning.model_source import find_model_source
 from geartrain.planning.rental_cost import JobEstimate
 from geartrain.planning.types import Plan, PlanCandidate
 from geartrain.prediction.assumptions import (
@@ -76,6 +77,9 @@ def list_warnings(job: JobEstimate, compared: Sequence[JobEstimate]) -> list[str
     if job.length and not job.seq_len:
         rate = format_number(job.throughput / step.spec.ranks)
         lines.append(f"The data loader must supply {rate} samples/s per device.")
+    source = find_model_source(step.spec.workload)
+    if source and source.head == "Seq2SeqLM":
+        lines.append("Targets are taken to be as long as inputs; shorter ones need less.")
     if unpriced := sorted({other.plan.request.gpu or "" for other in compared if other.cost is None} - {""}):
         lines.append(f"No list price for {', '.join(unpriced)}; give {Option('price')}.")
     return [line[0].upper() + line[1:] for line in lines]

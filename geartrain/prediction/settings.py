@@ -8,6 +8,7 @@ from dataclasses import replace
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.option_strings import parse_key_values
 from geartrain.common.options import Option
+from geartrain.models.hf_builtin_configs import NAMED_CONFIGS, find_builtin_hf_config
 from geartrain.models.workload_options import parse_workload_name
 from geartrain.models.workloads import HF_PREFIX
 from geartrain.perf.graph.framework_profiles import load_framework, with_framework_options
@@ -41,8 +42,10 @@ def with_workload_options(text: str, **options: object) -> str:
 
 def is_fine_tune(workload: Workload) -> bool:
     """Return whether a workload has adapters, or was named by a Hugging Face checkpoint or configuration."""
+    name = workload.name.partition(":")[0]
+    is_known_checkpoint = name not in NAMED_CONFIGS and find_builtin_hf_config(name) is not None
     is_checkpoint = workload.name.startswith(HF_PREFIX) or ("/" in workload.name and bool(workload.recipe.model_type))
-    return is_checkpoint or workload.recipe.lora is not None
+    return is_known_checkpoint or is_checkpoint or workload.recipe.lora is not None
 
 
 def trainer_framework(strategy: Strategy) -> str | None:

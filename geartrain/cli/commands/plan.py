@@ -139,6 +139,8 @@ def plan(
         print_result(result, as_json, details)
         if out is None and not (as_json or details):
             flag = "--out DIR" if result.config_files else "--emit NAME"
+            if result.job.length is None:
+                print_notes("\nFor the time of your own job, give --examples or --data.")
             print_notes(f"\nWrite the files that start it with {flag}. --details says why.")
         written = out is None or try_write(lambda: _write_plan_files(result, out, overwrite))
         print_notes(*result.plan.request.compute_model.report())
