@@ -75,7 +75,6 @@ def worker_memory(
     *,
     optimizer: float = 1.0,
     gradients: GradientStorage = "kept",
-    update: float = 1.0,
     backward_temporaries: int = 0,
     post_backward_temporaries: int = 0,
     **extra: int,
@@ -90,7 +89,6 @@ def worker_memory(
         samples: Local batch size.
         optimizer: Fraction of the optimizer state on this worker.
         gradients: Gradient storage mode.
-        update: Fraction of the worker's parameters that is updated at a time.
         backward_temporaries: Bytes of temporaries that may be live at any time during backward.
         post_backward_temporaries: Bytes of temporaries between backward and the optimizer step.
         extra: The strategy's own state in bytes per category. Zeros are omitted.
@@ -106,7 +104,7 @@ def worker_memory(
             "activations": activations,
             **_nonzero_categories(temporaries=max(backward_temporaries, post_backward_temporaries), **extra),
         }
-    update_bytes = round(step_memory.update * optimizer * update) if optimizer else 0
+    update_bytes = round(step_memory.update * optimizer)
     peak = _peak_memory_breakdown(
         _memory_by_step_phase(
             step_memory,

@@ -110,8 +110,6 @@ def describe_sweep(sweep: Sequence[BandwidthVerdict]) -> list[str]:
         lowest, *higher = (format_bandwidth(point.bandwidth) for point in points)
         span = f"from {lowest} to {higher[-1]}" if higher else f"at {lowest}"
         clauses.append(f"{winner or 'no strategy'} wins {span}")
-    if len(clauses) == 1:
-        return [f"{clauses[0]}, at every bandwidth that was tried."]
     return [f"{'; '.join(clauses)}."]
 
 

@@ -64,10 +64,10 @@ def test_temporaries_count_only_in_their_phase():
 
 
 def test_optimizer_memory_scales_with_shard_fraction():
-    found = worker_memory(WORKLOAD, 1, gradients="fresh", optimizer=0.25, update=0.5, received=7, nothing=0)
-    # The end: 1,000 of gradients and 400/8 of temporaries; backward: 980.
+    found = worker_memory(WORKLOAD, 1, gradients="fresh", optimizer=0.25, received=7, nothing=0)
+    # The end: 1,000 of gradients and 400/4 of temporaries; backward: 980.
     assert found == {
-        "parameters": 1000, "optimizer": 500, "buffers": 10, "gradients": 1000, "activations": 0, "temporaries": 50,
+        "parameters": 1000, "optimizer": 500, "buffers": 10, "gradients": 1000, "activations": 0, "temporaries": 100,
         "received": 7,
     }  # fmt: skip
     assert "temporaries" not in worker_memory(WORKLOAD, 1, gradients="fresh", optimizer=0.0)

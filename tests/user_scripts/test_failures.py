@@ -132,3 +132,23 @@ def test_the_rank_with_fewer_backward_passes_is_named(workdir, skipping_rank, la
     (workdir / "train.py").write_text(f"import torch.distributed as dist\n{script}{last_line}")
     with pytest.raises(RunError, match=f"rank {skipping_rank} ran fewer backward"):
         gt.simulate("train.py", gpu="h100", workers=2, repeatable=True)
+
+
+@pytest.mark.slow
+def test_tensor_that_is_fixed_to_the_first_gpu_is_the_cause_and_no_branch(workdir):
+    (workdir / "train.py").write_text(SCRIPT.format(forward="self.body(x) + torch.ones(4, device='cuda:0')", wrap=""))
+    with pytest.raises(RunError, match=r"change: .*cuda:0") as caught:
+        gt.simulate("train.py", gpu="2xh100")
+    assert "branch:" not in str(caught.value)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(("attribute", "bypasses_fsdp"), [(".body", True), ("", False)])
+def test_only_a_call_that_bypasses_fsdp_is_told_to_gather_the_weights(workdir, attribute, bypasses_fsdp):
+    fsdp = "__import__('torch.distributed.fsdp').distributed.fsdp.FullyShardedDataParallel"
+    wrap = f"(lambda model: globals().setdefault('root', {fsdp}(model, use_orig_params=True)){attribute})"
+    (workdir / "train.py").write_text(SCRIPT.format(forward="self.body(x.double())", wrap=wrap))
+    with pytest.raises(RunError) as caught:
+        gt.simulate("train.py", gpu="2xh100")
+    assert ("summon_full_params" in str(caught.value)) == bypasses_fsdp

@@ -27,6 +27,7 @@ from geartrain.engines.simulated.desync_detector import format_desync_warnings
 from geartrain.engines.simulated.discrete_event.scheduler import SimThread
 from geartrain.engines.simulated.state import SimulationState, format_ranks
 
+_MAX_LISTED_PLACES = 32
 _UNEVEN_STEPS_ADVICE = (
     "\n  change:  give all ranks the same calls and as many batches; to skip a batch or to stop early, all-reduce the "
     "condition first"
@@ -162,17 +163,12 @@ class FailureExplainer:
         return [t.rank for t in self.simulation.scheduler.threads if not t.name and t.ended.done]
 
     def _format_thread_states(
-        self,
-        raised: SimThread | None = None,
-        error: BaseException | None = None,
-        limit: int = 32,
-        running: SimThread | None = None,
+        self, raised: SimThread | None = None, error: BaseException | None = None, running: SimThread | None = None
     ) -> str:
         """Format the state and stack of every thread, grouping the ranks at the same location.
 
         Args:
             raised: The thread that raised `error`. Its frames are gone, so the traceback is used.
-            limit: Maximum number of locations to list.
             running: The thread that is running during this call.
         """
         grouped: dict[tuple[str, str], list[SimThread]] = {}
@@ -192,14 +188,14 @@ class FailureExplainer:
                 text = f"can continue\n{_format_thread_stack(thread)}"
             grouped.setdefault((thread.name, text), []).append(thread)
         lines = []
-        for (name, text), threads in list(grouped.items())[:limit]:
+        for (name, text), threads in list(grouped.items())[:_MAX_LISTED_PLACES]:
             ranks = [t.rank for t in threads]
             verb = "" if not text.startswith("in ") else f"{_pluralize(ranks, 'waits', 'wait')} "
             if text == "has ended":
                 text = _pluralize(ranks, "has ended", "have ended")
             lines.append(f"  {format_ranks(ranks)}{f' background task {name}' if name else ''}  {verb}{text}")
-        if len(grouped) > limit:
-            lines.append(f"  ... and {len(grouped) - limit} more places")
+        if len(grouped) > _MAX_LISTED_PLACES:
+            lines.append(f"  ... and {len(grouped) - _MAX_LISTED_PLACES} more places")
         return "\n".join(lines)
 
     def _likely_deadlock_cause(self) -> str:

@@ -19,6 +19,9 @@ MessageSpec = tuple[int, int, int]
 MessageRounds = tuple[list[list[MessageSpec]], int]
 """The messages in each round of a collective, and the number of initial rounds whose receivers reduce the data."""
 
+PIPELINE_SEGMENT_SIZE = 128 << 10
+"""Segment size in bytes of a pipelined broadcast or reduce (an assumption)."""
+
 
 def shard_sizes(nbytes: int, num_ranks: int, element_size: int = 1) -> tuple[int, ...]:
     """Return each rank's shard size in bytes. Leftover elements go to the first ranks."""
@@ -38,14 +41,12 @@ class CollectiveArgs:
         nbytes: Size in bytes, whose meaning depends on the collective type.
         element_size: Granularity of sharding, in bytes.
         root: Root rank, for collectives that have one.
-        segment_size: Segment size of pipelined algorithms, in bytes.
     """
 
     num_ranks: int
     nbytes: int
     element_size: int
     root: int
-    segment_size: int
 
     @property
     def shard_sizes(self) -> tuple[int, ...]:
@@ -112,11 +113,11 @@ def _ring_cost(num_steps: int, largest: int, reduced_bytes: int, sizes: Sequence
 def _pipeline_broadcast(call: CollectiveArgs) -> AlgorithmCost:
     """Return the cost of a broadcast that pipelines segments along a chain of ranks."""
     n = call.num_ranks
-    num_segments = max(1, -(-call.nbytes // call.segment_size))
+    num_segments = max(1, -(-call.nbytes // PIPELINE_SEGMENT_SIZE))
     messages = [num_segments] * n
     messages[call.rank(n - 1)] = 0
     pairs = tuple((call.rank(position), call.rank(position + 1), call.nbytes) for position in range(n - 1))
-    critical = (n - 2) * min(call.segment_size, call.nbytes) + call.nbytes
+    critical = (n - 2) * min(PIPELINE_SEGMENT_SIZE, call.nbytes) + call.nbytes
     return AlgorithmCost(n - 2 + num_segments, critical, 0, tuple(messages), pairs)
 
 

@@ -30,8 +30,6 @@ _RECURSIVE_DOUBLING_MAX_BYTES = 16 << 10  # largest all-reduce by recursive doub
 _HALVING_DOUBLING_MAX_BYTES = 1 << 20  # largest all-reduce by halving-doubling (low latency, few bytes)
 _TREE_MAX_BYTES = 128 << 10  # largest broadcast, reduce, gather or scatter that uses a tree
 _LINEAR_ALL_TO_ALL_MAX_BYTES = 32 << 10  # largest all-to-all shard for which all messages are sent at once
-PIPELINE_SEGMENT_SIZE = 128 << 10
-"""Segment size in bytes of a pipelined broadcast or reduce (an assumption)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -116,7 +114,6 @@ def plan_collective(
     element_size: int = 1,
     root: int = 0,
     algorithm: str | None = None,
-    segment_size: int = PIPELINE_SEGMENT_SIZE,
 ) -> CollectivePlan:
     """Return the per-rank traffic and critical path of a collective, from which its time follows. Cached.
 
@@ -127,7 +124,6 @@ def plan_collective(
         element_size: Granularity of sharding, in bytes.
         root: Root rank, for collectives that have one.
         algorithm: Algorithm name, or None to select by size.
-        segment_size: Segment size of pipelined algorithms, in bytes.
 
     Example:
         >>> plan = plan_collective("all_reduce", 4, 40, element_size=4, algorithm="ring")
@@ -135,7 +131,7 @@ def plan_collective(
         (6, (60, 64, 60, 56), 240)
     """
     return _build_plan(
-        kind, choose_algorithm(kind, num_ranks, nbytes, algorithm), num_ranks, nbytes, element_size, root, segment_size
+        kind, choose_algorithm(kind, num_ranks, nbytes, algorithm), num_ranks, nbytes, element_size, root
     )
 
 
@@ -161,20 +157,16 @@ def choose_algorithm(kind: str, num_ranks: int, nbytes: int, algorithm: str | No
 
 
 @lru_cache(maxsize=4096)
-def _build_plan(
-    kind: str, algorithm: str, num_ranks: int, nbytes: int, element_size: int, root: int, segment_size: int
-) -> CollectivePlan:
-    if num_ranks < 1 or not 0 <= root < num_ranks or nbytes < 0 or element_size < 1 or segment_size < 1:
-        arguments = (
-            f"{num_ranks} ranks, root {root}, {nbytes} bytes, elements of {element_size}, segments of {segment_size}"
-        )
+def _build_plan(kind: str, algorithm: str, num_ranks: int, nbytes: int, element_size: int, root: int) -> CollectivePlan:
+    if num_ranks < 1 or not 0 <= root < num_ranks or nbytes < 0 or element_size < 1:
+        arguments = f"{num_ranks} ranks, root {root}, {nbytes} bytes, elements of {element_size}"
         raise ValueError(
             f"invalid arguments for {kind}: {arguments}; sizes must be positive and the root must be one of the ranks"
         )
     if num_ranks == 1:
         cost = AlgorithmCost(0, 0, 0, (0,))
     else:
-        cost = COLLECTIVE_COST_FNS[kind][algorithm](CollectiveArgs(num_ranks, nbytes, element_size, root, segment_size))
+        cost = COLLECTIVE_COST_FNS[kind][algorithm](CollectiveArgs(num_ranks, nbytes, element_size, root))
     sent = [0] * num_ranks
     received = [0] * num_ranks
     for source, target, size in cost.rank_pair_bytes:

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.perf.comm.algorithms import MESSAGE_ROUND_BUILDERS, CollectiveArgs, MessageSpec, shard_sizes
-from geartrain.perf.comm.collectives import PIPELINE_SEGMENT_SIZE, plan_collective
+from geartrain.perf.comm.collectives import plan_collective
 from geartrain.perf.step_cost import Traffic
 
 P2P_ALGORITHMS: dict[str, tuple[str, ...]] = {
@@ -116,9 +116,7 @@ def p2p_traffic(kind: str, algorithm: str, numel: int, element_size: int, nodes:
             len(skipped) * sum(nonempty) - sum(nonempty[(rank + k) % size] for k in skipped) for rank in range(size)
         ]
     else:
-        rounds, _ = MESSAGE_ROUND_BUILDERS[kind][algorithm](
-            CollectiveArgs(size, nbytes, element_size, root=0, segment_size=PIPELINE_SEGMENT_SIZE)
-        )
+        rounds, _ = MESSAGE_ROUND_BUILDERS[kind][algorithm](CollectiveArgs(size, nbytes, element_size, root=0))
         counted = Counter(source for round_messages in rounds for source, _, sent in round_messages if sent)
         messages = [counted[rank] for rank in range(size)]
     return tuple(Traffic(nbytes=sent, messages=count) for sent, count in zip(plan.sent, messages, strict=True))
@@ -139,9 +137,7 @@ def p2p_phases(
         reducing = _ring_phase([range(size)], [shard_sizes(nbytes, size, element_size)[0]], reduces=True)
         forwarding = CollectivePhase(reducing.messages, reducing.count)
         return {"all_reduce": (reducing, forwarding), "reduce_scatter": (reducing,), "all_gather": (forwarding,)}[kind]
-    rounds, num_reducing = MESSAGE_ROUND_BUILDERS[kind][algorithm](
-        CollectiveArgs(size, nbytes, element_size, root=0, segment_size=PIPELINE_SEGMENT_SIZE)
-    )
+    rounds, num_reducing = MESSAGE_ROUND_BUILDERS[kind][algorithm](CollectiveArgs(size, nbytes, element_size, root=0))
     return tuple(
         CollectivePhase(tuple(round_messages), reduces=number < num_reducing)
         for number, round_messages in enumerate(rounds)

@@ -5,50 +5,69 @@ from __future__ import annotations
 import json
 import linecache
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import permutations
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
-from geartrain.common.usercode.stack_frames import is_user_file
+from geartrain.common.usercode.stack_frames import SourceLocation, is_user_file, user_stack
 from geartrain.engines.simulated.state import format_ranks
 from geartrain.perf.trace.script_findings import shorten_path
 
 _MAX_LISTED_BRANCHES = 2
-_RETURN = sys.maxsize
+_MAX_LISTED_LINES = 3
+_END = sys.maxsize
+_Action = Literal["skipped the block", "printed", "communicated", "ran this"]
 
 
-class Jump(NamedTuple):
-    """A move from one line of a function to the next that ran. A call jumps from the line of its `def`."""
+class Event(NamedTuple):
+    """A jump from line `source` to `target`, a call of the function defined at `source`, or an effect of `source`."""
 
+    kind: Literal["jump", "call", "prints", "communicates"]
     file: str
     source: int
-    target: int
-    is_call: bool
+    target: int = 0
 
 
-def record_jumps(folder: Path, rank: int) -> None:
-    """From now on, write each distinct jump in the user's code to `folder` at once, since a stuck rank is killed."""
-    seen: set[Jump] = set()
+class Branch(NamedTuple):
+    """The `position`th event of a rank, which another rank avoided, and what the first did in which `lines`."""
 
-    def on_call(frame: FrameType, event: str, argument: Any) -> Any:
-        file = frame.f_code.co_filename
-        if not is_user_file(file):
+    position: int
+    entry: Event
+    action: _Action
+    lines: list[int]
+
+
+def record_path(folder: Path, rank: int, prints: Callable[..., object], communicates: Callable[..., object]) -> None:
+    """From now on, write each distinct event in the user's code to `folder` at once, since a stuck rank is killed.
+
+    `prints` and `communicates` are Python functions that all output and all communication go through.
+    """
+    seen: set[Event] = set()
+
+    def record(event: Event) -> None:
+        if event not in seen:
+            seen.add(event)
+            with (folder / str(rank)).open("a") as log:
+                log.write(json.dumps(event) + "\n")
+
+    def on_call(frame: FrameType, action: str, argument: Any) -> Any:
+        code = frame.f_code
+        if code is prints.__code__ or code is communicates.__code__:
+            for file, line, _ in user_stack(frame):
+                record(Event("prints" if code is prints.__code__ else "communicates", file, line))
+        if not is_user_file(code.co_filename):
             return None
         previous = frame.f_lineno or 0
-        is_call = True
+        kind: Literal["jump", "call"] = "call"
 
-        def on_line(frame: FrameType, event: str, argument: Any) -> Any:
-            nonlocal previous, is_call
-            line = _RETURN if event == "return" else frame.f_lineno or previous
-            jump = Jump(file, previous, line, is_call)
-            if line != previous and jump not in seen:
-                seen.add(jump)
-                with (folder / str(rank)).open("a") as log:
-                    log.write(json.dumps(jump) + "\n")
+        def on_line(frame: FrameType, action: str, argument: Any) -> Any:
+            nonlocal previous, kind
+            line = _END if action == "return" else frame.f_lineno or previous
+            record(Event(kind, code.co_filename, previous, line))
             previous = line
-            is_call = False
+            kind = "jump"
             return on_line
 
         return on_line
@@ -56,43 +75,64 @@ def record_jumps(folder: Path, rank: int) -> None:
     sys.settrace(on_call)
 
 
-def describe_branches(folder: Path) -> list[str]:
-    """Return lines on the branches in `folder` that only some ranks took.
+def describe_branches(folder: Path, crashed_rank: int | None, traceback: Sequence[SourceLocation]) -> list[str]:
+    """Return lines on the branches in `folder` that may have caused a hang, or the crash of a rank.
 
-    Those that were first taken last are listed. Older ones, such as logging on rank 0, have done no harm so far.
+    Those that were first taken last are listed, since older ones have done no harm so far. A crashed rank can only
+    lack what others have done, and the lines of its `traceback` are no branches although it left them early.
     """
     paths = {}
     for log in folder.iterdir():
-        paths[int(log.name)] = tuple(Jump(*json.loads(line)) for line in log.read_text().splitlines())
-    branches: dict[tuple[str, int], tuple[int, Jump]] = {}
+        paths[int(log.name)] = tuple(Event(*json.loads(line)) for line in log.read_text().splitlines())
+    failed_lines = {location[:2] for location in traceback}
+    found: dict[tuple[str, int], Branch] = {}
     for path, other in permutations(sorted(set(paths.values())), 2):
-        for position, jump in _avoided_jumps(path, other):
+        for branch in _avoided_branches(path, other):
+            place = branch.entry.file, branch.entry.source
             # Both sides of an `if` may be found. Its body comes first in the file.
-            known = branches.get((jump.file, jump.source))
-            if known is None or jump.target < known[1].target:
-                branches[jump.file, jump.source] = position, jump
-    lines = []
-    for _, jump in sorted(branches.values())[-_MAX_LISTED_BRANCHES:]:
-        ranks = sorted(rank for rank, path in paths.items() if jump in path)
-        lines.append(f"  branch:  only {format_ranks(ranks)} took this path in {shorten_path(jump.file)}")
-        for number in (jump.source, jump.target):
-            lines.append(f"    {number:>4} | {linecache.getline(jump.file, number).strip()}")
-    return lines
+            if place not in failed_lines and (place not in found or branch.entry < found[place].entry):
+                found[place] = branch
+    branches = sorted(branch for branch in found.values() if branch.action != "printed")
+    if crashed_rank is not None:
+        branches = [branch for branch in branches if branch.entry not in paths.get(crashed_rank, ())]
+    elif any(branch.action == "communicated" for branch in branches):
+        branches = [branch for branch in branches if branch.action == "communicated"]
+    text = []
+    for _, entry, action, lines in branches[-_MAX_LISTED_BRANCHES:]:
+        ranks = format_ranks(sorted(rank for rank, path in paths.items() if entry in path))
+        text.append(f"  branch:  only {ranks} {action} in {shorten_path(entry.file)}")
+        for number in (entry.source, *lines):
+            text.append(f"    {number:>4} | {linecache.getline(entry.file, number).strip()}")
+    return text
 
 
-def _avoided_jumps(path: Sequence[Jump], other: Sequence[Jump]) -> Iterator[tuple[int, Jump]]:
-    """Yield the jumps of `path`, with their positions, at which `other` went another way rather than stopped short."""
-    taken = set(other)
-    left_lines = {(jump.file, jump.source) for jump in other if not jump.is_call}
+def _avoided_branches(path: Sequence[Event], other: Sequence[Event]) -> Iterator[Branch]:
+    """Yield where `other` went another way than `path`, rather than stopped short."""
+    shared = set(path).intersection(other)
+    left_lines = {(event.file, event.source) for event in other if event.kind == "jump"}
     # The end of a loop or of a `with` jumps back to its first line. A rank that goes on from there is merely ahead.
-    left_lines -= {(jump.file, jump.target) for jump in path if jump.target < jump.source}
-    last_shared = max((position for position, jump in enumerate(path) if jump in taken), default=0)
-    for position, jump in enumerate(path):
-        if jump in taken or not 0 < jump.source < jump.target < _RETURN:
+    left_lines -= {(event.file, event.target) for event in path if event.target < event.source}
+    last_shared = max((position for position, event in enumerate(path) if event in shared), default=0)
+    for position, event in enumerate(path):
+        if event in shared or not 0 < event.source < event.target < _END:
             continue
-        if jump.is_call:  # a hook that a framework calls on some ranks only
-            is_avoided = path[position - 1] in taken and position < last_shared
-        else:
-            is_avoided = (jump.file, jump.source) in left_lines
-        if is_avoided:
-            yield position, jump
+        # A framework may call a hook on some ranks only.
+        is_own_hook = event.kind == "call" and path[position - 1] in shared and position < last_shared
+        if is_own_hook or (event.kind == "jump" and (event.file, event.source) in left_lines):
+            yield Branch(position, event, *_find_action(event, path, other))
+
+
+def _find_action(entry: Event, path: Sequence[Event], other: Sequence[Event]) -> tuple[_Action, list[int]]:
+    """Return what `path` did from `entry` until it was back at a line that `other` has run, and in which lines."""
+    shared_lines = {_END, *(event.target for event in other if event.file == entry.file)}
+    if entry.target in shared_lines:
+        return "skipped the block", []
+    lines = [entry.target]
+    for event in path:
+        if event.file == entry.file and event.source in lines:
+            if event.kind == "communicates":
+                return "communicated", lines[: lines.index(event.source) + 1][-_MAX_LISTED_LINES:]
+            if event.kind == "jump" and event.target not in shared_lines and event.target not in lines:
+                lines.append(event.target)
+    only_prints = all(Event("prints", entry.file, line) in path for line in lines)
+    return "printed" if only_prints else "ran this", lines[:_MAX_LISTED_LINES]

@@ -60,6 +60,10 @@ def describe_involved(error: BaseException, modules: Sequence[nn.Module]) -> lis
         lines.append(f"  tensor:  {name}: {_describe_tensor(tensor)}")
     if len(tensors) > _MAX_LISTED_TENSORS:
         lines[-1] += f"; and {len(tensors) - _MAX_LISTED_TENSORS} more"
+    callers = {type(frame.f_locals.get("self")).__name__ for frame in frames}
+    is_in_module = bool(lines) and lines[0].startswith("  module:")
+    if is_in_module and "FullyShardedDataParallel" not in callers and any(map(is_flattened_by_fsdp, tensors.values())):
+        lines.append("  change:  FSDP gathers weights only in its forward; elsewhere, use FSDP.summon_full_params")
     return lines
 
 

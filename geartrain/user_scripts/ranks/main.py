@@ -41,7 +41,7 @@ from geartrain.perf.compute.models import MissingDtypeWarningHandler
 from geartrain.perf.trace.script_events import TimeCategory
 from geartrain.user_scripts.command.launch import Launch
 from geartrain.user_scripts.command.nested import guard_subprocesses
-from geartrain.user_scripts.failures.branches import record_jumps
+from geartrain.user_scripts.failures.branches import record_path
 from geartrain.user_scripts.failures.experiments import Experiment, RelevantExperiments, install_experiment, is_16_bit
 from geartrain.user_scripts.failures.involved import describe_involved, live_modules
 from geartrain.user_scripts.fake_cuda.driver import hide_mps
@@ -62,7 +62,7 @@ from geartrain.user_scripts.memory.lookahead import Lookahead
 from geartrain.user_scripts.ranks.context import RankSetup, set_current_rank_setup
 from geartrain.user_scripts.ranks.launch import connect_to_simulation
 from geartrain.user_scripts.ranks.periodic_work import PeriodicWorkTimer
-from geartrain.user_scripts.ranks.process_group import BACKEND, patch_ddp_join_work_lifetime
+from geartrain.user_scripts.ranks.process_group import BACKEND, SchedulerBackedWork, patch_ddp_join_work_lifetime
 from geartrain.user_scripts.ranks.scheduler_client import (
     SchedulerClient,
     get_client,
@@ -107,7 +107,7 @@ class SimulatedScript:
         sandbox: Confines the ranks. With None, their side effects are real.
         attempt: The sandbox's view for this start of the ranks.
         relevant: If a failure is to be explained, collects the experiments that are worth a rerun.
-        jump_folder: Where to record each rank's path through the user's code.
+        path_folder: Where to record each rank's path through the user's code.
         is_silent: Whether to drop the script's output.
     """
 
@@ -127,7 +127,7 @@ class SimulatedScript:
     sandbox: Sandbox | None = None
     attempt: SandboxAttempt | None = None
     relevant: RelevantExperiments | None = None
-    jump_folder: Path | None = None
+    path_folder: Path | None = None
     is_silent: bool = False
 
 
@@ -175,8 +175,8 @@ def run_rank(program: SimulatedScript, setup: RankSetup, client: SchedulerClient
                 stack.enter_context(program.observer(client, lambda: _finish_rank(client, notes)))
             # Added last, so that the other listeners see the final step.
             client.shared.steps.on_step_end.append(lambda *_: _stop_at_step_limit(program, client, notes))
-            if program.jump_folder is not None:
-                record_jumps(program.jump_folder, rank)
+            if program.path_folder is not None:
+                record_path(program.path_folder, rank, ForwardedOutput.write, SchedulerBackedWork.__init__)
             _run_as_main(program, rank, WorkerLauncher(program.environment[rank], setup.running_ranks))
         client.shared.steps.end_current_step()
         completed_steps = client.shared.steps.completed_steps

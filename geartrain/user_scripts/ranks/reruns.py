@@ -18,9 +18,9 @@ from geartrain.user_scripts.ranks.main import SimulatedScript
 _STEPS_AFTER_FAILURE = 2
 """The step that failed, and one more, since DDP reports some mistakes only in the next forward pass."""
 _MAX_MESSAGE_LENGTH = 400
-_BRANCH_ADVICE = (
-    "  change:  run code that communicates or sets up state on all ranks; keep only printing and writing files on one"
-)
+_HANG_ADVICE = "run that on all ranks, or not at all; a call that communicates waits for every rank"
+_CRASH_ADVICE = "if the failed line needs that, run it on all ranks, guard that line too, or wait at a barrier"
+_DEVICE_ADVICE = "a tensor is fixed to cuda:0; move it to this rank's GPU, as with .to(logits.device)"
 
 
 def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[SimulatedScript], RunRecord]) -> None:
@@ -67,13 +67,18 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
     if failed and not lines and not has_advice:
         lines.append(f"  rerun:   it also fails with {', and with '.join(failed)}")
     ranks_may_differ = cure in (None, Experiment.ONE_RANK) and Experiment.ONE_RANK.value not in failed
-    has_raised_early = error.__cause__ is not None and Experiment.ONE_RANK not in program.relevant.in_order()
-    if len(program.environment) > 1 and ranks_may_differ and not has_raised_early:
+    cause = error.__cause__ if isinstance(error.__cause__, RankProcessError) else None
+    has_raised_early = cause is not None and Experiment.ONE_RANK not in program.relevant.in_order()
+    if cure is Experiment.ONE_RANK and Experiment.OWN_DEVICE.value in failed and "cuda:0" in str(cause):
+        lines.append(f"  change:  {_DEVICE_ADVICE}")
+    elif len(program.environment) > 1 and ranks_may_differ and not has_raised_early:
         folder = Path(tempfile.mkdtemp(dir=program.run_folder))
-        branches = describe_branches(folder) if failure_of(replace(unchanged, jump_folder=folder)) else []
+        branches = []
+        if failure_of(replace(unchanged, path_folder=folder)):
+            branches = describe_branches(folder, error.rank if cause else None, cause.stack if cause else ())
         lines += branches
         if branches and not has_advice:
-            lines.append(_BRANCH_ADVICE)
+            lines.append(f"  change:  {_CRASH_ADVICE if cause else _HANG_ADVICE}")
         elif lines and not has_advice and program.observer is None:
             lines.append("  next:    run `geartrain check`, which compares the ranks' calls, data and files")
     report, label, advice = error.args[0].partition("\n  change:")

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from geartrain.common.errors import UnknownNameError
 from geartrain.engines.simulated.discrete_event.network import FluidNetwork
-from geartrain.perf.comm.algorithms import COLLECTIVE_COST_FNS, shard_sizes
+from geartrain.perf.comm.algorithms import COLLECTIVE_COST_FNS, PIPELINE_SEGMENT_SIZE, shard_sizes
 from geartrain.perf.comm.collectives import CollectivePlan, choose_algorithm, plan_collective
 from tests.raising import raises_unknown_name
 
@@ -105,9 +105,10 @@ def test_ring_time_matches_per_message_simulation(n: int, num_elements: int) -> 
         assert list(plan.sent) == sent
 
 
-@given(st.integers(2, 9), st.integers(1, 40), st.integers(1, 12))
-def test_pipeline_time_matches_per_message_simulation(n: int, nbytes: int, segment: int) -> None:
-    plan = plan_collective("broadcast", n, nbytes, algorithm="pipeline", segment_size=segment)
+@given(st.integers(2, 9), st.integers(1, 40 * PIPELINE_SEGMENT_SIZE))
+def test_pipeline_time_matches_per_message_simulation(n: int, nbytes: int) -> None:
+    segment = PIPELINE_SEGMENT_SIZE
+    plan = plan_collective("broadcast", n, nbytes, algorithm="pipeline")
     sizes = [min(segment, nbytes - start) for start in range(0, nbytes, segment)]
     here = [0.0] * len(sizes)  # when each segment is at the rank
     for _ in range(n - 1):
@@ -119,7 +120,7 @@ def test_pipeline_time_matches_per_message_simulation(n: int, nbytes: int, segme
         here = arrivals
     assert plan.time(ALPHA, RATE) == pytest.approx(here[-1], rel=1e-12)
     assert plan.messages == (len(sizes),) * (n - 1) + (0,)
-    reduce = plan_collective("reduce", n, nbytes, algorithm="pipeline", segment_size=segment)
+    reduce = plan_collective("reduce", n, nbytes, algorithm="pipeline")
     assert reduce.messages == (0,) + (len(sizes),) * (n - 1)
     assert reduce.received == plan.sent
 
@@ -270,7 +271,7 @@ def test_unknown_name_error_lists_alternatives() -> None:
         plan_collective("all_gather", 4, 100, algorithm="tree")
 
 
-@pytest.mark.parametrize("wrong", [{"num_ranks": 0}, {"root": 4}, {"nbytes": -4}, {"nbytes": 5}, {"segment_size": 0}])
+@pytest.mark.parametrize("wrong", [{"num_ranks": 0}, {"root": 4}, {"nbytes": -4}, {"nbytes": 5}])
 def test_invalid_arguments_raise(wrong: dict[str, int]) -> None:
     with pytest.raises(ValueError):
         plan_collective("all_reduce", **{"num_ranks": 4, "nbytes": 8, "element_size": 4, **wrong}, algorithm="ring")  # type: ignore[arg-type]
