@@ -57,6 +57,12 @@ def test_unused_parameters_are_named_and_the_rerun_leaves_no_trace(workdir, capf
         (TWICE, DDP, [Experiment.NON_REENTRANT]),
         ("torch.autocast('cuda')(self.body.forward)(x * 1e6)", "", [Experiment.FP32]),
         ("model.head(self.body(x))", DDP, [Experiment.WRAPPED_MODULE]),
+        pytest.param(
+            "model.load_state_dict(self.state_dict()) and self.head(self.body(x))",
+            DDP,
+            [Experiment.WRAPPED_MODULE],
+            marks=pytest.mark.slow,
+        ),
         ("self.body(x.half())", "", [Experiment.FP32]),
         ("self.body(x) if rank else self.head(self.body(x))", DDP, [Experiment.UNUSED_PARAMETERS]),
         pytest.param("self.body(x)[2 * rank]", "", [Experiment.ONE_RANK], marks=pytest.mark.slow),

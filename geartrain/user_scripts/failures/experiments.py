@@ -20,7 +20,7 @@ from geartrain.user_scripts.fake_cuda.patches import call_before_backward
 class Experiment(Enum):
     """One changed setting. They are tried in this order, the most specific first."""
 
-    WRAPPED_MODULE = "attributes taken from the model inside DDP"
+    WRAPPED_MODULE = "the model inside DDP instead of its wrapper"
     OWN_DEVICE = "each rank's own GPU as its default"
     NON_REENTRANT = "non-reentrant checkpointing"
     UNUSED_PARAMETERS = "unused parameters allowed"
@@ -31,7 +31,7 @@ class Experiment(Enum):
     def describe_fix(self) -> str:
         """Return how a user makes this change, or "" if it only narrows down the cause."""
         fixes = {
-            Experiment.WRAPPED_MODULE: "take it from getattr(model, 'module', model) (Accelerate: unwrap_model)",
+            Experiment.WRAPPED_MODULE: "use getattr(model, 'module', model) there (Accelerate: unwrap_model)",
             Experiment.OWN_DEVICE: "call torch.cuda.set_device(local_rank) at the start",
             Experiment.NON_REENTRANT: "pass use_reentrant=False to checkpoint (Transformers: in "
             "gradient_checkpointing_kwargs)",
@@ -86,6 +86,7 @@ def install_experiment(experiment: Experiment | None, relevant: RelevantExperime
     ddp_class._ddp_init_helper = build_observed_reducer
     if experiment is Experiment.WRAPPED_MODULE:
         ddp_class.__getattr__ = _attribute_of_wrapper_or_module
+        ddp_class.load_state_dict = property(lambda wrapper: wrapper.module.load_state_dict)
     if experiment is Experiment.OWN_DEVICE:
         torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)))
     if experiment is Experiment.FP32:

@@ -211,7 +211,8 @@ def _inspect_failure(error: BaseException, program: SimulatedScript, client: Sch
         error.add_note("  note:    a real GPU would have run out of memory before this point")
     if program.relevant is None:
         return
-    if isinstance(error, AttributeError) and isinstance(error.obj, torch.nn.parallel.DistributedDataParallel):
+    owner = error.obj if isinstance(error, AttributeError) else None
+    if isinstance(owner, torch.nn.parallel.DistributedDataParallel) or "for DistributedDataParallel" in str(error):
         program.relevant.add(Experiment.WRAPPED_MODULE)
     modules = live_modules()
     has_16_bit_weights = any(is_16_bit(param.dtype) for module in modules for param in module.parameters(False))
@@ -224,7 +225,7 @@ def _inspect_failure(error: BaseException, program: SimulatedScript, client: Sch
         involves_first_gpu = "cuda:0" in str(error)
         if involves_first_gpu or torch.cuda.current_device() != gpu.devices.local_index:
             program.relevant.add(Experiment.OWN_DEVICE)
-    if modules and len(program.environment) > 1:
+    if (modules or torch.distributed.is_initialized()) and len(program.environment) > 1:
         program.relevant.add(Experiment.ONE_RANK)
     for line in describe_involved(error, modules):
         error.add_note(line)
