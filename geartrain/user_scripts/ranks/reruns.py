@@ -18,7 +18,7 @@ from geartrain.user_scripts.ranks.main import SimulatedScript
 _STEPS_AFTER_FAILURE = 2
 """The step that failed, and one more, since DDP reports some mistakes only in the next forward pass."""
 _MAX_MESSAGE_LENGTH = 400
-_HANG_ADVICE = "run that on all ranks, or not at all; a call that communicates waits for every rank"
+_HANG_ADVICE = "run that on all ranks or on none; if the condition depends on a rank's data, all-reduce it first"
 _CRASH_ADVICE = "if the failed line needs that, run it on all ranks, guard that line too, or wait at a barrier"
 _DEVICE_ADVICE = "a tensor is fixed to cuda:0; move it to this rank's GPU, as with .to(logits.device)"
 
@@ -44,6 +44,7 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
             return failure
         return None
 
+    cause = error.__cause__ if isinstance(error.__cause__, RankProcessError) else None
     has_advice = "\n  change:" in str(error)
     lines = []
     failed = []
@@ -62,12 +63,13 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
         lines.append(f"  rerun:   with {experiment.value}, the script gets past this point")
         if fix := experiment.describe_fix():
             lines.append(f"  change:  {fix}")
-            _shorten_exception(error)
+            if cause is not None and len(cause.message) > _MAX_MESSAGE_LENGTH:  # its advice is no longer needed
+                first_sentence = cause.message.partition(". ")[0]
+                error.args = (error.args[0].replace(cause.message, first_sentence), *error.args[1:])
         break
     if failed and not lines and not has_advice:
         lines.append(f"  rerun:   it also fails with {', and with '.join(failed)}")
     ranks_may_differ = cure in (None, Experiment.ONE_RANK) and Experiment.ONE_RANK.value not in failed
-    cause = error.__cause__ if isinstance(error.__cause__, RankProcessError) else None
     has_raised_early = cause is not None and Experiment.ONE_RANK not in program.relevant.in_order()
     if cure is Experiment.ONE_RANK and Experiment.OWN_DEVICE.value in failed and "cuda:0" in str(cause):
         lines.append(f"  change:  {_DEVICE_ADVICE}")
@@ -76,6 +78,10 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
         branches = []
         if failure_of(replace(unchanged, path_folder=folder)):
             branches = describe_branches(folder, error.rank if cause else None, cause.stack if cause else ())
+        if cause is None and branches and " communicated in " in branches[0]:  # an observation replaces the guesses
+            error.args = (error.args[0].partition("\n  likely:")[0], *error.args[1:])
+            has_advice = False
+            lines.clear()
         lines += branches
         if branches and not has_advice:
             lines.append(f"  change:  {_CRASH_ADVICE if cause else _HANG_ADVICE}")
@@ -83,14 +89,6 @@ def explain_by_reruns(error: RunError, program: SimulatedScript, run: Callable[[
             lines.append("  next:    run `geartrain check`, which compares the ranks' calls, data and files")
     report, label, advice = error.args[0].partition("\n  change:")
     error.args = ("\n".join([report, *lines]) + label + advice, *error.args[1:])
-
-
-def _shorten_exception(error: RunError) -> None:
-    """Cut a long message of the script's exception after its first sentence. Its advice is no longer needed."""
-    cause = error.__cause__
-    if isinstance(cause, RankProcessError) and len(cause.message) > _MAX_MESSAGE_LENGTH:
-        first_sentence = cause.message.partition(". ")[0]
-        error.args = (error.args[0].replace(cause.message, first_sentence), *error.args[1:])
 
 
 def _headline(error: GeartrainError) -> str:

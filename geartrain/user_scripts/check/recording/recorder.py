@@ -173,7 +173,7 @@ class TrainingRecorder:
         self._weights_perturbed_in: ScriptStep | None = None
         self._step_updates: set[tuple[int, int]] = set()
         self._has_optimizer = False
-        self._has_called_model = False
+        self._end_setup_once = cache(self._comm.sanitizer.end_setup)
         self._is_distributed = False
         self._optimizer_locations: dict[int, SourceLocation | None] = {}
         self._generators_at_forward: int | None = None
@@ -302,9 +302,7 @@ class TrainingRecorder:
         environment_class.__getitem__ = record_and_look_up
 
     def _on_model_call(self, model: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        if not self._has_called_model:
-            self._has_called_model = True
-            self._comm.sanitizer.end_setup()
+        self._end_setup_once()
         self._tape.replay_weights(self._parameters.parameters_around(model))
         self._model_state.on_model_call(model)
         return tuple(self._tape.pass_model_input(value) for value in args)
