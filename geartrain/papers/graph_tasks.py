@@ -15,7 +15,6 @@ from geartrain.training.core.strategy import Strategy
 from geartrain.training.task.definition import Task
 from geartrain.training.trainer import Trainer
 
-_BATCH_PER_WORKER = 1024
 _SHORT_NUM_NODES = 500
 
 
@@ -31,11 +30,19 @@ def package_graph(lab: Lab) -> dict[str, Any]:
 
 
 def simulate_graph_steps(
-    lab: Lab, task: Task, strategy: Strategy, cluster: Cluster, workers: int, *, warmup: int = 1, steps: int = 1
+    lab: Lab,
+    task: Task,
+    strategy: Strategy,
+    cluster: Cluster,
+    workers: int,
+    *,
+    batch_per_worker: int = 1024,
+    warmup: int = 1,
+    steps: int = 1,
 ) -> list[StepBreakdown]:
     """Train without evaluation on simulated workers, and return every worker's `steps` steps after the warm-up."""
     trainer = Trainer(
-        strategy=strategy, task=task, steps=warmup + steps, batch=_BATCH_PER_WORKER * workers, evaluate=False
+        strategy=strategy, task=task, steps=warmup + steps, batch=batch_per_worker * workers, evaluate=False
     )
     with lab.stage(f"timing {strategy} on {format_workers(workers)}"):
         record = SimulatedEngine(DEFAULT_COMPUTE).run(trainer, cluster, workers=workers)

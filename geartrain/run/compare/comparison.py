@@ -13,7 +13,7 @@ from geartrain.display.figure import Figure
 from geartrain.display.latex import latex_comment
 from geartrain.display.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.perf.trace.run_files import pretty_json
-from geartrain.results.bandwidth import Crossover, bandwidth_sweeps, describe_sweep, find_crossovers
+from geartrain.results.bandwidth import bandwidth_sweeps, describe_sweep, find_crossovers
 from geartrain.results.learning_curves import Quality
 from geartrain.results.page import report_html
 from geartrain.results.run_result import Baseline, RunResult
@@ -49,11 +49,6 @@ class Comparison(Result):
     def verdicts(self) -> list[Verdict]:
         """For each cluster, which strategy wins and why, or why none does."""
         return rank_runs(self._results_of_all_runs())
-
-    @property
-    def crossovers(self) -> list[Crossover]:
-        """The bandwidths at which the winner changes, among clusters that differ in nothing else."""
-        return [crossover for sweep in bandwidth_sweeps(self.verdicts) for crossover in find_crossovers(sweep)]
 
     @property
     def best_trials(self) -> list[Trial]:
@@ -129,7 +124,8 @@ class Comparison(Result):
     def as_json(self) -> dict[str, Any]:
         """Return the object that `geartrain compare --json` prints: `verdicts`, `crossovers`, `records()` as `runs`."""
         verdicts = [verdict.as_json() for verdict in self.verdicts]
-        return {"verdicts": verdicts, "crossovers": [vars(found) for found in self.crossovers], "runs": self.records()}
+        crossovers = [vars(found) for sweep in bandwidth_sweeps(self.verdicts) for found in find_crossovers(sweep)]
+        return {"verdicts": verdicts, "crossovers": crossovers, "runs": self.records()}
 
     def files(self) -> Mapping[str, bytes]:
         records = self.records()

@@ -21,7 +21,7 @@ _END = sys.maxsize
 _Action = Literal["skipped the block", "printed", "communicated", "ran this"]
 
 
-class Event(NamedTuple):
+class PathEvent(NamedTuple):
     """A jump from line `source` to `target`, a call of the function defined at `source`, or an effect of `source`."""
 
     kind: Literal["jump", "call", "prints", "communicates"]
@@ -34,7 +34,7 @@ class Branch(NamedTuple):
     """The `position`th event of a rank, which another rank avoided, and what the first did in which `lines`."""
 
     position: int
-    entry: Event
+    entry: PathEvent
     action: _Action
     lines: list[int]
 
@@ -44,9 +44,9 @@ def record_path(folder: Path, rank: int, prints: Callable[..., object], communic
 
     `prints` and `communicates` are Python functions that all output and all communication go through.
     """
-    seen: set[Event] = set()
+    seen: set[PathEvent] = set()
 
-    def record(event: Event) -> None:
+    def record(event: PathEvent) -> None:
         if event not in seen:
             seen.add(event)
             with (folder / str(rank)).open("a") as log:
@@ -56,7 +56,7 @@ def record_path(folder: Path, rank: int, prints: Callable[..., object], communic
         code = frame.f_code
         if code is prints.__code__ or code is communicates.__code__:
             for file, line, _ in user_stack(frame):
-                record(Event("prints" if code is prints.__code__ else "communicates", file, line))
+                record(PathEvent("prints" if code is prints.__code__ else "communicates", file, line))
         if not is_user_file(code.co_filename):
             return None
         previous = frame.f_lineno or 0
@@ -65,7 +65,7 @@ def record_path(folder: Path, rank: int, prints: Callable[..., object], communic
         def on_line(frame: FrameType, action: str, argument: Any) -> Any:
             nonlocal previous, kind
             line = _END if action == "return" else frame.f_lineno or previous
-            record(Event(kind, code.co_filename, previous, line))
+            record(PathEvent(kind, code.co_filename, previous, line))
             previous = line
             kind = "jump"
             return on_line
@@ -83,7 +83,7 @@ def describe_branches(folder: Path, crashed_rank: int | None, traceback: Sequenc
     """
     paths = {}
     for log in folder.iterdir():
-        paths[int(log.name)] = tuple(Event(*json.loads(line)) for line in log.read_text().splitlines())
+        paths[int(log.name)] = tuple(PathEvent(*json.loads(line)) for line in log.read_text().splitlines())
     failed_lines = {location[:2] for location in traceback}
     found: dict[tuple[str, int], Branch] = {}
     for path, other in permutations(sorted(set(paths.values())), 2):
@@ -106,7 +106,7 @@ def describe_branches(folder: Path, crashed_rank: int | None, traceback: Sequenc
     return text
 
 
-def _avoided_branches(path: Sequence[Event], other: Sequence[Event]) -> Iterator[Branch]:
+def _avoided_branches(path: Sequence[PathEvent], other: Sequence[PathEvent]) -> Iterator[Branch]:
     """Yield where `other` went another way than `path`, rather than stopped short."""
     shared = set(path).intersection(other)
     left_lines = {(event.file, event.source) for event in other if event.kind == "jump"}
@@ -122,7 +122,7 @@ def _avoided_branches(path: Sequence[Event], other: Sequence[Event]) -> Iterator
             yield Branch(position, event, *_find_action(event, path, other))
 
 
-def _find_action(entry: Event, path: Sequence[Event], other: Sequence[Event]) -> tuple[_Action, list[int]]:
+def _find_action(entry: PathEvent, path: Sequence[PathEvent], other: Sequence[PathEvent]) -> tuple[_Action, list[int]]:
     """Return what `path` did from `entry` until it was back at a line that `other` has run, and in which lines."""
     shared_lines = {_END, *(event.target for event in other if event.file == entry.file)}
     if entry.target in shared_lines:
@@ -134,5 +134,5 @@ def _find_action(entry: Event, path: Sequence[Event], other: Sequence[Event]) ->
                 return "communicated", lines[: lines.index(event.source) + 1][-_MAX_LISTED_LINES:]
             if event.kind == "jump" and event.target not in shared_lines and event.target not in lines:
                 lines.append(event.target)
-    only_prints = all(Event("prints", entry.file, line) in path for line in lines)
+    only_prints = all(PathEvent("prints", entry.file, line) in path for line in lines)
     return "printed" if only_prints else "ran this", lines[:_MAX_LISTED_LINES]
