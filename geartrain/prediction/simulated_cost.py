@@ -149,7 +149,7 @@ class _MetaTrainingProgram:
             batch=self.batch,
             worker_speeds=self.worker_speeds,
         )
-        batches = make_worker_batches(trainer, ctx)
+        batches = make_worker_batches(trainer, ctx, trainer.local_batch_sizes(ctx))
         assert rounds is not None, "this rank is a worker"
         rounds.attach(worker, batches)
         try:

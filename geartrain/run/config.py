@@ -60,6 +60,13 @@ class DistributionOptions:
         "Global batch size, over all workers. Default: that of the resumed run, else 32 per worker.",
         details="See `Task.batch_per_worker`.",
     )
+    batch_split: str | None = _option(
+        None,
+        "Give every worker an equal share of the batch, or one in proportion to its speed. Default: as the cluster "
+        "file says, else equal.",
+        details='It is "equal" or "speed". Real workers measure their speeds when they start or resume.',
+        metavar="equal|speed",
+    )
     engine: str = _option("real", "real, or simulated or emulated with `cluster`.", metavar="NAME")
     cluster: ClusterLike = _option("local", "The cluster to simulate or emulate.", metavar="NAME|FILE")
 

@@ -211,6 +211,14 @@ class RunOptions(TrainingOptions):
                 Option("steps"),
                 Option("epochs"),
             )
+        if run.cluster.batch_split == "speed":
+            raise ConfigurationError(
+                "with {}, each host has its own batch, so {} has none to split between them\n"
+                "  end each period by time, as in local_sgd:period=50,period_seconds=10, or give a slow host less {}",
+                Option("lighthouse"),
+                Option("batch_split", "speed"),
+                Option("batch"),
+            )
         if run.task is not None:
             check_can_join_quorum(run.strategy, run.task, run.workers)
         import_torchft()

@@ -141,6 +141,7 @@ def prepare(
         targets=options.targets,
         plateau_mode=mode,
         worker_speeds=placement.speeds,
+        measures_speeds=_measures_speeds(run),
         num_clients=0 if preflight.start is None else _saved_clients(preflight.start, task),
         quorum=_quorum_config(options, preflight),
     )
@@ -161,6 +162,11 @@ def prepare(
     if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
         notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
     return PreparedRun(trainer, placement, tuple(notes))
+
+
+def _measures_speeds(run: Run) -> bool:
+    """Return whether the batch is split by speeds that no description of the cluster gives."""
+    return run.cluster.batch_split == "speed" and run.engine == "real" and run.cluster.name == LOCAL_CLUSTER_NAME
 
 
 def _saved_clients(start: CheckpointMetadata, task: Task) -> int:
@@ -194,7 +200,7 @@ def _traced_step(run: Run) -> Workload | None:
     if run.task is None:
         return run.workload
     has_automatic_options = type(run.strategy).resolve_options is not Strategy.resolve_options
-    if has_automatic_options or run.cluster.batch_split == "speed":
+    if has_automatic_options or (run.cluster.batch_split == "speed" and not _measures_speeds(run)):
         return task_workload_if_traceable(run.task)
     return None  # tracing is slow
 

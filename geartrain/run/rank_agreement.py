@@ -131,6 +131,7 @@ def _describe_options(runs: Sequence[Run], options: RunOptions) -> dict[str, str
     values: dict[str, object] = {"task": runs[0].subject}
     for name in ("strategy", "workers", "batch"):
         values[name] = ", ".join(str(getattr(run, name)) for run in runs)
+    values["batch_split"] = runs[0].cluster.batch_split
     for option in fields(options):
         if option.name not in _OPTIONS_OF_ONE_PROCESS:
             values[option.name] = getattr(options, option.name)

@@ -23,7 +23,7 @@ from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.seeding import derive_seed
 from geartrain.perf.capture.compute_accounting import force_op_timing, uncharged
-from geartrain.perf.cluster.batch_split import split_global_batch
+from geartrain.perf.cluster.batch_split import describe_batch_split, split_global_batch
 from geartrain.perf.cluster.placement import ServicePlacement
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.training.callbacks import Callback
@@ -62,6 +62,7 @@ from geartrain.training.reporting import StepReporter
 from geartrain.training.requests import PREEMPTED, RequestKind
 from geartrain.training.rounds import ClientPlan, Rounds, plan_clients
 from geartrain.training.run_model import RunModel, check_eval_mode
+from geartrain.training.step_time import measure_step_times
 from geartrain.training.task.batch import Batches
 from geartrain.training.task.client_batches import ClientBatches
 from geartrain.training.task.definition import Task
@@ -146,6 +147,7 @@ class Trainer:
         targets: Early stopping and periodic evaluation.
         plateau_mode: The `mode` of the task's `ReduceLROnPlateau`, to step it after each periodic evaluation.
         worker_speeds: Relative node speeds, to which local batch sizes are proportional. None splits batches evenly.
+        measures_speeds: Whether the workers measure their speeds before they train, instead of `worker_speeds`.
         num_clients, original_workers, original_ranks: See `plan_clients`.
         task_label: The task with its options, which must match on resume. Defaults to the task's name.
         weights_folder: An existing folder in which to save the final model; see `write_final_weights`.
@@ -177,6 +179,7 @@ class Trainer:
     targets: StoppingTargets | None = None
     plateau_mode: str | None = None
     worker_speeds: Sequence[float] | None = None
+    measures_speeds: bool = False
     num_clients: int = 0
     original_workers: int = 0
     original_ranks: Sequence[int] = ()
@@ -231,6 +234,20 @@ class Trainer:
             self.strategy, self.task, num_workers, self.num_clients, self.original_workers, self.original_ranks
         )
 
+    def local_batch_sizes(self, ctx: Context) -> list[int] | None:
+        """Return each replica's share of the batch by its speed, or None for equal shares. All workers call this."""
+        data_shard = self.strategy.data_shard
+        _, num_shards = data_shard(0, ctx.num_workers)
+        if self.measures_speeds and num_shards > 1:
+            num_passes = num_shards * (self.strategy.num_microbatches or 1)
+            seconds = measure_step_times(ctx, self.task, math.ceil(self.batch / num_passes))
+            speeds = [1 / each for each in seconds]
+        elif self.worker_speeds is not None:
+            speeds = [self.worker_speeds[node] for node in ctx.nodes[: ctx.num_workers]]
+        else:
+            return None
+        return split_global_batch(self.batch, range(ctx.num_workers), speeds, data_shard)
+
     @property
     def saves_on_preemption(self) -> bool:
         """Whether SIGTERM, SIGUSR1 and Ctrl-C make the workers save a checkpoint before they exit."""
@@ -265,7 +282,9 @@ class Trainer:
         if self.max_trace_entries is not None:
             ctx.control_plane.limit_rank_log(self.max_trace_entries)
         rounds = None
+        batch_sizes = None
         if ctx.role == "worker":
+            batch_sizes = self.local_batch_sizes(ctx)
             with uncharged():
                 rounds = Rounds(ctx, self.strategy, self.client_plan(ctx.num_workers))
         if self.quorum is not None:
@@ -292,7 +311,7 @@ class Trainer:
         try:
             if self.disks.are_separate:
                 check_whole_replicas(ctx, self.disks, participant.model_state_dict())
-            return _WorkerLoop(self, ctx, participant, rounds, checkpoint_manager, plateau).run()
+            return _WorkerLoop(self, ctx, participant, rounds, batch_sizes, checkpoint_manager, plateau).run()
         finally:
             if ctx.quorum is not None:
                 ctx.quorum.close()
@@ -339,10 +358,9 @@ def paused_time_values(seconds: float) -> dict[str, float]:
     return {"paused_seconds": seconds} if seconds else {}
 
 
-def make_worker_batches(config: Trainer, ctx: Context) -> Batches:
-    """Return this worker's data loader, with local batch sizes proportional to node speeds if given."""
-    data_shard = config.strategy.data_shard
-    shard_index, num_shards = data_shard(ctx.rank, ctx.num_workers)
+def make_worker_batches(config: Trainer, ctx: Context, sizes: Sequence[int] | None) -> Batches:
+    """Return this worker's data loader. `sizes` are the `Trainer.local_batch_sizes`."""
+    shard_index, num_shards = config.strategy.data_shard(ctx.rank, ctx.num_workers)
     plan = config.client_plan(ctx.num_workers)
     if plan.source is None:
         batches = config.task.batches(shard_index, num_shards, config.batch, config.data_seed)
@@ -358,8 +376,7 @@ def make_worker_batches(config: Trainer, ctx: Context) -> Batches:
         )
     if isinstance(batches, ShardedBatches) and batches.source.is_stream and num_shards < ctx.num_workers:
         check_shards_can_be_shared(batches.source, num_shards, ctx.num_workers)
-    if config.worker_speeds is not None:
-        sizes = split_global_batch(config.batch, ctx.nodes[: ctx.num_workers], config.worker_speeds, data_shard)
+    if sizes is not None:
         # A user's loader may implement `Batches` without inheriting the default method, which explains the problem.
         set_sizes = getattr(type(batches), "set_local_batch_sizes", Batches.set_local_batch_sizes)
         set_sizes(batches, sizes)
@@ -390,6 +407,7 @@ class _WorkerLoop:
         ctx: Context,
         worker: Worker,
         rounds: Rounds,
+        batch_sizes: Sequence[int] | None,
         checkpoint_manager: CheckpointManager | None,
         plateau: PlateauSchedule | None,
     ) -> None:
@@ -398,8 +416,9 @@ class _WorkerLoop:
         self._ctx = ctx
         self._worker = worker
         self._checkpoint_manager = checkpoint_manager
+        self._batch_sizes = batch_sizes
         with uncharged():  # only the first rank in a process loads the dataset, so do not count that time
-            self._batches = make_worker_batches(trainer, ctx)
+            self._batches = make_worker_batches(trainer, ctx, batch_sizes)
             if isinstance(worker, PreparesData):
                 worker.prepare_data(self._batches)
         self._rounds = rounds
@@ -451,7 +470,7 @@ class _WorkerLoop:
             if not (ctx.quorum.has_membership and isinstance(worker, HookedWorker)):
                 raise unsupported_strategy_error(trainer.strategy)
             job = {"strategy": str(trainer.strategy), "steps": str(trainer.steps), "seed": str(ctx.seed)}
-            first_batch = make_worker_batches(trainer, ctx).take()
+            first_batch = make_worker_batches(trainer, ctx, batch_sizes).take()
             self._host = TaskHost(ctx.quorum, worker, self._guard, self._average, job, trainer.batch, first_batch)
 
     def run(self) -> WorkerResult:
@@ -544,6 +563,8 @@ class _WorkerLoop:
 
     def _notes(self) -> list[str]:
         notes = list(self._worker.notes)
+        if self._batch_sizes is not None:
+            notes.append(describe_batch_split(self._batch_sizes))
         # A simulated GPU runs compiled code eagerly, and estimates what fusion would save.
         if self._compiled_blocks is not None and not self._ctx.control_plane.has_virtual_clock:
             notes += self._compiled_blocks.notes()

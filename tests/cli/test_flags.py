@@ -196,6 +196,7 @@ FLAGS = {
     "train": [
         "--background-checkpoints",
         "--batch",
+        "--batch-split",
         "--checkpoint-every",
         "--cluster",
         "--compile",

@@ -97,6 +97,7 @@ def test_strategies_that_need_fixed_workers_are_refused(strategy, tmp_path):
         ({"lr_scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau}, {}),
         ({}, {"steps": None, "epochs": 1}),
         ({}, {"engine": "simulated"}),
+        ({}, {"batch_split": "speed"}),
         ({}, {"lighthouse": "head:port"}),
     ],
 )

@@ -12,6 +12,8 @@ DEFAULT_BATCH_PER_WORKER = 32
 MAX_LOCAL_BATCH = 1024
 """Largest per-device batch size that is tried."""
 
+_MAX_LISTED_SHARES = 8
+
 DataShardFn = Callable[[int, int], tuple[int, int]]
 """Function from `(rank, num_workers)` to `(shard index, num_shards)`; see `Strategy.data_shard`."""
 
@@ -91,6 +93,18 @@ def split_global_batch(
         index, _ = shard(rank, len(nodes))
         slowest[index] = min(slowest[index], speeds[node])
     return split_proportionally(batch, slowest)
+
+
+def describe_batch_split(sizes: Sequence[int]) -> str:
+    """Return a note on the local batch sizes. Of many, it gives the range.
+
+    Example:
+        >>> describe_batch_split([10, 6])
+        'the batch is split by speed into 10 + 6 samples'
+    """
+    if len(sizes) > _MAX_LISTED_SHARES:
+        return f"the batch is split by speed into {len(sizes)} shares of {min(sizes)} to {max(sizes)} samples"
+    return f"the batch is split by speed into {' + '.join(map(str, sizes))} samples"
 
 
 def even_split_offsets(numel: int, count: int) -> tuple[int, ...]:

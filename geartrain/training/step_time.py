@@ -1,0 +1,87 @@
+"""Measures how long each worker computes in a step, so that unequal workers can get unequal shares of the batch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+import torch.distributed as dist
+
+from geartrain.common.errors import ConfigurationError
+from geartrain.common.options import Option
+from geartrain.perf.capture.compute_accounting import uncharged
+from geartrain.training.core.context import Context
+from geartrain.training.task.definition import Task
+from geartrain.training.task.loss_group import loss_group
+from geartrain.training.task.rng import fork_rng
+
+_MEASURED_SECONDS = 1.0
+_LONG_STEP_SECONDS = 3.0
+"""A first pass that takes this long is not repeated, although it includes the warm-up."""
+_MIN_SECONDS = 1e-9
+
+
+def measure_step_times(ctx: Context, task: Task, num_samples: int) -> list[float]:
+    """Return each worker's seconds for a forward and a backward pass over `num_samples` samples, in rank order.
+
+    All workers call this at the same point, and get the same list. It takes about a second, or two passes. These run on
+    a model of their own, so the training's weights, buffers, random numbers and data order stay as they are. Call it
+    before the strategy builds its model, or the device must have room for both.
+
+    Raises:
+        ConfigurationError: If the whole model does not fit on a worker's device.
+    """
+    try:
+        with fork_rng(ctx.seed), loss_group(None):
+            own_seconds = _time_task(ctx, task, num_samples)
+    except torch.OutOfMemoryError as error:
+        raise ConfigurationError(
+            "to measure its speed, worker {} runs the whole model on {} sample(s), and has too little memory for that\n"
+            "  give {}, or more micro-batches",
+            ctx.rank,
+            num_samples,
+            Option("batch_split", "equal"),
+        ) from error
+    if ctx.has_own_gpu:
+        torch.cuda.empty_cache()
+
+    seconds = torch.zeros(ctx.num_workers, device=ctx.device)
+    seconds[ctx.rank] = max(own_seconds, _MIN_SECONDS)
+    dist.all_reduce(seconds, group=ctx.workers)
+    return seconds.tolist()
+
+
+def _time_task(ctx: Context, task: Task, num_samples: int) -> float:
+    with uncharged():
+        model = task.build_model(ctx.seed).to(ctx.device)
+        batch = task.example_batch(num_samples).to(ctx.device)
+
+    def forward_backward() -> None:
+        model.zero_grad()
+        task.compute_loss(model, batch).mean.backward()
+
+    # Workers that share a processor or its memory slow each other down, so they must be timed together.
+    dist.barrier(group=ctx.workers)
+    return time_repeatedly(ctx, forward_backward)
+
+
+def time_repeatedly(ctx: Context, function: Callable[[], None]) -> float:
+    """Return the mean seconds of `function` on this rank, after a warm-up.
+
+    The median would miss the pauses of a host that is throttled, or busy with other work.
+    """
+    seconds = _time_once(ctx, function)
+    if ctx.control_plane.has_virtual_clock or seconds > _LONG_STEP_SECONDS:
+        return seconds
+    total = 0.0
+    repeats = 0
+    while total < _MEASURED_SECONDS:
+        total += _time_once(ctx, function)
+        repeats += 1
+    return total / repeats
+
+
+def _time_once(ctx: Context, function: Callable[[], None]) -> float:
+    begin = ctx.clock.now()  # reading the clock waits for the GPU
+    function()
+    return ctx.clock.now() - begin
