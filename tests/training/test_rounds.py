@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import ConcatDataset, DataLoader, TensorDataset
 
 import geartrain as gt
 from geartrain.common.errors import ConfigurationError, RankFailed
@@ -99,6 +99,27 @@ def test_fedavg_equals_a_plain_loop(clients, workers, cohort, options, engine):
     cohorts = [draw(clients, cohort, 0, index) for index in range(5)]
     expected = plain_fedavg(cohorts, 2, keeps_momentum="reset" not in options)
     torch.testing.assert_close(weights(result.model), expected, rtol=1e-6, atol=1e-7)
+
+
+RECORDED_FROM_PFL = {
+    "weights=samples": [1.0296914879232646, 0.3505398616194725, 1.5170214198529721, 3.736325651407242],
+    "weights=equal": [0.9073783256113529, 0.319314768910408, 1.6332692936062814, 3.4296244978904724],
+    "outer_optimizer=adam": [0.1406367505539964, 0.13847608837235462, 0.14838005647674038, 0.04913403734821746],
+}
+"""The final weights from `FederatedAveraging` of Apple's pfl 0.6.0, on PyTorch 2.13.
+
+Its user sampler gave the cohorts below, and each client trained two epochs with a new optimizer. The first and third
+runs used `WeightByDatapoints`, and the second `WeightByUser`. The central optimizer was `SGD(lr=1)`, and in the third
+run `Adam(lr=0.01, betas=(0.9, 0.99), eps=1e-3)`.
+"""
+
+
+@pytest.mark.parametrize("option", RECORDED_FROM_PFL)
+def test_fedavg_equals_pfl(option):
+    cohorts = [draw(7, 3, 0, index) for index in range(5)]
+    assert cohorts == [[2, 3, 4], [0, 3, 5], [0, 3, 4], [0, 2, 6], [0, 5, 6]]
+    result = train(regression(clients=7), f"fedavg:period=6,local_epochs=2,reset_optimizer=true,{option}", 30, 3)
+    assert weights(result.model).tolist() == pytest.approx(RECORDED_FROM_PFL[option], rel=1e-6)
 
 
 def test_period_fits_the_epochs_of_the_largest_client():
@@ -283,6 +304,33 @@ def test_each_client_is_evaluated_on_its_own_held_out_data():
     result = train(task, "fedavg:period=2", 4)
     expected = [loss(result.model, client_data(client + 20).tensors).item() for client in range(6)]
     assert [result.client_metrics[client]["loss"] for client in range(6)] == pytest.approx(expected)
+
+
+def test_own_model_of_each_client_is_evaluated_on_its_held_out_data():
+    task = regression(partition=lambda client: client_data(5 * client + 1), eval_partition=client_data)
+    result = train(task, "dpsgd", 1)
+    for client in range(4):  # all start with the same weights, so the first mixing changes nothing
+        model = build()
+        loss(model, client_data(5 * client + 1)[:LOCAL_BATCH]).backward()
+        build_optimizer(model).step()
+        expected = loss(model, client_data(client).tensors).item()
+        assert result.client_replica_metrics[client]["loss"] == pytest.approx(expected)
+
+
+def test_single_worker_trains_on_the_samples_of_all_clients_together():
+    data = ConcatDataset([client_data(0), client_data(1)])
+    result = train(regression(train_data=data, partition=[[0, 1], [3, 5]]), "single", 1, workers=1)
+    batch = next(iter(DataLoader(data, batch_sampler=[[0, 1, 3, 5]])))
+    assert result.losses[1] == pytest.approx(loss(build(), batch).item())
+
+
+def test_single_worker_without_train_data_draws_a_client_for_each_step():
+    frozen = regression(clients=6, optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.0))
+    result = train(frozen, "single", 3, workers=1)
+    for step in range(3):
+        data = client_data(draw(6, 1, 0, step)[0])
+        batch = data[torch.arange(LOCAL_BATCH) % len(data)]
+        assert result.losses[step + 1] == pytest.approx(loss(build(), batch).item())
 
 
 def test_each_page_of_the_documentation_is_a_client(monkeypatch):
