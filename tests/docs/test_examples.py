@@ -50,7 +50,7 @@ EXCEPTIONS = [
         ("ray ", "compare_on_ray.py", "python compare_on_ray.py"),
         "tests/run/compare/test_executor.py runs it on a Ray cluster",
     ),
-    ("research/federated.md", "flower_clients.py", "needs Flower Datasets, and downloads MNIST"),
+    ("research/federated.md", "flower_clients.py", "downloads MNIST; test_federated_page.py runs it on other images"),
     ("train/quorum.md", "", "needs several hosts; tests/faults/test_quorum.py starts such jobs"),
     ("train/clusters.md", "slow_link.sh", "tests/run/test_slow_link.py runs it, and counts its bytes"),
     ("reference/papers.md", "geartrain reproduce stanza", "tests/papers/test_experiments.py runs it"),

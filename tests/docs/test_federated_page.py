@@ -1,7 +1,10 @@
-"""Compares SCAFFOLD and FedBuff, as docs/research/federated.md has them, with plain loops of the papers' rules."""
+"""Compares SCAFFOLD, FedBuff and Flower's clients, as docs/research/federated.md has them, with plain loops."""
 
+import runpy
+import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -153,3 +156,57 @@ def test_server_rule_must_say_whether_it_has_updated():
     Path("silent.py").write_text(Path("fedbuff.py").read_text().replace("return True", "return"))
     with pytest.raises(gt.GeartrainError, match="returned None"):
         train(regression(), "silent.py:FedBuff", 4, 2)
+
+
+def build_classifier():
+    model = nn.Linear(16, 10)
+    nn.init.zeros_(model.weight)
+    nn.init.zeros_(model.bias)
+    return model
+
+
+def image_loss(model, batch):
+    assert batch["image"].dtype == torch.uint8
+    return nn.functional.cross_entropy(model(batch["image"].flatten(1) / 255), batch["label"])
+
+
+@pytest.mark.extended
+@pytest.mark.newest_torch
+def test_clients_of_flower_datasets_equal_a_plain_loop(monkeypatch):
+    monkeypatch.syspath_prepend(Path(sys.prefix, "programs", "site-packages"))  # see the Makefile
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+    import datasets
+    from PIL import Image
+
+    pixels = np.random.default_rng(0).integers(256, size=(5000, 4, 4), dtype=np.uint8)
+    columns = {"image": [Image.fromarray(image) for image in pixels], "label": np.arange(5000) % 10}
+    images = datasets.DatasetDict(train=datasets.Dataset.from_dict(columns))
+    monkeypatch.setattr(datasets, "load_dataset", lambda **options: images)  # replaces only the download
+    load_client = runpy.run_path("flower_clients.py")["client_data"]
+
+    task = gt.Task(
+        model=build_classifier,
+        loss=image_loss,
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=LR),
+        partition=load_client,
+        clients=100,
+        shuffle=False,
+    )
+    result = train(task, "fedavg:period=2", 4, 3)
+
+    shared = weights(build_classifier())
+    for index in range(2):
+        parts = [load_client(client) for client in draw(100, 3, 0, index)]
+        assert len({len(part) for part in parts}) > 1
+        total = torch.zeros_like(shared)
+        for part in parts:
+            model = build_classifier()
+            nn.utils.vector_to_parameters(shared.clone(), model.parameters())
+            optimizer = torch.optim.SGD(model.parameters(), lr=LR)
+            for start in (0, LOCAL_BATCH):
+                optimizer.zero_grad()
+                image_loss(model, part[start : start + LOCAL_BATCH]).backward()
+                optimizer.step()
+            total += len(part) * weights(model)
+        shared = total / sum(len(part) for part in parts)
+    torch.testing.assert_close(weights(result.model), shared, **CLOSE)
