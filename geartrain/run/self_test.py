@@ -2,7 +2,8 @@
 
 Each family of strategies is represented by one member, with options under which it must equal a plain loop. It trains
 half of the steps through `geartrain.train`, and the other half after resuming from its checkpoint. In the
-family "restart", a worker also dies in the second half.
+family "restart", a worker also dies in the second half. In "quorum", two hosts on this machine train the first half,
+and one of them then loses its checkpoint and gets the state from the other.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ import os
 import pkgutil
 import time
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Literal
 
@@ -31,6 +33,7 @@ from geartrain.common.parts import part_entry_points
 from geartrain.common.units import format_time
 from geartrain.display.result import DisplayItem, Paragraph, Result, render_result_page
 from geartrain.engines.launch.launch import current_launch, join_launch
+from geartrain.engines.real.quorum.lighthouse import loopback_lighthouse
 from geartrain.perf.cluster import Cluster
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.run_files import pretty_json, software_versions, to_jsonable
@@ -39,13 +42,15 @@ from geartrain.results.run_result import RunResult
 from geartrain.run.arguments import resolve_cluster_or_gpu, resolve_worker_count
 from geartrain.run.engines import select_device
 from geartrain.run.execute import shared_temporary_folder
+from geartrain.run.loopback_hosts import run_as_hosts
 from geartrain.run.run import Run
 from geartrain.run.train import default_num_workers, train
 from geartrain.training.task.definition import Task
 
 logger = logging.getLogger(__name__)
 
-Outcome = Literal["passed", "failed", "not checked"]
+Outcome = Literal["passed", "failed", "not checked", "skipped"]
+"""A family is "skipped" if it needs an extra that is not installed. That does not affect the verdict."""
 
 STEPS = 16
 _RESUME_STEP = STEPS // 2
@@ -69,6 +74,7 @@ _CORE_FAMILIES = {
     "decentralized": "dpsgd:graph=uniform,order=adapt_then_combine",
     "servers": "parameter_server",
     "restart": "ddp",
+    "quorum": "ddp",
 }
 """The strategy that stands for each family. `degree` is the smallest divisor of the number of workers above 1."""
 
@@ -148,7 +154,7 @@ class SelfTestReport(Result):
         return "not checked" if "not checked" in outcomes else "passed"
 
     def _headline(self) -> str:
-        total = len(self.families)
+        total = sum(family.outcome != "skipped" for family in self.families)
         count = sum(family.outcome == self.outcome for family in self.families)
         where = f"{self.workers} {'GPU' if self.device == 'cuda' else 'CPU worker'}{'' if self.workers == 1 else 's'}"
         if self.outcome == "failed":
@@ -234,6 +240,8 @@ def _run_self_test(
     strategies = {family: strategy.format(degree=degree) for family, strategy in list_families().items()}
     if launch.is_launched:
         strategies.pop("restart", None)  # that is up to the launcher, which would start the whole test again
+    if launch.is_simulated:
+        strategies.pop("quorum", None)  # its hosts are real processes
     tester = _FamilyTester(workers, device, degree)
 
     make_folder(out)
@@ -288,6 +296,18 @@ class _Block(nn.Module):
         return hidden + self.down(nn.functional.gelu(self.up(self.norm(hidden))))
 
 
+@dataclass(frozen=True)
+class _PlainLoop:
+    """The losses and final weights of a plain loop, and how far those are from the initial ones."""
+
+    losses: list[float]
+    weights: Tensor
+    distance: Tensor
+
+    def weight_error(self, weights: Tensor) -> float:
+        return ((weights - self.weights).norm() / self.distance).item()
+
+
 class _FamilyTester:
     """Holds the task and the plain loop's results, and tests one strategy at a time."""
 
@@ -306,32 +326,33 @@ class _FamilyTester:
         self._make_task = partial(
             Task,
             model=build_model,
-            train_data=TensorDataset(tokens, (7 * tokens + 1) % _VOCAB_SIZE),
+            train_data=_dataset(tokens),
             optimizer=_make_optimizer,
             shuffle=False,
             name="self-test",
         )
         self._task = self._make_task(loss=_loss)
-        self._train_plain_loop(tokens)
+        self._tokens = tokens
+        self._plain_loop = self._train_plain_loop(tokens)
         self._cluster: Cluster | None = None
         self._compute: ComputeModel | None = None
         self.prediction_basis = self._choose_cluster()
 
-    def _train_plain_loop(self, tokens: Tensor) -> None:
+    def _train_plain_loop(self, tokens: Tensor) -> _PlainLoop:
         """Train on the CPU of this process, with nothing of geartrain but the initial weights."""
         model = self._task.build_model(0)
         initial_weights = _flat_weights(model)
         optimizer = _make_optimizer(model)
-        self._losses = []
+        losses = []
         with torch.enable_grad():
             for inputs in tokens.split(self._batch):
-                loss = _loss(model, (inputs, (7 * inputs + 1) % _VOCAB_SIZE))
+                loss = _loss(model, _dataset(inputs).tensors)
                 optimizer.zero_grad()
                 torch.autograd.backward(loss)
                 optimizer.step()
-                self._losses.append(loss.item())
-        self._weights = _flat_weights(model)
-        self._distance = (self._weights - initial_weights).norm()
+                losses.append(loss.item())
+        weights = _flat_weights(model)
+        return _PlainLoop(losses, weights, (weights - initial_weights).norm())
 
     def _choose_cluster(self) -> str:
         """Set the cluster to predict for, if one is known, and return a sentence about it."""
@@ -349,6 +370,8 @@ class _FamilyTester:
 
     def test(self, family: str, strategy: str, folder: Path) -> FamilyResult:
         result = FamilyResult(family=family, strategy=strategy, outcome="not checked")
+        if family == "quorum":
+            return current_launch().on_rank_zero(lambda: self._test_quorum(result, folder))
         if self._workers == 1 and family not in _FAMILIES_FOR_ONE_WORKER:
             return replace(result, reason="this needs at least two workers")
         crash_file = folder.with_suffix(".crash") if family == "restart" else None
@@ -367,6 +390,24 @@ class _FamilyTester:
         except Exception as error:
             return replace(result, outcome="failed", reason=f"{phase} failed: {error}", details=traceback.format_exc())
         return replace(result, step_time=resumed.step_time, predicted_step_time=self._predict(strategy))
+
+    def _test_quorum(self, result: FamilyResult, folder: Path) -> FamilyResult:
+        if find_spec("torchft") is None:
+            return replace(result, outcome="skipped", reason="this needs torchft: pip install 'geartrain[quorum]'")
+        halves = self._tokens.view(STEPS, 2, -1, _SEQ_LEN).clone()
+        halves[_RESUME_STEP, 1] = halves[_RESUME_STEP, 0]  # a host's samples do not count in the step in which it joins
+        plain_loop = self._train_plain_loop(halves.flatten(0, 2))
+        try:
+            with loopback_lighthouse(min_hosts=2) as first, loopback_lighthouse(min_hosts=2) as second:
+                run_host = partial(_run_quorum_host, self._make_task, result.strategy, self._device, (first, second))
+                outcomes = run_as_hosts([partial(run_host, halves[:, host], host, folder) for host in range(2)])
+        except Exception as error:
+            return replace(result, outcome="failed", reason=f"training failed: {error}", details=traceback.format_exc())
+        errors = torch.tensor([plain_loop.weight_error(torch.tensor(weights)) for weights, _ in outcomes])
+        result = replace(result, weight_error=errors.max().item(), step_time=outcomes[0][1])
+        if not errors.max() <= _TOLERANCE:
+            return replace(result, outcome="failed", reason="a host's model has other weights than the plain loop's")
+        return replace(result, outcome="passed")
 
     def _num_workers_for(self, strategy: str) -> int:
         if current_launch().is_launched:  # a server takes one of its processes
@@ -392,14 +433,14 @@ class _FamilyTester:
     def _judge(self, result: FamilyResult, first: RunResult, resumed: RunResult) -> FamilyResult:
         losses = resumed.losses | first.losses
         errors = []
-        for step, expected in enumerate(self._losses, start=1):
+        for step, expected in enumerate(self._plain_loop.losses, start=1):
             errors.append(abs(losses.get(step, torch.inf) - expected) / expected)
-        weight_error = ((_flat_weights(resumed.model) - self._weights).norm() / self._distance).item()
+        weight_error = self._plain_loop.weight_error(_flat_weights(resumed.model))
         result = replace(result, outcome="failed", loss_error=max(errors), weight_error=weight_error)
         for step, error in enumerate(errors, start=1):
             if not error <= _TOLERANCE:
                 when = "before" if step <= _RESUME_STEP else "after"
-                expected = self._losses[step - 1]
+                expected = self._plain_loop.losses[step - 1]
                 return replace(
                     result, reason=f"the loss of step {step}, {when} resuming, is {losses.get(step)}, not {expected}"
                 )
@@ -429,6 +470,45 @@ class _FamilyTester:
         except GeartrainError as error:
             logger.info("No prediction for %s: %s", strategy, error)
             return None
+
+
+def _run_quorum_host(
+    make_task: Callable[..., Task],
+    strategy: str,
+    device: str,
+    lighthouses: Sequence[str],
+    batches: Tensor,
+    host: int,
+    folder: Path,
+) -> tuple[list[float], float | None]:
+    """Train both halves of the steps, each with a lighthouse, and return the final weights and the step time."""
+
+    def train_host(tokens: Tensor, steps: int, lighthouse: str, name: str) -> RunResult:
+        return train(
+            make_task(loss=_loss, train_data=_dataset(tokens.flatten(0, 1))),
+            strategy=strategy,
+            steps=steps,
+            workers=1,
+            batch=tokens.shape[1],
+            device=device,
+            lighthouse=lighthouse,
+            out=folder / name,
+            resume=True,
+            evaluate=False,
+            timeout=_TIMEOUT,
+            progress=False,
+        )
+
+    train_host(batches, _RESUME_STEP, lighthouses[0], f"host-{host}")
+    if host == 0:
+        result = train_host(batches, STEPS, lighthouses[1], "host-0")
+    else:
+        result = train_host(batches[_RESUME_STEP:], STEPS, lighthouses[1], "new-host")
+    return _flat_weights(result.model).tolist(), result.step_time
+
+
+def _dataset(tokens: Tensor) -> TensorDataset:
+    return TensorDataset(tokens, (7 * tokens + 1) % _VOCAB_SIZE)
 
 
 def _loss(model: nn.Module, batch: Any, crash_file: Path | None = None) -> Tensor:

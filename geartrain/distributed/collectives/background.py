@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from geartrain.distributed.collectives.registry import Collective
-from geartrain.training.core.context import Context
+from geartrain.training.core.context import BackgroundTask, Context
 
 
 class BackgroundCollectives:
@@ -27,7 +27,8 @@ class BackgroundCollectives:
         group: Process group used by nothing else.
         function: Default collective. See `geartrain.distributed.collectives.registry`.
         name: Name of the background task.
-        blocks_host: Whether the collectives block the host even on a GPU, as gloo's do, and so need the task.
+        blocks_host: Whether the collectives block the host even on a GPU, as gloo's do, and so need the task. It
+            runs them on the side stream, since a new thread's stream is not ordered with the caller's.
 
     Example:
         collective = BackgroundCollectives(ctx, group, ring_all_reduce)
@@ -50,8 +51,9 @@ class BackgroundCollectives:
         self._requests = ctx.queue()
         self._completions = ctx.queue()
         self._num_pending = 0
-        self._stream = torch.cuda.Stream(ctx.device, priority=-1) if ctx.has_own_gpu and not blocks_host else None
-        if self._stream is None:
+        self._stream = torch.cuda.Stream(ctx.device, priority=-1) if ctx.has_own_gpu else None
+        self._task: BackgroundTask | None = None
+        if self._stream is None or blocks_host:
             # A daemon task does not keep this rank alive while it waits for a peer that has died.
             self._task = ctx.spawn(self._loop, name, daemon=True)
 
@@ -60,9 +62,20 @@ class BackgroundCollectives:
             request = self._requests.get()
             if request is None:  # Sent by `close`.
                 return
-            function, tensors = request
-            function(*tensors, self._group)
+            function, tensors, inputs_ready = request
+            self._run(function, tensors, inputs_ready)
             self._completions.put(tensors)
+
+    def _run(self, function: Collective, tensors: Sequence[Tensor], inputs_ready: torch.cuda.Event | None) -> None:
+        if self._stream is None:
+            function(*tensors, self._group)
+            return
+        assert inputs_ready is not None, "`start` has recorded it"
+        self._stream.wait_event(inputs_ready)
+        for tensor in tensors:
+            tensor.record_stream(self._stream)
+        with torch.cuda.stream(self._stream):
+            function(*tensors, self._group)
 
     def start(self, *tensors: Tensor, function: Collective | None = None) -> None:
         """Enqueue a collective. Do not use its tensors until `wait` returns.
@@ -72,23 +85,20 @@ class BackgroundCollectives:
             function: Collective to run instead of the default.
         """
         function = function or self._function
-        if self._stream is None:
-            self._num_pending += 1
-            self._requests.put((function, tensors))
+        inputs_ready = None if self._stream is None else torch.cuda.current_stream().record_event()
+        if self._task is None:
+            self._run(function, tensors, inputs_ready)
             return
-        self._stream.wait_stream(torch.cuda.current_stream())
-        for tensor in tensors:
-            tensor.record_stream(self._stream)
-        with torch.cuda.stream(self._stream):
-            function(*tensors, self._group)
+        self._num_pending += 1
+        self._requests.put((function, tensors, inputs_ready))
 
     def wait(self) -> None:
         """Block the caller, or on a GPU its stream, until all enqueued collectives have completed."""
-        if self._stream is not None:
-            torch.cuda.current_stream().wait_stream(self._stream)
         while self._num_pending:
             self._completions.get()
             self._num_pending -= 1
+        if self._stream is not None:
+            torch.cuda.current_stream().wait_stream(self._stream)
 
     def ready(self) -> bool:
         """Return whether all enqueued collectives have completed, without blocking."""
@@ -101,7 +111,7 @@ class BackgroundCollectives:
         """Stop the background task."""
         self._requests.put(None)
         # A collective that is still pending waits for a missing peer, so joining would hang.
-        if self._stream is None and self._num_pending == 0:
+        if self._task is not None and self._num_pending == 0:
             self._task.join()
 
 

@@ -22,6 +22,7 @@ from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import BucketExchange, GradientSyncHooks, TaskLoop, TrainingLoop
 from geartrain.training.core.hyperparameters import sgd_momentum
 from geartrain.training.core.membership import Members
+from geartrain.training.core.stateful import on_devices_of
 
 
 class DDPHooks(GradientSyncHooks):
@@ -283,7 +284,8 @@ def _optimizer_state_as_lists(optimizer: Optimizer) -> dict[str, Any]:
 
 def _load_optimizer_state_from_lists(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     groups = []
-    for own, group in zip(optimizer.param_groups, saved["param_groups"], strict=True):
+    saved_groups = on_devices_of(optimizer.param_groups, saved["param_groups"])  # a learning rate may be a tensor
+    for own, group in zip(optimizer.param_groups, saved_groups, strict=True):
         groups.append({key: tuple(value) if isinstance(own.get(key), tuple) else value for key, value in group.items()})
     state = {int(index): values for index, values in saved["state"].items()}
     optimizer.load_state_dict({"state": state, "param_groups": groups})

@@ -73,3 +73,17 @@ def _restore_value(value: Any, state: Any) -> Any:
     else:
         return state
     return value
+
+
+def on_devices_of(own: Any, state: Any) -> Any:
+    """Return a nested `state` with each tensor on the device of the one at the same place in `own`, if there is one.
+
+    State from another host arrives on the CPU, and `load_state_dict` methods may keep the tensors that they are given.
+    """
+    if isinstance(state, Tensor) and isinstance(own, Tensor):
+        return state.to(own.device)
+    if type(state) is dict and isinstance(own, dict):
+        return {key: on_devices_of(own.get(key), value) for key, value in state.items()}
+    if type(state) in (list, tuple) and isinstance(own, list | tuple) and len(own) == len(state):
+        return type(state)(map(on_devices_of, own, state))
+    return state

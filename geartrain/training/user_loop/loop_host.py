@@ -17,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from geartrain.common.errors import RunError, StrategyError
 from geartrain.training.core.quorum import Quorum, QuorumHost
+from geartrain.training.core.stateful import on_devices_of
 
 
 class LoopHost(QuorumHost):
@@ -127,7 +128,7 @@ class LoopHost(QuorumHost):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
         for item, item_state in zip(self.shared, state["shared"], strict=True):
-            item.load_state_dict(item_state)
+            item.load_state_dict(on_devices_of(item.state_dict(), item_state))
         self._scaler_state = state["scaler"]
         self.load_scaler_state()
 

@@ -7,9 +7,9 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import timedelta
 from importlib import import_module
@@ -57,6 +57,17 @@ def import_torchft() -> Any:
         raise ConfigurationError(
             "{} needs torchft: {}\n  pip install 'geartrain[quorum]'", Option("lighthouse"), error
         ) from error
+
+
+@contextmanager
+def loopback_lighthouse(min_hosts: int) -> Iterator[str]:
+    """Run a lighthouse that only this machine can reach, and yield its address."""
+    patience_ms = _NO_TIMEOUT // timedelta(milliseconds=1)
+    server = import_torchft().LighthouseServer("127.0.0.1:0", min_hosts, join_timeout_ms=patience_ms)
+    try:
+        yield f"127.0.0.1:{urlsplit(server.address()).port}"
+    finally:
+        server.shutdown()
 
 
 def find_own_address(lighthouse: str) -> str:
