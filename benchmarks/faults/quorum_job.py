@@ -11,6 +11,7 @@ import re
 import signal
 import subprocess
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,10 +30,11 @@ _POLL_SECONDS = 0.02
 
 @dataclass(frozen=True)
 class Step:
-    """A step that a host has completed, counted from 1, and when it did on the monotonic clock."""
+    """A step that a host has completed, counted from 1, when it did on the monotonic clock, and its weights then."""
 
     number: int
     time: float
+    checksum: str
 
 
 class QuorumJob:
@@ -76,11 +78,13 @@ class QuorumJob:
     def kill_lighthouse(self) -> None:
         send_signal([self._lighthouse], signal.SIGKILL)
 
-    def start(self, host: Host, *, workers: int = 1, script: Path = WORKER, **options: Any) -> None:
+    def start(
+        self, host: Host, *, workers: int = 1, script: Path = WORKER, launcher_args: Sequence[str] = (), **options: Any
+    ) -> None:
         """Run `script` under torchrun. It finds its options as JSON in the variable CHAOS_OPTIONS."""
         options = {"lighthouse": LIGHTHOUSE, "out": str(self.out(host)), **self._options, **options}
         args = ["--nproc-per-node", str(workers), "--log-dir", str(host.temporary_disk.path)]
-        args += ["--start-method", "fork", "--run-path", str(script)]
+        args += [*launcher_args, "--monitor-interval", "0.5", "--start-method", "fork", "--run-path", str(script)]
         environ = {"CHAOS_FOLDER": str(self.logs), "CHAOS_OPTIONS": json.dumps(options)}
         host.start(args, environ, self.logs / f"torchrun-{host.name}")
 
@@ -118,12 +122,20 @@ class QuorumJob:
         """Return the steps of all of the host's launches."""
         path = self.logs / f"steps-{host.name}"
         lines = path.read_text().split("\n")[:-1] if path.exists() else []
-        return [Step(int(number), float(when)) for number, when in map(str.split, lines)]
+        return [Step(int(number), float(when), checksum) for number, when, checksum in map(str.split, lines)]
 
     def last_step(self, host: Host) -> int:
         """Return the number of the host's latest step, or 0."""
-        steps = self.steps(host)
-        return steps[-1].number if steps else 0
+        path = self.logs / f"steps-{host.name}"
+        lines = path.read_bytes()[-200:].split(b"\n")[:-1] if path.exists() else []  # this is polled, so it parses one
+        return int(lines[-1].split()[0]) if lines else 0
+
+    def lost_rounds(self, host: Host) -> int:
+        """Return in how many rounds the work of the host has not counted, because it was behind the others."""
+        return len(re.findall("Joined the other hosts|Missed the exchange", self.output(host)))
+
+    def repeated_exchanges(self, host: Host) -> int:
+        return self.output(host).count("Repeating the exchange")
 
     def saved_step(self, host: Host) -> int:
         """Return the step of the host's latest complete checkpoint, or 0."""
@@ -163,11 +175,11 @@ class QuorumJob:
 
     def wait_for_transfer(self, host: Host, num_bytes: int) -> None:
         """Wait until `host` has received `num_bytes` within a tenth of a second, which heartbeats do not add up to."""
+        counts = deque[int](maxlen=round(0.1 / _POLL_SECONDS) + 1)
 
         def is_receiving() -> bool:
-            before = received_bytes(host)
-            time.sleep(0.1)
-            return received_bytes(host) - before >= num_bytes
+            counts.append(received_bytes(host))
+            return counts[-1] - counts[0] >= num_bytes
 
         self.wait_until(is_receiving, f"{host.name} receives data")
 

@@ -16,6 +16,10 @@ from torch.utils.data import TensorDataset
 import geartrain as gt
 from benchmarks.faults.hosts import append_output_to
 from geartrain.common.errors import GeartrainError
+from geartrain.training.checksum import tensor_checksum
+from geartrain.training.core.local_shards import local_tensor
+
+_checksum = "-"  # of the first layer after the latest step
 
 
 def begin() -> dict[str, Any]:
@@ -28,10 +32,10 @@ def begin() -> dict[str, Any]:
     return json.loads(os.environ["CHAOS_OPTIONS"])
 
 
-def log_step(number: int) -> None:
-    """Tell the `QuorumJob` of a completed step."""
+def log_step(number: int, checksum: str = "-") -> None:
+    """Tell the `QuorumJob` of a completed step, and of the weights after it."""
     with open(Path(os.environ["CHAOS_FOLDER"], f"steps-{socket.gethostname()}"), "a") as file:
-        file.write(f"{number} {time.monotonic()}\n")
+        file.write(f"{number} {time.monotonic()} {checksum}\n")
 
 
 def build_model(width: int) -> nn.Module:
@@ -47,20 +51,26 @@ def loss(model: nn.Module, batch: list[Tensor]) -> Tensor:
 def build_task(width: int, step_seconds: float, float16: bool = False, **options: Any) -> gt.Task:
     """Return a task with buffers, optimizer state and a schedule, all of which a host that joins must get."""
     inputs = torch.randn(512, 6, generator=torch.Generator().manual_seed(0))
+
+    def after_step(model: nn.Module, step: int) -> None:
+        global _checksum
+        _checksum = tensor_checksum(local_tensor(next(model.parameters())))[:8]
+        time.sleep(step_seconds)
+
     return gt.Task(
         model=lambda: build_model(width),
         train_data=TensorDataset(inputs, inputs.flip(1)),
         loss=loss,
         optimizer=lambda model: torch.optim.AdamW(model.parameters(), lr=0.003),
         lr_scheduler=lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 50 / (50 + step)),
-        after_step=lambda model, step: time.sleep(step_seconds),
+        after_step=after_step,
         autocast=torch.float16 if float16 else None,
         **options,
     )
 
 
 def on_log(metrics: gt.StepMetrics) -> gt.Action | None:
-    log_step(metrics.step)
+    log_step(metrics.step, _checksum)
     stop = Path(os.environ["CHAOS_FOLDER"], "stop")
     return gt.Action.STOP if stop.exists() and metrics.step >= int(stop.read_text()) else None
 

@@ -151,12 +151,45 @@ def sigterm_ends_a_long_exchange(hosts, logs):
 
 
 @scenario
-def a_host_that_hangs_or_has_a_frozen_worker_is_given_up(hosts, logs):
+def one_worker_of_a_host_freezes(hosts, logs):
+    """The others go on before that host would end itself, so it can join them again."""
+    for number, strategy in enumerate(["diloco:period=4", "parallel:dp_shard=2,replicate=ddp"]):
+        with QuorumJob(hosts, logs / str(number), steps=10**6, strategy=strategy) as job:
+            job.start(hosts[0], workers=2)
+            job.start(hosts[1], workers=2)
+            job.wait_for_steps(hosts[:2], 10)
+            frozen = max(hosts[1].workers())
+            send_signal([frozen], signal.SIGSTOP)
+            job.wait_for_steps(hosts[:1], 10)
+            send_signal([frozen], signal.SIGCONT)
+            job.wait_for_steps(hosts[:2], 10)
+            job.stop(job.last_step(hosts[0]) + 15)
+            assert_same_model(job, hosts[:2])
+
+
+@scenario
+def nobody_waits_for_the_period_of_a_host_that_has_missed_a_round(hosts, logs):
+    fast, slow = hosts[:2]
+    limit_link(slow, 1e6)
+    with QuorumJob(hosts, logs, steps=10**6, width=256, strategy="diloco:period=4") as job:
+        job.start(slow, step_seconds=4)
+        job.wait_for_steps([slow], 1)
+        job.start(fast, step_seconds=0.2)
+        job.wait_until(lambda: job.last_step(slow) == 3, "the slow host is in the last step of its period")
+        job.wait_for_transfer(slow, 5000)
+        send_signal(slow.processes(), signal.SIGSTOP)
+        job.wait_for_steps([fast], 3)
+        send_signal(slow.processes(), signal.SIGCONT)
+        job.wait_until(lambda: "Missed" in job.output(slow), "the slow host learns that it is behind")
+        before = job.last_step(fast)
+        job.wait_until(lambda: job.last_step(slow) == 7, "it is in the last step of its next period")
+        assert job.last_step(fast) > before + 4
+
+
+@scenario
+def a_host_that_hangs_is_given_up(hosts, logs):
     with QuorumJob(hosts, logs, min_hosts=1, steps=10**6) as job:
         job.start(hosts[0])
-        job.start(hosts[1], workers=2)
-        job.wait_for_steps(hosts[:2], 10)
-        send_signal([max(hosts[1].workers())], signal.SIGSTOP)
         job.wait_for_steps(hosts[:1], 10)
         job.start(hosts[2], step_seconds=1000, timeout="8 s")
         assert job.wait_for_exit(hosts[2:]) == [1]

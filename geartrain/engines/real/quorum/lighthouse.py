@@ -113,6 +113,7 @@ class Lighthouse:
         self.is_lost = False
         self._host_id = host_id
         self._is_healthy = is_healthy
+        self._is_paused = False
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._send_heartbeats, name="heartbeats", daemon=True)
         self._thread.start()
@@ -122,8 +123,13 @@ class Lighthouse:
         self._closed.set()
         self._thread.join(2 * _HEARTBEAT_TIMEOUT)  # a thread that wakes in native code would abort an exiting process
 
+    def pause(self) -> None:
+        """Send no heartbeats until the next request, so that the lighthouse does not make others wait for it."""
+        self._is_paused = True
+
     def ask(self, request: Request) -> Future[list[Request]]:
         """Ask for a quorum, and return the requests of the hosts in it. The list is empty if the call has failed."""
+        self._is_paused = False
         future = Future[list[Request]]()
         # A thread, because the call cannot be interrupted.
         threading.Thread(target=lambda: future.set_result(self._call(request)), name="quorum", daemon=True).start()
@@ -154,7 +160,7 @@ class Lighthouse:
         while not self._closed.is_set():
             begin = time.monotonic()
             try:
-                if self._is_healthy():
+                if self._is_healthy() and not self._is_paused:
                     self._client.heartbeat(self._host_id, timedelta(seconds=_HEARTBEAT_TIMEOUT))
                     silence = 0.0
             except (RuntimeError, TimeoutError):

@@ -67,12 +67,16 @@ class Links:
 
     Messages are flat `uint8` tensors on the CPU. Those with the same peer and tag arrive in order.
 
+    Args:
+        is_healthy: While it returns False, idle connections are silent, so that the peers give this worker up.
+
     Attributes:
         error: Why the connections are closed, or None while they are open.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_healthy: Callable[[], bool] = lambda: True) -> None:
         self.error: str | None = None
+        self._is_healthy = is_healthy
         self._links: dict[int, _Link] = {}
         self._threads: list[threading.Thread] = []
         self._lock = threading.Lock()  # guards the messages
@@ -170,7 +174,8 @@ class Links:
                 item = link.outbox.get(timeout=_KEEPALIVE_SECONDS)
             except queue.Empty:
                 is_busy = time.monotonic() - self._last_transfer < _KEEPALIVE_SECONDS
-                self._write(link, memoryview(_HEADER.pack(_BUSY if is_busy else _IDLE, 0)))
+                if self._is_healthy():
+                    self._write(link, memoryview(_HEADER.pack(_BUSY if is_busy else _IDLE, 0)))
                 continue
             if item is None:
                 return

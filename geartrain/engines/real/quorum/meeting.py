@@ -121,8 +121,9 @@ def find_newest(requests: Sequence[Request]) -> list[Request]:
     running = [request for request in requests if request.version.rounds > 0]
     if running and newest.version.rounds == 0:
         # A checkpoint from within the current period is no reason to discard what the others have computed in it.
+        # That includes the step that they are in, which a pre-empted host has completed alone.
         newest_running = max(running, key=age)
-        if newest.version.step <= newest_running.step:
+        if newest.version.step <= newest_running.step + 1:
             newest = newest_running
     return [request for request in requests if request.version.name == newest.version.name]
 
@@ -161,10 +162,18 @@ def must_go_alone(own: Request, requests: Sequence[Request]) -> bool:
 
 
 def count_votes(own: Request, requests: Sequence[Request]) -> bool:
-    """Return whether the round of `own` has succeeded on all of its hosts that remain."""
+    """Return whether the round of `own` has succeeded on all of its hosts that remain.
+
+    A host that was away for a moment may find others in another attempt at the same round. Only one attempt may count.
+    But a host that only waits to repeat cannot fail a last round, which `plan_round` would repeat without it again.
+    """
     for request in requests:
-        if request.purpose == "vote" and request.round == own.round and not request.succeeded:
-            return False
-        if request.purpose == "repeat" and request.version.name == own.version.name:  # it has voted without this host
-            return False
+        if request.purpose == "vote" and request.round == own.round:
+            if not request.succeeded:
+                return False
+        elif request.version.name == own.version.name:
+            if request.purpose == "vote":
+                return False
+            if request.purpose == "repeat" and not own.is_finishing:
+                return False
     return True

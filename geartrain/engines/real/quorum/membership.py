@@ -3,8 +3,7 @@
 A host asks for a quorum twice in a round: to learn the members, and to vote on the outcome. Its first worker asks for
 all of them, so a host is present or absent as a whole.
 
-torchft's `Manager` is not used. It needs the same number of workers on all hosts, takes hosts at the same step to have
-the same weights, and cannot stop waiting when the host is told to save.
+docs/decisions.md says why torchft's `Manager` and its `should_commit` cannot do this.
 """
 
 from __future__ import annotations
@@ -22,7 +21,6 @@ from dataclasses import asdict
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from pydantic import TypeAdapter
 from torch import Tensor
 
@@ -40,10 +38,12 @@ from geartrain.engines.real.quorum.meeting import (
     WorkerAddress,
     count_votes,
     find_job,
+    find_newest,
     must_go_alone,
     plan_round,
 )
 from geartrain.engines.real.quorum.state_transfer import receive_state, send_state
+from geartrain.engines.real.quorum.workers import HostWorkers, WorkerHeartbeats
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.context import Context
 from geartrain.training.core.membership import Members, Membership, SharedState
@@ -74,7 +74,8 @@ class TorchftQuorum(Quorum):
         self, ctx: Context, recorder: RankLogRecorder, lighthouse: str, timeout: float, seed: int | None = None
     ) -> None:
         import_torchft()
-        self._workers = _HostWorkers(ctx)
+        self._ctx = ctx
+        self._workers = HostWorkers(ctx)
         self._recorder = recorder
         self._lighthouse_address = lighthouse
         self._timeout = timeout
@@ -84,6 +85,7 @@ class TorchftQuorum(Quorum):
         self.seed = random_seed if seed is None else seed
         self._group: QuorumGroup | None = None
         self._lighthouse: Lighthouse | None = None
+        self._heartbeats: WorkerHeartbeats | None = None
         self._listener: socket.socket | None = None
         self._shared_state: SharedState | None = None
 
@@ -140,6 +142,8 @@ class TorchftQuorum(Quorum):
         self._last_round_end = time.monotonic()
         self._progress = (host.step, progress_count())
         self._progress_time = time.monotonic()
+        if self._heartbeats is None:
+            self._heartbeats = WorkerHeartbeats(self._ctx, self._id)
         if self._workers.rank == 0 and self._lighthouse is None:
             self._lighthouse = Lighthouse(self._lighthouse_address, self._id, self._is_healthy)
 
@@ -165,6 +169,9 @@ class TorchftQuorum(Quorum):
     def close(self) -> None:
         self._close_group()
         self._close_lighthouse()
+        if self._heartbeats is not None:
+            self._heartbeats.close()
+        self._heartbeats = None
         if self._listener is not None:
             self._listener.close()
         self._listener = None
@@ -210,6 +217,8 @@ class TorchftQuorum(Quorum):
                 continue
             self._connect(planned)
             if self._is_alone:
+                if requests and self._workers.rank == 0:
+                    logger.info("Missed the exchange of step %d, which the other hosts have completed", own.step + 1)
                 return planned
             if planned.ends_job:
                 self._agree_on_final_model(planned, own)
@@ -306,7 +315,11 @@ class TorchftQuorum(Quorum):
                 f"the other hosts of the lighthouse {self._lighthouse_address} train something else:"
                 f"{''.join(differences)}\n  give all hosts the same options, and each job its own lighthouse"
             )
-        return own, [request for request in requests if request.job == job]
+        requests = [request for request in requests if request.job == job]
+        if self._lighthouse is not None and own not in find_newest(requests) and purpose in ("vote", "repeat"):
+            # The others have gone on without this host, which may now compute for a whole period before it asks again.
+            self._lighthouse.pause()
+        return own, requests
 
     def _wait_for_quorum(self, own: Request) -> list[Request]:
         """Return the requests of a quorum that has `own` in it, or leave the job and return none."""
@@ -349,11 +362,15 @@ class TorchftQuorum(Quorum):
             self._progress = progress
             self._progress_time = time.monotonic()
         if time.monotonic() - self._progress_time < self._timeout:
-            return True
+            return self._are_workers_alive()
         group = self._group
         if group is not None:
             group.links.abort(f"this host has made no progress for {self._timeout:g} s")
         return False
+
+    def _are_workers_alive(self) -> bool:
+        heartbeats = self._heartbeats
+        return heartbeats is not None and heartbeats.are_all_alive()
 
     def _close_lighthouse(self) -> None:
         if self._lighthouse is not None:
@@ -383,7 +400,7 @@ class TorchftQuorum(Quorum):
         rank = endpoints.index(self._addresses[self._workers.rank].endpoint)
         self._group_name = planned.name
         self._group_hosts = hosts
-        self._group = QuorumGroup(Links(), rank, len(endpoints), self._recorder)
+        self._group = QuorumGroup(Links(self._are_workers_alive), rank, len(endpoints), self._recorder)
         if self._wants_to_leave:
             self.leave()
         with self._recorder.record_blocked_time("quorum"):
@@ -520,27 +537,6 @@ class _QuorumMembership(Membership):
 
     def finish_round(self, succeeded: bool) -> bool:
         return self._quorum.finish_round(succeeded)
-
-
-class _HostWorkers:
-    """Lets the workers of one host exchange small JSON values."""
-
-    def __init__(self, ctx: Context) -> None:
-        self.rank = ctx.rank
-        self._size = ctx.num_workers
-        self._group = ctx.group(range(self._size), gloo=True) if self._size > 1 else None
-
-    def share(self, value: Any) -> list[Any]:
-        """Return the value of each worker."""
-        if self._group is None:
-            return [value]
-        text = bytearray(json.dumps(value).encode())
-        longest = torch.tensor([len(text)], device="cpu")
-        dist.all_reduce(longest, dist.ReduceOp.MAX, group=self._group)
-        sent = torch.frombuffer(text.ljust(int(longest)), dtype=torch.uint8)
-        gathered = [torch.empty_like(sent) for _ in range(self._size)]
-        dist.all_gather(gathered, sent, group=self._group)
-        return [json.loads(received.numpy().tobytes()) for received in gathered]
 
 
 def _digest(value: Any) -> str:

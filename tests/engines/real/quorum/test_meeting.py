@@ -46,8 +46,9 @@ def test_hosts_at_the_same_step_with_other_weights_do_not_mix():
     assert plan(request("a", twin), request("b"), request("c")) == ("bc", "a")
 
 
-@pytest.mark.parametrize(("saved_step", "expected"), [(14, ("a", "b")), (16, ("b", "a"))])
+@pytest.mark.parametrize(("saved_step", "expected"), [(14, ("a", "b")), (16, ("a", "b")), (17, ("b", "a"))])
 def test_a_checkpoint_wins_only_if_it_is_ahead_of_the_job(saved_step, expected):
+    """The job is in its 16th step. A host that is pre-empted in it completes it alone, and saves."""
     assert plan(request("a", step=15), request("b", Version(name="saved", step=saved_step))) == expected
 
 
@@ -76,6 +77,19 @@ def test_a_round_counts_only_if_it_has_succeeded_on_all_that_remain():
     assert count_votes(own, [own, request("b", NEW), request("c", STALE, "vote", round="3")])
     assert not count_votes(own, [own, request("b", purpose="vote", round="4")])
     assert not count_votes(own, [own, request("b", purpose="repeat")])
+
+
+def test_two_attempts_at_one_round_do_not_both_count():
+    late = request("a", purpose="vote", round="4", succeeded=True)
+    repeated = request("b", purpose="vote", round="4 again", succeeded=True)
+    assert [count_votes(own, [late, repeated]) for own in (late, repeated)] == [False, False]
+
+
+def test_a_host_that_is_left_out_of_the_last_round_cannot_fail_it():
+    waiting = request("b", purpose="repeat")
+    assert plan(request("a", purpose="repeat", is_finishing=True), waiting) == ("a", "")
+    own = request("a", purpose="vote", round="4", succeeded=True, is_finishing=True)
+    assert count_votes(own, [own, waiting])
 
 
 def test_hosts_of_another_job_cannot_displace_the_running_one():

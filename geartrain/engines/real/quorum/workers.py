@@ -1,0 +1,84 @@
+"""The workers of one host, which are present in a quorum or absent from it together."""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from geartrain.common.torch_compat import ForwardingGroup
+from geartrain.training.core.context import Context
+
+_BEAT_SECONDS = 0.5
+_SILENCE_SECONDS = 2.0  # it adds to the time until other hosts give this one up; chosen
+
+
+class HostWorkers:
+    """Lets the workers of one host exchange small JSON values."""
+
+    def __init__(self, ctx: Context) -> None:
+        self.rank = ctx.rank
+        self._size = ctx.num_workers
+        self._group = ctx.group(range(self._size), gloo=True) if self._size > 1 else None
+
+    def share(self, value: Any) -> list[Any]:
+        """Return the value of each worker."""
+        if self._group is None:
+            return [value]
+        text = bytearray(json.dumps(value).encode())
+        longest = torch.tensor([len(text)], device="cpu")
+        dist.all_reduce(longest, dist.ReduceOp.MAX, group=self._group)
+        sent = torch.frombuffer(text.ljust(int(longest)), dtype=torch.uint8)
+        gathered = [torch.empty_like(sent) for _ in range(self._size)]
+        dist.all_gather(gathered, sent, group=self._group)
+        return [json.loads(received.numpy().tobytes()) for received in gathered]
+
+
+class WorkerHeartbeats:
+    """Tells each worker of a host whether all of them are running, until it is closed. All must create one.
+
+    A frozen worker blocks the others of its host, whose threads would go on assuring other hosts that it is alive.
+
+    Args:
+        host_id: See `Request.host`.
+    """
+
+    def __init__(self, ctx: Context, host_id: str) -> None:
+        self._rank = ctx.rank
+        self._keys = [f"geartrain/heartbeat/{host_id}/{rank}" for rank in range(ctx.num_workers)]
+        self._heard = [time.monotonic()] * ctx.num_workers
+        self._closed = threading.Event()
+        self._thread = None
+        if ctx.num_workers > 1:
+            group = ctx.workers.inner if isinstance(ctx.workers, ForwardingGroup) else ctx.workers
+            store = group.get_group_store().clone()  # a connection serves one thread at a time
+            self._thread = threading.Thread(target=self._beat, args=(store,), name="worker heartbeats", daemon=True)
+            self._thread.start()
+
+    def are_all_alive(self) -> bool:
+        """Return whether all workers have been heard lately. Any thread may call this."""
+        return self._thread is None or time.monotonic() - min(self._heard) < _SILENCE_SECONDS
+
+    def close(self) -> None:
+        self._closed.set()
+        if self._thread is not None:
+            self._thread.join(_SILENCE_SECONDS)  # a thread that wakes in native code would abort an exiting process
+
+    def _beat(self, store: Any) -> None:
+        with suppress(RuntimeError):  # without its store, the launch is about to end
+            for key in self._keys:
+                store.add(key, 0)  # or reading it would block
+            counts = store.multi_get(self._keys)
+            while not self._closed.is_set():
+                store.add(self._keys[self._rank], 1)
+                previous = counts
+                counts = store.multi_get(self._keys)
+                for rank, count in enumerate(counts):
+                    if count != previous[rank]:
+                        self._heard[rank] = time.monotonic()
+                self._closed.wait(_BEAT_SECONDS)
