@@ -18,7 +18,7 @@ _OPTION_GROUPS = {
     "Training": (
         "steps epochs completed-steps tokens examples data batch batch-per-worker batch-split seed seeds lr-scales"
     ),
-    "Goals": "target-loss target-metric max-time budget min-efficiency statistics",
+    "Goals": "target-loss target-metric max-time budget min-efficiency",
     "Evaluation": "evaluate evaluate-every keep-best charge-evaluation",
     "Timing": "compute simulate measured-step-time real-clock repeatable shapes-only share-ranks fake-cuda",
     "Resuming and failures": (

@@ -15,7 +15,7 @@ def describe_gain_over_uniform_layout(candidate: PlanCandidate) -> str:
     uniform = candidate.best_uniform
     if uniform is None:
         return "no uniform layout was found to fit"
-    gain = uniform.effective_time_per_sample / candidate.effective_time_per_sample - 1
+    gain = uniform.time_per_sample / candidate.time_per_sample - 1
     tight = ", memory tight" if uniform.analytical.verdict == "tight" else ""
     return (
         f"{abs(gain):.1%} {'more' if gain >= 0 else 'less'} throughput than the best uniform layout "

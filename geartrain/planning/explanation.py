@@ -48,8 +48,6 @@ def plan_notes(predict: Predictor, best: PlanCandidate, best_with_all: PlanCandi
     """Yield sentences on the numbers of workers and servers, then caveats. `best_with_all` uses all workers."""
     yield from _explain_worker_count(best, best_with_all)
     yield from _explain_server_count(predict, best)
-    if predict.request.statistics:
-        yield f"learning: {predict.request.statistics.provenance}"
     if predict.gathers_for_update(best.strategy, best.ranks):
         yield "Muon gathers each matrix for its update. The step time leaves that out, so training will be slower."
     yield from dict.fromkeys(best.analytical.notes)

@@ -64,7 +64,6 @@ def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
         "best_uniform_step_time": best.best_uniform.step_time if best.best_uniform else None,
         "options": format_options(best.strategy),
         "step_time": best.step_time,
-        "steps_factor": best.relative_step_count,
         "analytical": best.analytical.as_json(),
         "simulated": best.simulated.as_json() if best.simulated else None,
         "command": as_command(plan, names),
@@ -75,7 +74,6 @@ def as_json(plan: Plan, names: ModelAndClusterNames) -> dict[str, Any]:
                 "batch": candidate.batch,
                 "activation_checkpoint": candidate.activation_checkpoint,
                 "step_time": candidate.step_time,
-                "steps_factor": candidate.relative_step_count,
                 "simulated": candidate.simulated is not None,
             }
             for candidate in plan.runners_up

@@ -91,7 +91,7 @@ class MeshSearch:
         if best is None:
             best = self._search_from(offloaded)
         elif best.analytical.verdict == "tight":  # offloading may pay for itself with larger micro-batches
-            faster = self._find_fastest(offloaded, best.effective_time_per_sample)
+            faster = self._find_fastest(offloaded, best.time_per_sample)
             if faster is not None:
                 best = self._hill_climb(faster)
         return [] if best is None else [best, *self._best_of_other_meshes(best, num_meshes - 1)]

@@ -102,7 +102,7 @@ def _runner_up_figures(job: JobEstimate) -> Iterator[FigureView]:
     bars = []
     for candidate in candidates[:_MAX_CHARTED_LAYOUTS]:
         step = candidate.analytical
-        seconds = candidate.effective_time_per_sample * best.batch
+        seconds = candidate.time_per_sample * best.batch
         parts = (step.compute + step.codec, step.exposed_communication, step.wait + step.bubble)
         segments = [part * seconds / step.step_time for part in parts]
         bars.append(

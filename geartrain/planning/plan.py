@@ -77,8 +77,6 @@ def plan(given: PlanJob) -> PlanResult:
             files. The result has them as `config_files`, and its `save` writes them. A fine-tune has them anyway.
         min_efficiency: Lowest acceptable per-worker throughput relative to a single worker, from 0 to 1. Fewer workers
             are used if needed.
-        statistics: Output folder of a `geartrain.compare` with a target. Strategies that change convergence are then
-            considered too, using their measured steps to the target.
         progress: See `geartrain.compare`.
 
     Raises:

@@ -6,7 +6,6 @@ import math
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from geartrain.common.amounts import parse_dollars
 from geartrain.common.errors import ConfigurationError, PlacementError
@@ -15,7 +14,7 @@ from geartrain.display.progress import ProgressOption
 from geartrain.perf.cluster import Cluster, Placement, typical_cluster
 from geartrain.perf.cluster.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.perf.cluster.gpu_prices import PricesLike
-from geartrain.perf.graph.framework_profiles import EAGER, FrameworkSpec, load_framework
+from geartrain.perf.graph.framework_profiles import EAGER, FrameworkSpec
 from geartrain.perf.workload.spec import Workload, WorkloadSpec
 from geartrain.planning.batch_size import allowed_local_batch_sizes, default_lm_batch_size
 from geartrain.planning.emit.registry import EMIT_TARGETS, framework_for_target
@@ -38,9 +37,6 @@ from geartrain.run.arguments import ClusterLike
 from geartrain.run.run import Run
 from geartrain.strategies.model_parallel.search_space import LAYOUTS_BY_FRAMEWORK, LayoutSearchSpace
 
-if TYPE_CHECKING:
-    from geartrain.planning.convergence_stats import ConvergenceStats
-
 
 @dataclass(frozen=True, kw_only=True)
 class PlanJob(JobConfig):
@@ -56,7 +52,6 @@ class PlanJob(JobConfig):
     price: PricesLike | None = None
     emit: str | None = None
     min_efficiency: float = 0.0
-    statistics: str | Path | None = None
     progress: ProgressOption = None
 
     def __post_init__(self) -> None:
@@ -128,23 +123,9 @@ class PlanJob(JobConfig):
         """The framework that was given, or that `emit` or `data` implies."""
         if self.emit:
             return framework_for_target(self.emit, self.parsed_framework)
-        if self.data and not self.statistics:
+        if self.data:
             return self.parsed_framework or TRANSFORMERS
         return self.parsed_framework
-
-    @cached_property
-    def convergence_stats(self) -> ConvergenceStats | None:
-        """The comparison in the folder `statistics`."""
-        if not self.statistics:
-            return None
-        from geartrain.planning.convergence_stats import ConvergenceStats  # slow to import
-
-        stats = ConvergenceStats.read(Path(self.statistics))
-        if not load_framework(self.planned_framework or EAGER).is_eager:
-            raise ConfigurationError(
-                "{} ranks strategies that only geartrain has; plan for no other framework", Option("statistics")
-            )
-        return stats
 
     def build_request(self, hardware: str | Cluster, workers: int, uniform_only: bool) -> PlanRequest:
         """Return the planner's input for `workers` devices of a GPU type or a cluster."""
@@ -161,11 +142,11 @@ class PlanJob(JobConfig):
             compute=self.compute,
             framework=self.planned_framework,
         ).to_spec()
-        if spec.framework is None and is_fine_tune(spec.workload) and not self.statistics:
+        if spec.framework is None and is_fine_tune(spec.workload):
             spec = replace(spec, framework=TRANSFORMERS)
         spec = with_settings(spec, None, None, self.fused_loss)
         has_settings = self.micro_batch is not None or self.gradient_checkpointing is not None
-        layouts_only = (gpu is not None and not self.statistics) or not spec.framework_profile.is_eager or has_settings
+        layouts_only = gpu is not None or not spec.framework_profile.is_eager or has_settings
         layout_space = _framework_layouts(spec.framework_profile.name, spec.workload, self.emit)
         layout_space = replace(layout_space, microbatch_size=self.micro_batch)
         if self.gradient_checkpointing is not None:
@@ -188,7 +169,6 @@ class PlanJob(JobConfig):
             may_fuse_loss=self.fused_loss is None and can_fuse_loss(spec.workload, spec.assumed_framework),
             may_use_8bit_optimizer=chooses_optimizer and can_use_8bit_optimizer(spec.workload, cluster.nodes[0].device),
             min_efficiency=self.min_efficiency,
-            statistics=self.convergence_stats,
             layouts_only=layouts_only,
             uniform_only=uniform_only or has_settings,
             num_alternatives=0 if uniform_only else PlanRequest.num_alternatives,

@@ -165,7 +165,7 @@ class PlanResult(Result):
             if saving >= _MIN_REPORTED_SAVING and not variant.is_memory_tight:
                 yield f"{setting}: {saving:.0%} less time"
         if faster := self.plan.faster_inexact_candidates:
-            saving = 1 - faster[0].effective_time_per_sample / self.plan.best.effective_time_per_sample
+            saving = 1 - faster[0].time_per_sample / self.plan.best.time_per_sample
             yield f"{faster[0].strategy} saves {saving:.0%} per sample, but changes convergence"
 
     def _summary_fields(self) -> Iterator[Paragraph]:

@@ -5,8 +5,8 @@
     workers      all, or as many as reach the minimum efficiency, or fewer if as fast
     layouts      device meshes, micro-batch sizes and activation checkpointing; see `MeshSearch`
     strategies   the others that are equivalent to synchronous training, tuned one option at a time
-    ranking      seconds per sample, times the relative step count if measured; strategies that change
-                 convergence are also evaluated with all workers, and across sharded replicas if they do not fit
+    ranking      seconds per sample; strategies that change convergence are not ranked, but listed if they are
+                 faster, also with all workers, and across sharded replicas if they do not fit
 
 Source: the planning procedure of Zou and others, 2017, arXiv 1709.06622. The search over strategies is ours.
 """
@@ -33,7 +33,7 @@ from geartrain.planning.predict.memory_remedy import required_accumulation_facto
 from geartrain.planning.predictor import Predictor, ProgressFn
 from geartrain.planning.settings import with_workload_options
 from geartrain.planning.types import Plan, PlanCandidate, PlanRequest
-from geartrain.strategies import STRATEGY_REGISTRY, parse
+from geartrain.strategies import parse
 from geartrain.strategies.model_parallel.search_space import list_hybrid_sharding_variants
 from geartrain.strategies.options import CheckpointOptions
 from geartrain.training.core.strategy import Strategy
@@ -112,14 +112,12 @@ def _plan(predict: Predictor) -> Plan:
     inexact = _convergence_changing_candidates(predict, candidates[0])
     if ranks != request.ranks:  # they communicate less, so the workers that were dropped may still help them
         inexact += _convergence_changing_candidates(predict, best_with_all)
-    measured = [candidate for candidate in inexact if str(candidate.strategy) in _relative_steps_to_converge(request)]
-    ranked = sorted([*candidates, *_best_per_strategy(measured)], key=lambda candidate: candidate.ranking_score)
+    ranked = sorted(candidates, key=lambda candidate: candidate.ranking_score)
     if not (ranked[0].layout or ranked[0].found_by):  # simulating a layout would only replay its step graph
         ranked = reranking.rerank_by_simulation(ranked, predict)
     best = ranked[0]
-    unmeasured = _best_per_strategy([candidate for candidate in inexact if candidate not in measured])
-    to_beat = best.effective_time_per_sample / _MIN_SPEEDUP_FOR_MORE_WORKERS
-    faster = [candidate for candidate in unmeasured if candidate.effective_time_per_sample < to_beat]
+    to_beat = best.time_per_sample / _MIN_SPEEDUP_FOR_MORE_WORKERS
+    faster = [candidate for candidate in _best_per_strategy(inexact) if candidate.time_per_sample < to_beat]
     return Plan(
         request=request,
         best=best,
@@ -268,9 +266,7 @@ def _server_counts_to_try(predict: Predictor, ranks: int, batch: int) -> list[in
     return [count for count in sorted(counts) if 1 <= count <= 2 * ranks]
 
 
-def _evaluate_candidate(
-    predict: Predictor, strategy: Strategy, ranks: int, batch: int, factor: float = 1.0
-) -> PlanCandidate | None:
+def _evaluate_candidate(predict: Predictor, strategy: Strategy, ranks: int, batch: int) -> PlanCandidate | None:
     """Predict the cost of one training configuration, using more micro-batches if it would run out of memory.
 
     Returns None if it is invalid or still does not fit.
@@ -281,7 +277,7 @@ def _evaluate_candidate(
             predict.record_rejection(strategy, "its workers exchange nothing here: all would do the same work")
             return None
         if prediction.fits:
-            return PlanCandidate(analytical=prediction, relative_step_count=factor)
+            return PlanCandidate(analytical=prediction)
         excess = required_accumulation_factor(prediction)
         smaller = search_space.with_more_microbatches(strategy, ranks, batch, excess)
         # A schedule that runs all forward passes first saves nothing, however many micro-batches it gets.
@@ -355,50 +351,30 @@ def _smaller_world_sizes(request: PlanRequest) -> list[int]:
     return [2**power for power in range(request.ranks.bit_length()) if 2**power < request.ranks]
 
 
-def _relative_steps_to_converge(request: PlanRequest) -> dict[str, float]:
-    return dict(request.statistics.relative_steps_to_target) if request.statistics else {}
-
-
 def _convergence_changing_candidates(predict: Predictor, best: PlanCandidate) -> list[PlanCandidate]:
     """Predict the speed of strategies that may converge differently, at the world size and batch size of `best`.
 
-    Each is tried with its default options, and with any options whose convergence was measured.
+    Each is tried with its default options.
     """
     request = predict.request
-    if request.layouts_only:
-        return []
-    factors = _relative_steps_to_converge(request)
-    inexact_names = search_space.convergence_changing_strategies()
-    measured = []
-    for text in factors:
-        name = text.partition(":")[0]
-        if name in inexact_names:
-            measured.append(text)
-        elif name not in STRATEGY_REGISTRY:
-            predict.record_rejection(text, "it is not built in, and a comparison saves only its name")
-    unconverged = request.statistics.steps_without_reaching_target if request.statistics else {}
-    for text, steps in unconverged.items():
-        predict.record_rejection(text, f"it did not reach the target within {steps} steps")
-    if best.ranks == 1:
+    if request.layouts_only or best.ranks == 1:
         return []
 
     candidates = []
-    for text in dict.fromkeys([*measured, *inexact_names]):
-        if text in unconverged:
-            continue
-        strategy = parse(text)
-        if text not in measured and best.ranks > _MAX_SIMULATED_WORKERS and not strategy.has_analytical_model:
+    for name in search_space.convergence_changing_strategies():
+        strategy = parse(name)
+        if best.ranks > _MAX_SIMULATED_WORKERS and not strategy.has_analytical_model:
             reason = f"its step would have to be simulated for {best.ranks} workers; `predict` does that"
-            predict.record_rejection(text, reason)
+            predict.record_rejection(name, reason)
             continue
-        candidate = _evaluate_convergence_changing_strategy(predict, strategy, best, factors.get(text, 1.0))
+        candidate = _evaluate_convergence_changing_strategy(predict, strategy, best)
         if candidate is not None and candidate.analytical.efficiency >= request.min_efficiency:
             candidates.append(candidate)
     return candidates
 
 
 def _evaluate_convergence_changing_strategy(
-    predict: Predictor, strategy: Strategy, best: PlanCandidate, factor: float
+    predict: Predictor, strategy: Strategy, best: PlanCandidate
 ) -> PlanCandidate | None:
     """Predict the speed of a strategy that may converge differently, at the world size and batch size of `best`.
 
@@ -417,9 +393,9 @@ def _evaluate_convergence_changing_strategy(
             reason = "it keeps the whole model on each worker, where synchronous training does not fit"
             predict.record_rejection(strategy, reason)
             return None
-        return _evaluate_candidate(predict, strategy, ranks, batch, factor)
+        return _evaluate_candidate(predict, strategy, ranks, batch)
 
-    candidate = _evaluate_candidate(predict, strategy, ranks, batch, factor)
+    candidate = _evaluate_candidate(predict, strategy, ranks, batch)
     if candidate is not None:
         return candidate
     unsharded = predict(strategy, ranks, batch)

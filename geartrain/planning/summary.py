@@ -145,7 +145,7 @@ def alternatives_table(job: JobEstimate) -> Table:
     rows = []
     for candidate in (job.plan.best, *job.plan.runners_up):
         step = candidate.most_accurate_prediction
-        slowdown = candidate.effective_time_per_sample / job.plan.best.effective_time_per_sample - 1
+        slowdown = candidate.time_per_sample / job.plan.best.time_per_sample - 1
         label = candidate.label + (", recomputing" if candidate.activation_checkpoint else "")
         waiting = (step.exposed_communication + step.wait + step.bubble) / step.step_time
         memory = _format_required_memory(candidate)
@@ -172,7 +172,7 @@ def _format_required_memory(candidate: PlanCandidate) -> str:
 def explanation_sections(plan: Plan) -> dict[str, Sequence[str]]:
     """Return the reasons for a plan as lines of text, by heading."""
     step = plan.best.analytical
-    faster_heading = f"Shorter steps, but perhaps more of them (measure that, and give {Option('statistics')})"
+    faster_heading = "Shorter steps, but perhaps more of them (`geartrain compare --search` measures that)"
     sections = {
         "Step time and memory": [describe_time_breakdown(step), describe_memory_breakdown(step)],
         "How it was chosen": plan.notes,
@@ -184,7 +184,7 @@ def explanation_sections(plan: Plan) -> dict[str, Sequence[str]]:
 def _describe_faster_strategies(plan: Plan) -> list[str]:
     lines = []
     for candidate in plan.faster_inexact_candidates:
-        speedup = plan.best.effective_time_per_sample / candidate.effective_time_per_sample
+        speedup = plan.best.time_per_sample / candidate.time_per_sample
         lines.append(
             f"{candidate.strategy}: {format_duration(candidate.step_time)} a step of {candidate.batch} samples with "
             f"{candidate.ranks} worker(s), so it wins if it needs less than {speedup:.3g} times the steps"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from geartrain.perf.cluster.batch_split import candidate_batch_sizes
 from geartrain.perf.cluster.spec import Cluster
@@ -18,9 +17,6 @@ from geartrain.strategies.model_parallel.parallel import Parallel
 from geartrain.strategies.model_parallel.search_space import CandidateLayout, LayoutSearchSpace
 from geartrain.training.core.optimizer_scope import optimizer_needs_unsharded_tensors
 from geartrain.training.core.strategy import Strategy
-
-if TYPE_CHECKING:
-    from geartrain.planning.convergence_stats import ConvergenceStats
 
 TIGHT_FIT_PENALTY = 1.15
 """A configuration that barely fits in memory may fail in practice, so it must be this much faster to be chosen."""
@@ -39,7 +35,6 @@ class PlanRequest:
         compute_model: Estimates device compute times.
         min_efficiency: Minimum scaling efficiency. Fewer workers are used if necessary.
         num_simulated: Number of top candidates to check by simulation.
-        statistics: Measured steps to a target for strategies that change convergence. Without it they are not ranked.
         framework: Training framework whose kernels are assumed; None means geartrain's eager PyTorch.
         layout_space: The parallel layouts to choose from.
         layouts_only: Leave out strategies other than layouts and registered searches, such as parameter servers.
@@ -60,7 +55,6 @@ class PlanRequest:
     compute_model: ComputeModel = DEFAULT_COMPUTE
     min_efficiency: float = 0.0
     num_simulated: int = 3
-    statistics: ConvergenceStats | None = None
     framework: FrameworkSpec | None = None
     layout_space: LayoutSearchSpace = field(default_factory=LayoutSearchSpace)
     layouts_only: bool = False
@@ -117,7 +111,6 @@ class PlanCandidate:
         best_uniform: The best uniform layout, with which that search is compared.
         simulated: Simulated prediction, possibly with fewer ranks; None if not simulated.
         simulated_time_ratio: Ratio of simulated to analytical step time at the same number of ranks.
-        relative_step_count: Steps needed to reach a target, relative to synchronous training.
     """
 
     analytical: Prediction
@@ -126,7 +119,6 @@ class PlanCandidate:
     best_uniform: PlanCandidate | None = None
     simulated: Prediction | None = None
     simulated_time_ratio: float = 1.0
-    relative_step_count: float = 1.0
 
     @property
     def strategy(self) -> Strategy:
@@ -161,14 +153,14 @@ class PlanCandidate:
         return self.analytical.step_time * self.simulated_time_ratio
 
     @property
-    def effective_time_per_sample(self) -> float:
-        """Seconds per sample, times the steps needed to converge relative to synchronous SGD. Lower is better."""
-        return self.step_time / self.batch * self.relative_step_count
+    def time_per_sample(self) -> float:
+        """Seconds per sample."""
+        return self.step_time / self.batch
 
     @property
     def ranking_score(self) -> float:
         """The seconds per sample by which configurations are ranked, with a penalty if memory is tight."""
-        return self.effective_time_per_sample * (TIGHT_FIT_PENALTY if self.analytical.verdict == "tight" else 1)
+        return self.time_per_sample * (TIGHT_FIT_PENALTY if self.analytical.verdict == "tight" else 1)
 
     @property
     def activation_checkpoint(self) -> str | None:

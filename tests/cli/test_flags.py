@@ -121,7 +121,6 @@ FLAGS = {
         "--overwrite",
         "--price",
         "--ranks",
-        "--statistics",
         "--task",
         "--tokens",
         "--vary",

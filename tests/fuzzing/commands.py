@@ -294,11 +294,6 @@ def resume(random, folder):
     return ["compare", "--jobs", "1", "--resume", _damage_one(random, write_comparison(folder / "runs"), names)]
 
 
-def statistics(random, folder):
-    runs = _damage_one(random, write_comparison(folder / "runs"), ("grid.json", "compare.json"))
-    return ["plan", "--workload", _model(folder), "--cluster", "ethernet-1g", "--workers", "2", "--statistics", runs]
-
-
 def transformers_config(random, folder):
     import transformers.models.qwen2.modeling_qwen2  # noqa: F401 - imported outside the time limit
 
@@ -318,7 +313,7 @@ CASES = {
     for case in (
         *(cluster, device, predict_cluster, strategy, one_strategy, strategy_file, numbers, workload, configuration),
         *(compute, profile, sweep, trace, report, plan),
-        *(export, resume, statistics, transformers_config),
+        *(export, resume, transformers_config),
     )
 }
 

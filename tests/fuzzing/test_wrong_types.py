@@ -15,7 +15,6 @@ from tests.printed_text import unwrapped
 
 EXPORT, RESUME = "report runs --to csv:tables", "compare --resume runs --jobs 1"
 PREDICT = "predict --workload model.py:small --workers 1"
-PLAN = "plan --workload model.py:small --cluster ethernet-1g --workers 2 --statistics runs"
 PROFILE, CONFIG = f"{PREDICT} --compute profile:v100.json", "predict --workload hf:qwen2.json"
 IMPORT = "calibrate --profile new.json --device t4 --trace trace.json"
 
@@ -44,7 +43,7 @@ def valid_files(tmp_path, monkeypatch):
         (RESUME, "runs/grid.json", "files", [], "an object"),
         (RESUME, "runs/baselines.json", "local", {"step_time": "fast", "fits": True}, "a number"),
         (RESUME, "runs/compute.json", "entries[1].seconds", -1, "a number greater than or equal to 0"),
-        (PLAN, "runs/grid.json", "arguments.target_loss", "9", "a number"),
+        (RESUME, "runs/grid.json", "arguments.target_loss", "9", "a number"),
         (PROFILE, "v100.json", "queued", "no", "true or false"),
         (PROFILE, "v100.json", "curves.product", [[2, 1], [1, 2]], "[bytes, seconds]"),
         (IMPORT, "trace.json", "traceEvents[1].args.Input Dims", 3, "a list"),

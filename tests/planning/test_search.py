@@ -3,7 +3,6 @@
 import dataclasses
 import itertools
 import pickle
-import re
 
 import pytest
 import torch
@@ -13,7 +12,6 @@ import geartrain as gt
 from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.perf.workload.spec import Block
 from geartrain.planning import explanation, reranking, scaling_bounds, search_space
-from geartrain.planning.convergence_stats import ConvergenceStats
 from geartrain.planning.predictor import Predictor
 from geartrain.planning.search import plan
 from geartrain.planning.types import PlanCandidate
@@ -75,8 +73,8 @@ def test_plan_ranks_one_candidate_per_strategy():
     names = [candidate.strategy.name for candidate in candidates]
     exact = ["bytescheduler", "ddp", "dear", "fsdp", "mg_wfbp", "parameter_server", "pbox", "peer_to_peer"]
     assert sorted(names) == exact
-    assert [candidate.effective_time_per_sample for candidate in candidates] == sorted(
-        candidate.effective_time_per_sample for candidate in candidates
+    assert [candidate.time_per_sample for candidate in candidates] == sorted(
+        candidate.time_per_sample for candidate in candidates
     )
     rejected = dict(found.rejected)
     assert "switch that sums" in rejected["switchml"]
@@ -122,10 +120,7 @@ def test_workers_that_add_nothing_are_left_out():
     found = plan(builders.plan_request(cluster=cluster, batch=4), tried.append)
     assert found.best.ranks == 2
     assert any("with 4 worker" in message and message.endswith("local_sgd") for message in tried)
-    assert all(
-        candidate.effective_time_per_sample < found.best.effective_time_per_sample
-        for candidate in found.faster_inexact_candidates
-    )
+    assert all(candidate.time_per_sample < found.best.time_per_sample for candidate in found.faster_inexact_candidates)
 
 
 def test_failed_simulation_does_not_use_up_a_slot(monkeypatch):
@@ -241,52 +236,14 @@ def test_large_job_is_corrected_by_smaller_simulation(monkeypatch):
     assert found.step_time == pytest.approx(first.step_time * found.simulated.step_time / analytical.step_time)
 
 
-def statistics(**factors):
-    return ConvergenceStats(
-        task="digits",
-        target="loss of 0.3",
-        ranks=2,
-        batch=32,
-        date="2026-01-01",
-        relative_steps_to_target=factors,
-        steps_without_reaching_target={"dasgd": 50},
-    )
-
-
 @pytest.mark.extended
-def test_inexact_strategies_are_ranked_by_measured_steps():
+def test_inexact_strategies_are_listed_but_not_ranked():
     request = builders.plan_request(
         workload=builders.block_workload(flop=1e10), batch=8, cluster=builders.cluster("500 Mbit/s")
     )
     plain = plan(request)
     assert plain.best.strategy.name in search_space.sync_equivalent_strategies()
     assert "local_sgd" in {candidate.strategy.name for candidate in plain.faster_inexact_candidates}
-    few_steps = plan(dataclasses.replace(request, statistics=statistics(ddp=1.0, local_sgd=1.1)))
-    assert str(few_steps.best.strategy) == "local_sgd"
-    assert few_steps.best.relative_step_count == 1.1
-    assert few_steps.best.effective_time_per_sample == pytest.approx(1.1 * few_steps.best.analytical.step_time / 8)
-    assert any(re.search("measured on digits with 2 workers .* is assumed", note) for note in few_steps.notes)
-    assert dict(few_steps.rejected)["dasgd"] == "it did not reach the target within 50 steps"
-    assert "dasgd" not in {candidate.strategy.name for candidate in few_steps.faster_inexact_candidates}
-    many_steps = plan(dataclasses.replace(request, statistics=statistics(ddp=1.0, local_sgd=50.0)))
-    assert many_steps.best.strategy.name in search_space.sync_equivalent_strategies()
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(("steps", "best"), [(1.2, "local_sgd:period=8"), (3.0, "local_sgd")])
-def test_every_measured_option_value_is_ranked(steps, best):
-    """A period of 8 sends half as much as 4, the default: worth a few more steps, and not three times as many."""
-    measured = statistics(**{"ddp": 1.0, "local_sgd": 1.1, "local_sgd:period=8": steps, "star": 1.0})
-    slow = builders.plan_request(
-        workload=builders.block_workload(flop=1e10), batch=8, cluster=builders.cluster("500 Mbit/s")
-    )
-    found = plan(dataclasses.replace(slow, statistics=measured))
-    assert str(found.best.strategy) == best
-    candidates = {
-        str(candidate.strategy): candidate.relative_step_count for candidate in (found.best, *found.runners_up)
-    }
-    assert (candidates["local_sgd"], candidates["local_sgd:period=8"]) == (1.1, steps)
-    assert "not built in" in dict(found.rejected)["star"]
 
 
 @pytest.mark.extended
@@ -298,9 +255,6 @@ def test_inexact_strategies_are_evaluated_with_all_workers():
     diloco = next(candidate for candidate in plain.faster_inexact_candidates if candidate.strategy.name == "diloco")
     assert diloco.ranks == 4
     assert diloco.analytical.throughput > plain.best.analytical.throughput
-    found = plan(dataclasses.replace(request, statistics=statistics(ddp=1.0, diloco=1.0)))
-    assert (found.best.strategy.name, found.best.ranks) == ("diloco", 4)
-    assert any(candidate.ranks == 1 for candidate in found.runners_up)
 
 
 @pytest.mark.extended

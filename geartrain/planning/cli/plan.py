@@ -86,14 +86,6 @@ def plan(
         float,
         typer.Option(metavar="X", help="Lowest accepted scaling efficiency, 0 to 1: fewer workers are used if needed."),
     ] = 0.0,
-    statistics: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR",
-            help="Also consider strategies that change learning, with the steps to a target measured in DIR, a folder "
-            "of compare --target-loss (or --target-metric) --out.",
-        ),
-    ] = None,
     vary: Annotated[
         list[str] | None,
         typer.Option(metavar="KEY=VALUES", help="Plan for each value of a flag of the job, like seq_len=1024..8192."),
@@ -133,7 +125,7 @@ def plan(
                 write_files_into_folder(out, schedule.files())
         return
     job.update(workload=models[0] if models else None, tokens=tokens, examples=examples, data=data, epochs=epochs)
-    job.update(max_time=max_time, budget=budget, price=price, min_efficiency=min_efficiency, statistics=statistics)
+    job.update(max_time=max_time, budget=budget, price=price, min_efficiency=min_efficiency)
     if vary:
         if len(vary) > 1:
             raise typer.BadParameter("plan takes it once, and predict twice", param_hint="--vary")

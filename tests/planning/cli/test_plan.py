@@ -69,7 +69,6 @@ def test_explanation_ends_with_the_command(capsys, monkeypatch):
         (["--task", "digits", "--gpu", "h100", "--price", "nan"], ConfigurationError, "nan"),
         (["--task", "digits", "--emit", "deepsped"], UnknownNameError, "'deepspeed'?"),
         (["--workers", "2"], ConfigurationError, ["task", "workload"]),
-        (["--task", "digits", "--statistics", "nowhere"], ConfigurationError, "'nowhere'"),
     ],
 )
 def test_invalid_request_is_rejected(args, error_type, named):
