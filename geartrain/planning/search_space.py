@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.parts import part_entry_points
+from geartrain.distributed.exchange_options import ExchangeOptions
 from geartrain.perf.workload.pipeline_chunks import with_sequential_blocks
 from geartrain.perf.workload.spec import Workload
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies
@@ -123,13 +124,30 @@ def unrankable_strategies() -> dict[str, str]:
     return reasons
 
 
+def exact_search_space(strategy: Strategy) -> dict[str, list[object]]:
+    """Return the values of an exact strategy's `search_space`, without those that change what it learns."""
+    space = {}
+    for option, values in strategy.search_space.items():
+        space[option] = [value for value in values if not _changes_learning(strategy, option, value)]
+    return space
+
+
+def _changes_learning(strategy: Strategy, option: str, value: object) -> bool:
+    if option == "codec" and isinstance(strategy, ExchangeOptions):
+        return value != "none"  # asking the strategy would build the codec, which imports PyTorch
+    try:
+        return replace_options(strategy, **{option: value}).effect != "exact"
+    except ConfigurationError:  # it may be valid with other options; if not, the search records why
+        return False
+
+
 def options_to_tune(strategy: Strategy, workload: Workload) -> Iterator[tuple[str, Sequence[object]]]:
     """Yield each option that the planner tunes, with the values to try.
 
     A small model fits into one bucket of any usual size, which prevents overlap. For such a model, sizes of about a
     quarter and a sixteenth of the gradients are tried last.
     """
-    yield from strategy.search_space.items()
+    yield from exact_search_space(strategy).items()
     if workload.gradient_bytes < _SMALL_MODEL_BYTES:
         quarter_kib = 2 ** (workload.gradient_bytes // 8192).bit_length()
         for option in ("bucket_size", "chunk_size"):

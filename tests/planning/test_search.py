@@ -3,6 +3,7 @@
 import dataclasses
 import itertools
 import pickle
+import re
 
 import pytest
 import torch
@@ -13,7 +14,7 @@ from geartrain.common.errors import ConfigurationError, InsufficientMemoryError
 from geartrain.perf.workload.spec import Block
 from geartrain.planning import explanation, reranking, scaling_bounds, search_space
 from geartrain.planning.predictor import Predictor
-from geartrain.planning.search import plan
+from geartrain.planning.search import plan, tune_strategy_options
 from geartrain.planning.types import PlanCandidate
 from geartrain.prediction.analytical import predict
 from geartrain.strategies import STRATEGY_REGISTRY, general_strategies, parse
@@ -25,7 +26,7 @@ from tests.planning import builders
 
 def all_option_combinations(name, ranks):
     """Yield every combination of a strategy's searched options."""
-    settings = dict(STRATEGY_REGISTRY[name].kind.search_space)
+    settings = search_space.exact_search_space(parse(name))
     if "servers" in settings:
         settings["servers"] = range(1, 2 * ranks + 1)
     for values in itertools.product(*settings.values()):
@@ -99,6 +100,25 @@ def test_only_exact_strategies_are_ranked_by_time():
         for setting, values in parse(name).search_space.items():
             for value in values[:1]:
                 assert isinstance(replace_options(parse(name), **{setting: value}), Strategy)
+
+
+def test_values_that_change_learning_are_neither_predicted_nor_rejected():
+    messages = []
+    predictor = Predictor(builders.plan_request(cluster=builders.cluster("10 Mbit/s")), messages.append)
+    best = tune_strategy_options(predictor, gt.DDP(), 4, 4)
+    assert best.strategy.effect == "exact"
+    assert any("exchange=" in message for message in messages)
+    assert not any(re.search("codec|delay", text) for text in (*messages, *predictor.rejected))
+
+
+@pytest.mark.parametrize("name", ["ddp", "local_sgd", "diloco", "powersgd", "top_k", "dpsgd", "sparta"])
+def test_each_value_of_a_search_space_is_valid_with_some_others(name):
+    space = parse(name).search_space
+    longest_period = {"period": space["period"][-1]} if "period" in space else {}
+    assert space
+    for option, values in space.items():
+        for value in values:
+            assert getattr(replace_options(parse(name), **{**longest_period, option: value}), option) == value
 
 
 @pytest.mark.extended

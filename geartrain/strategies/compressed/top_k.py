@@ -55,6 +55,7 @@ class TopK(DDPPreset):
         section="abstract, the authors' code and their table of results; momentum correction "
         "(arXiv 1712.01887) from memory",
     )
+    search_space = {"density": (0.1, 0.03, 0.01, 0.001), "delay": (0, 1)}
 
     codec: CodecOption | object = "top_k"
     density: Proportion | None = 0.01

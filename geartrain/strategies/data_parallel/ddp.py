@@ -121,6 +121,8 @@ class DDP(ExchangeOptions, WholeModelStrategy):
     search_space = {
         "bucket_size": (5 * 2**20, 25 * 2**20, 50 * 2**20, 100 * 2**20, 200 * 2**20),
         "exchange": ("auto", "ring", "hierarchical", "halving_doubling", "tree"),
+        "codec": ("none", "bf16", "int8", "int4"),
+        "delay": (0, 1),
     }
 
     overlap: bool = True

@@ -141,6 +141,7 @@ class DPSGD(CheckpointingStrategy):
     )
     effect = "gossip"
     needs_dense_gradients = True
+    search_space = {"period": (1, 2, 4, 8, 16)}
 
     graph: str | Any = "ring"
     order: Literal["combine_then_adapt", "adapt_then_combine"] = "combine_then_adapt"

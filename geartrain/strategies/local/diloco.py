@@ -58,6 +58,7 @@ class DiLoCo(LocalSGD):
         venue="arXiv 2311.08105",
         section="algorithm 1, from memory",
     )
+    search_space = {"period": (5, 10, 20, 50, 100), "codec": ("none", "int8", "int4"), "delay": (0, 2, 5, 10)}
 
     period: Count = 20
     outer_optimizer: OuterOptimizerOption | object = "nesterov"

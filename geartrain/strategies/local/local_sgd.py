@@ -122,6 +122,11 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     on_lost_worker: ClassVar[OnLostWorker] = "survives"
     on_resize = "own"
     cost_includes_accumulation = True
+    search_space = {
+        "period": (2, 4, 8, 16, 32, 64, 128),
+        "codec": ("none", "int8", "int4"),
+        "delay": (0, 1, 2, 4, 8, 16, 32, 64),
+    }
 
     period: Count = 4
     warmup: int = 0

@@ -61,6 +61,7 @@ class SPARTA(LocalSGD):
         venue="ICLR 2025 workshop on modular, collaborative and decentralized deep learning",
         section="the authors' code in EXO Gym",
     )
+    search_space = {"density": (0.02, 0.005, 0.001)}
 
     period: Count = 1
     density: Proportion = 0.005

@@ -169,7 +169,9 @@ class Strategy(ABC):
             empty if it uses servers.
         cost_includes_accumulation: Whether `cost` accounts for `AccumulationOptions`. If not, such runs are simulated.
         cost_includes_sparse_gradients: Whether `cost` sends only the rows of sparse gradients that a step has touched.
-        search_space: The values that `plan` tries for each option, as the constructor takes them.
+        search_space: The values that `plan` and `compare --search` try for each option, as the constructor takes
+            them, from the mildest to the one that changes learning most. `plan` and the papers' tuning try only those
+            that keep the strategy exact. A strategy without a `cost` takes part in the search only if it has its own.
         plan_order: `plan` tries strategies and searches in ascending order. Of equally fast ones, it takes the first.
         on_lost_worker: Behavior when a worker's process or node fails. "restarts": all restart from the last
             checkpoint. "survives": the same, except that simulated workers continue. "ends": the run ends, because

@@ -91,6 +91,7 @@ class CachedGear(Strategy):
     needs_dense_gradients = True
     optimizer_split_granularity = "tensor"
     attach_unsupported_reason = "each worker trains only the encoder or the head, but a training loop trains both"
+    search_space = {"ttl": (10, 50, 200), "accumulate": (2, 8, 32)}
 
     ttl: Count = 50
     accumulate: Count | None = 8
