@@ -147,7 +147,7 @@ class PlanJob(JobConfig):
         spec = with_settings(spec, None, None, self.fused_loss)
         has_settings = self.micro_batch is not None or self.gradient_checkpointing is not None
         layouts_only = gpu is not None or not spec.framework_profile.is_eager or has_settings
-        layout_space = _framework_layouts(spec.framework_profile.name, spec.workload, self.emit)
+        layout_space = framework_layouts(spec.framework_profile.name, spec.workload, self.emit)
         layout_space = replace(layout_space, microbatch_size=self.micro_batch)
         if self.gradient_checkpointing is not None:
             layout_space = replace(layout_space, checkpoints=("full" if self.gradient_checkpointing else "none",))
@@ -203,7 +203,7 @@ def build_cluster(hardware: str | Cluster, workers: int) -> Cluster:
     return typical_cluster(hardware, workers) if isinstance(hardware, str) else hardware
 
 
-def _framework_layouts(framework: str, workload: Workload, emit: str | None) -> LayoutSearchSpace:
+def framework_layouts(framework: str, workload: Workload, emit: str | None) -> LayoutSearchSpace:
     """Return the parallel layouts to search: those that the export target `emit`, or else the framework, supports."""
     if emit is None:
         space = LAYOUTS_BY_FRAMEWORK.get(framework, LayoutSearchSpace())
