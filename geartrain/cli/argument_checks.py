@@ -16,7 +16,7 @@ from geartrain.models.shipped_traces import preset_metadata
 from geartrain.models.workloads import check_workload_name
 from geartrain.perf.cluster import load_cluster, resolve_gpu_name
 from geartrain.run.arguments import (
-    check_epochs,
+    check_positive_number,
     check_target,
     resolve_worker_count,
     split_gpu_count,
@@ -53,8 +53,9 @@ def _check_numbers(params: Mapping[str, Any]) -> None:
     for flag, minimum in _MINIMUM_BY_FLAG.items():
         if isinstance(params.get(flag), int):
             check_int_range(Option(flag), params[flag], minimum)
-    if params.get("epochs") is not None:
-        check_epochs(params["epochs"])
+    for flag in ("epochs", "lr_scale"):
+        if params.get(flag) is not None:
+            check_positive_number(flag, params[flag])
     for flag in ("target_loss", "target_metric"):
         check_target(flag, params.get(flag))
     if params.get("batch") is not None:

@@ -16,7 +16,8 @@ _OPTION_GROUPS = {
     "Settings": "lora qlora lora-rank seq-len image-size dtype optimizer micro-batch gradient-checkpointing fused-loss",
     "Hardware": "gpu cluster workers engine device compile price",
     "Training": (
-        "steps epochs completed-steps tokens examples data batch batch-per-worker batch-split seed seeds lr-scales"
+        "steps epochs completed-steps tokens examples data batch batch-per-worker batch-split seed seeds "
+        "lr-scale lr-scales"
     ),
     "Goals": "target-loss target-metric max-time budget min-efficiency",
     "Evaluation": "evaluate evaluate-every keep-best charge-evaluation",

@@ -59,7 +59,7 @@ def learning_curve_figures(trials: Sequence[Trial], styles: LineStyles, group_ti
     remarks = ""
     if any(len(trial.runs) > 1 for trial in trials):
         remarks += " Mean and standard deviation over seeds; after the first has stopped, the others are thin lines."
-    if any(run.lr_scale is not None for run in runs):
+    if any(run.lr_scale is not None and run.command == "compare" for run in runs):
         remarks += " Each strategy is shown at its best learning rate."
 
     figures = []

@@ -79,7 +79,7 @@ class RunSetup(BaseModel):
         max_steps: The number of steps to train for, unless a target is reached first.
         seed: Seed of the weights, the data order and the cluster's jitter.
         seed_varies: Whether the comparison repeats this run with other seeds.
-        lr_scale: The multiple of the task's learning rate, if the comparison searches it.
+        lr_scale: The multiple of the task's learning rate, if one was given or searched.
         effect: What the strategy changes in learning; "exact" if nothing.
         steps_per_period: Steps after which the strategy's communication repeats.
         warmup_steps: Initial steps that are not timed.

@@ -213,12 +213,12 @@ def resolve_worker_count(value: int) -> int:
     return count
 
 
-def check_epochs(epochs: object) -> None:
-    """Raise `ConfigurationError` unless `epochs` is a positive, finite number."""
-    if isinstance(epochs, bool) or not isinstance(epochs, Real):
-        raise argument_type_error("epochs", epochs, "a number")
-    if not 0 < float(epochs) < math.inf:
-        raise ConfigurationError("{}: give a positive number", Option("epochs", epochs))
+def check_positive_number(name: str, value: object) -> None:
+    """Raise `ConfigurationError` unless the value of the option `name` is a positive, finite number."""
+    if isinstance(value, bool) or not isinstance(value, Real):
+        raise argument_type_error(name, value, "a number")
+    if not 0 < float(value) < math.inf:
+        raise ConfigurationError("{}: give a positive number", Option(name, value))
 
 
 def check_target(name: str, target: float | None) -> None:

@@ -81,6 +81,12 @@ class TrainingOptions:
         "Total passes over the data, instead of `steps`.",
         details="A pass omits the samples that do not fill a batch.",
     )
+    lr_scale: float | None = _option(
+        None,
+        "Multiply the task's learning rates by this. Default: that of the resumed run, else 1.",
+        details="It applies to the whole schedule.",
+        metavar="X",
+    )
     seed: int = _option(0, "Seed for the weights, the data order and dropout.")
     evaluate: bool = _option(True, "Evaluate the final model.")
     evaluate_every: int = _option(0, "Steps between evaluations during training; 0: none.", minimum=0)

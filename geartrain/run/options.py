@@ -14,7 +14,7 @@ from geartrain.common.storage import is_in_memory, is_remote, parse_location, re
 from geartrain.common.units import parse_time
 from geartrain.engines.real.quorum.lighthouse import import_torchft, parse_address
 from geartrain.results.live_tracker import TrackerChoice
-from geartrain.run.arguments import argument_type_error, check_epochs, check_target, require_int
+from geartrain.run.arguments import argument_type_error, check_positive_number, check_target, require_int
 from geartrain.run.config import DEFAULT_CHECKPOINT_EVERY, OPTION_SPECS, TrainingOptions, option_values
 from geartrain.run.run import Run
 from geartrain.training.callbacks import Callback, CallbackLike, StepMetrics
@@ -35,7 +35,6 @@ class RunOptions(TrainingOptions):
         keep_model: Collect the model at the end, and save it if there is a folder.
         shapes_only: The weights are placeholders, so the result gets an `UntrainedModel` instead.
         seed_varies: Whether a comparison repeats the run with other seeds.
-        lr_scale: A multiple of the task's learning rate, or None to leave it.
         charge_evaluation, target_loss, target_metric: See `geartrain.compare`.
     """
 
@@ -50,7 +49,6 @@ class RunOptions(TrainingOptions):
     shapes_only: bool = False
 
     seed_varies: bool = False
-    lr_scale: float | None = None
     charge_evaluation: bool = False
     target_loss: float | None = None
     target_metric: float | None = None
@@ -66,8 +64,11 @@ class RunOptions(TrainingOptions):
         values["out"] = as_folder(given.out, allow_url=True)
         values["callbacks"] = as_callbacks(given.callbacks)
         if given.steps is None:
-            check_epochs(given.epochs)
+            check_positive_number("epochs", given.epochs)
             values["steps"] = 0
+        if given.lr_scale is not None:
+            check_positive_number("lr_scale", given.lr_scale)
+            values["lr_scale"] = float(given.lr_scale)  # NumPy's numbers cannot be saved as JSON
         if given.checkpoint_every is None:
             values["checkpoint_every"] = 0 if given.out is None else DEFAULT_CHECKPOINT_EVERY
         return cls(**values, keep_model=True)

@@ -18,7 +18,7 @@ from geartrain.engines.launch.launch import LaunchedJob, current_launch, join_la
 from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.perf.trace.run_files import RUN_FILE
 from geartrain.results.run_result import RunResult
-from geartrain.run.arguments import StrategyLike, resolve_strategy
+from geartrain.run.arguments import StrategyLike, check_positive_number, resolve_strategy
 from geartrain.run.callbacks import callbacks_of_rank_zero
 from geartrain.run.config import DistributionOptions, TrainConfig, option_values, takes_fields_of
 from geartrain.run.config_file import CONFIG_FILE, format_config, read_saved_config
@@ -136,6 +136,11 @@ def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterato
             preflight = _resume_or_start(launch, disks, options)
         if preflight.start and config.batch is None:
             run = replace(run, batch=preflight.start.run.get("batch", run.batch))
+        if preflight.start and options.lr_scale is None:
+            options = _with_saved_lr_scale(launch, disks, options)
+            if options.lr_scale is not None:
+                config = replace(config, lr_scale=options.lr_scale)
+                preflight = preflight.with_notes(f"as before, the learning rates are scaled by {options.lr_scale:g}")
         if preflight.start and options.keep_best is None:
             options = _with_saved_keep_best(launch, disks, options)
             if options.keep_best is not None:
@@ -202,6 +207,17 @@ def _for_shapes_only(options: RunOptions) -> RunOptions:
         overwrite=False,
         log_to=(),
     )
+
+
+def _with_saved_lr_scale(launch: LaunchedJob, disks: Disks, options: RunOptions) -> RunOptions:
+    """Return the options with the `lr_scale` of the resumed run, if it had one."""
+    assert options.out is not None, "resuming needs a folder"
+    own = read_saved_config(options.out) if disks.is_leader(launch.rank) else {}
+    for saved in launch.all_gather(own.get("lr_scale")):
+        if saved is not None:
+            check_positive_number("lr_scale", saved)
+            return replace(options, lr_scale=float(saved))
+    return options
 
 
 def _with_saved_keep_best(launch: LaunchedJob, disks: Disks, options: RunOptions) -> RunOptions:

@@ -212,6 +212,7 @@ FLAGS = {
         "--lighthouse",
         "--log-every",
         "--log-to",
+        "--lr-scale",
         "--max-restarts",
         "--out",
         "--overwrite",
