@@ -14,7 +14,7 @@ from typing import Any
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.metric_names import is_lower_better, loss_name
-from geartrain.training.core.control_plane import CoordinationMessage
+from geartrain.training.core.control_plane import CoordinationMessage, LogSummary
 
 FIRST_EVAL_INTERVAL = 10
 """Steps between the first evaluations of a run with a target. A heuristic."""
@@ -119,6 +119,19 @@ class FirstStepBegan(CoordinationMessage):
     """A worker began its first step at `time` seconds."""
 
     time: float
+
+
+class EarliestStart(LogSummary):
+    """Finds the earliest `FirstStepBegan`, so that simulated workers need not each read those of all others."""
+
+    def __init__(self) -> None:
+        self.message: FirstStepBegan | None = None
+
+    def follow(self, messages: Iterable[CoordinationMessage]) -> bool:
+        for message in messages:
+            if isinstance(message, FirstStepBegan) and (self.message is None or message.time < self.message.time):
+                self.message = message
+        return False
 
 
 @dataclass(frozen=True)

@@ -18,9 +18,15 @@ from typing import TYPE_CHECKING, Any
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.callbacks import Action, CallbackList, SavedCheckpoint, StepMetrics
 from geartrain.training.core.context import Context
-from geartrain.training.core.control_plane import PROGRESS_LOG_NAME, CoordinationMessage, WorkerLost
+from geartrain.training.core.control_plane import (
+    FIRST_STEP_LOG_NAME,
+    PROGRESS_LOG_NAME,
+    CoordinationMessage,
+    WorkerLost,
+)
 from geartrain.training.core.worker import StepResult, Worker
 from geartrain.training.early_stopping import (
+    EarliestStart,
     EarlyStoppingMonitor,
     FirstStepBegan,
     ModelEvaluated,
@@ -102,6 +108,9 @@ class StepReporter:
             self._measurement_log = ctx.control_plane.open_coordination_log(_MEASUREMENT_LOG_NAME)
         self._collects_alone = ctx.rank == 0 and self._measurement_log is not self._log
         self._is_abandoned = False
+        if self._targets.can_stop_early:
+            self._first_step_log = ctx.control_plane.open_coordination_log(FIRST_STEP_LOG_NAME)
+            self._earliest_start = self._first_step_log.summarize(EarliestStart)
 
     # --- what happens in a step ---------------------------------------------------------------------------------------
 
@@ -151,7 +160,7 @@ class StepReporter:
             with uncharged():
                 self._measurement = _StepMeasured(step, rank, self._meter.read(end))
         if step == self._first_step and self._targets.can_stop_early:
-            self._post(FirstStepBegan(begin))
+            self._first_step_log.post(FirstStepBegan(begin))
         self.agreement.end_step(step + 1)
 
     def wait_for_evaluation(self, step: int) -> None:
@@ -213,6 +222,7 @@ class StepReporter:
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint. Call once all workers have finished its step."""
         self._read()
+        self.read_start_time()
         self._log_measured_steps()
         if self._log is not None and self._reads_every_step and self._is_leader():
             self._log.discard_old_entries()  # every worker has read the log in a step since the last checkpoint
@@ -233,6 +243,14 @@ class StepReporter:
         """Read the log, and return whether this worker has the lowest rank among the live workers."""
         self._read()
         return self._is_leader()
+
+    def read_start_time(self) -> None:
+        """Tell the monitor when the training began, from which it measures the time to the targets."""
+        if not self._targets.can_stop_early:
+            return
+        message = self._earliest_start.read().message
+        if message is not None:
+            self.monitor.process_entries([message])
 
     def _is_leader(self) -> bool:
         return self._ctx.rank == self._leader
@@ -304,5 +322,7 @@ class StepReporter:
                 self._lost_workers.add(entry.rank)
                 while self._leader in self._lost_workers:
                     self._leader += 1
-            else:
+            elif isinstance(entry, ModelEvaluated):
+                if entry.crossing is not None:
+                    self.read_start_time()
                 self.monitor.process_entries([entry])

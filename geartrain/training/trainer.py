@@ -630,6 +630,7 @@ class _WorkerLoop:
                     )
         if self._targets.can_stop_early and self._monitor.reached is None:
             # The last chance to meet the targets. The other workers have finished, and need not hear of it.
+            self._reporter.read_start_time()
             self._monitor.record_evaluation(steps - 1, self._crossing(metrics), end, metrics, is_final=True)
         return metrics
 
@@ -686,7 +687,8 @@ class _WorkerLoop:
 
     def _complete_before_pause(self, step: int) -> None:
         """Finish within `step` the work that would otherwise end during a pause after it, and so take no time."""
-        if not isinstance(self._worker, HookedWorker):
+        has_pauses = self._checkpoint_manager is not None or self._trainer.targets is not None
+        if not has_pauses or not isinstance(self._worker, HookedWorker):
             return
         steps = [step]
         # The timed steps must not both take over work from the warm-up and leave none behind, or the reverse.

@@ -18,6 +18,7 @@ from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.perf.trace.rank_log import RankLog
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import (
+    FIRST_STEP_LOG_NAME,
     MEMBERSHIP_LOG_NAME,
     PROGRESS_LOG_NAME,
     REQUEST_LOG_NAME,
@@ -33,6 +34,8 @@ from geartrain.training.core.control_plane import (
 )
 
 _Shared = TypeVar("_Shared")
+
+_RECORDED_LOG_NAMES = (FIRST_STEP_LOG_NAME, PROGRESS_LOG_NAME, REQUEST_LOG_NAME)  # the others only serve checks
 
 
 @dataclass
@@ -195,10 +198,7 @@ class SimulatedCoordinationLog(CoordinationLog):
     def post(self, entry: CoordinationMessage) -> None:
         scheduler = self._simulation.scheduler
         thread = scheduler.run_earlier_events()
-        if thread.tape is not None and self._name in (
-            PROGRESS_LOG_NAME,
-            REQUEST_LOG_NAME,
-        ):  # the others only serve checks
+        if thread.tape is not None and self._name in _RECORDED_LOG_NAMES:
             thread.tape.add(PostProgress(entry))
         self._buffer.add(scheduler, entry)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import struct
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -85,20 +86,26 @@ class PythonNumpyRngState:
     """
 
     _numpy_random: Any = np.random  # its type stubs omit the functions that swap the generator
+    _python_words = struct.Struct("625I")  # as a tuple of integers, the state takes ten times the memory
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
 
     def save(self) -> Any:
-        return random.getstate(), self._numpy_random.get_bit_generator()
+        return self._pack(random.getstate()), self._numpy_random.get_bit_generator()
 
     def restore(self, state: Any) -> None:
-        random.setstate(state[0])
+        version, words, next_gaussian = state[0]
+        random.setstate((version, self._python_words.unpack(words), next_gaussian))
         self._numpy_random.set_bit_generator(state[1])
 
     def initial_state(self, rank: int, task_name: str) -> Any:
         seed = derive_seed(self._seed, rank, f"host {task_name}")
-        return random.Random(seed).getstate(), np.random.MT19937(seed)
+        return self._pack(random.Random(seed).getstate()), np.random.MT19937(seed)
+
+    def _pack(self, python_state: tuple[Any, ...]) -> tuple[int, bytes, float | None]:
+        version, words, next_gaussian = python_state
+        return version, self._python_words.pack(*words), next_gaussian
 
 
 class RankThreads:

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.distributed.averaging.flat_tensors import FlatTensors
+from geartrain.perf.capture.compute_accounting import cache_op_costs
 
 OptimizerFactory = Callable[[list[Tensor]], Optimizer]
 
@@ -76,12 +77,14 @@ class Fragment:
     @torch.no_grad()
     def pack_changes(self, create_generator: Callable[[], torch.Generator]) -> None:
         """Compute what this worker sends. For random choices, `create_generator` gives all workers the same numbers."""
-        self.buffer.pack_parameters()
-        if self.snapshot is not None:
-            self.snapshot.copy_from(self.buffer.flats)
-        for theta, weights, dtype in zip(self.theta.flats, self.buffer.flats, self.theta.parameter_dtypes, strict=True):
-            # 16-bit weights began as the rounded theta. That rounding is no change that the worker has made.
-            torch.sub(theta.to(dtype), weights, out=weights)
+        dtypes = self.theta.parameter_dtypes
+        with cache_op_costs(self, "pack"):
+            self.buffer.pack_parameters()
+            if self.snapshot is not None:
+                self.snapshot.copy_from(self.buffer.flats)
+            for theta, weights, dtype in zip(self.theta.flats, self.buffer.flats, dtypes, strict=True):
+                # 16-bit weights began as the rounded theta. That rounding is no change that the worker has made.
+                torch.sub(theta.to(dtype), weights, out=weights)
 
     @torch.no_grad()
     def outer_step(self) -> None:
@@ -97,6 +100,10 @@ class Fragment:
     @torch.no_grad()
     def merge(self, local_weight: float) -> None:
         """Move this worker's weights toward the shared model."""
+        with cache_op_costs(self, "merge", local_weight == 0):
+            self._merge(local_weight)
+
+    def _merge(self, local_weight: float) -> None:
         if self.snapshot is not None:
             for theta, snapshot in zip(self.theta.flats, self.snapshot.flats, strict=True):
                 torch.sub(theta, snapshot, out=snapshot)

@@ -443,6 +443,7 @@ class LocalSGDHooks(StepHooks):
 
     To build on them, return a subclass from `LocalSGD.create_hooks`. It may change the gradients in `before_step`, and
     exchange values of its own with `round_message` and `after_round`. Other hooks must call those of this class.
+    Once a round has started, the step's gradients may be gone.
 
     Attributes:
         shared_state: Those attributes of a subclass that are equal on all members, and that a new member receives.
@@ -530,6 +531,8 @@ class LocalSGDHooks(StepHooks):
         phase = self._phase_that_starts()
         if phase is not None:
             self._send_changes(phase, self._strategy.delay_steps)
+            if isinstance(self._loop, TaskLoop):  # simulated workers wait here together, in one process
+                self._loop.release_gradients()
             self._merge_if_due()
 
     def _send_changes(self, phase: int, delay: int) -> None:

@@ -13,10 +13,12 @@ the same values as JSON.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -48,6 +50,7 @@ from geartrain.training.checkpoint.serialization import (
     write_state,
 )
 from geartrain.training.checksum import tensor_checksum
+from geartrain.training.core.gatherings import Gathering
 from geartrain.training.core.hyperparameters import CONFIGURATION_KEY
 
 _STATE_DICT_STRUCTURE_DIR = "structure"
@@ -152,6 +155,29 @@ class _ShardPlanner(DefaultSavePlanner):
         return self._tensors[write_item.index.fqn]
 
 
+class _ListedShards:
+    """Finds the lowest rank that has listed a shard. It reads each worker's list once, and only if it has to."""
+
+    def __init__(self, folder: Path, workers: Sequence[int]) -> None:
+        self._staging = folder / STAGING_DIR
+        self._unread = deque(workers)
+        self._first: dict[tuple[str, tuple[int, ...]], tuple[int, str]] = {}  # rank and digest, by key and offsets
+
+    def digest_below(self, rank: int, key: str, offsets: tuple[int, ...]) -> str | None:
+        """Return the digest of a shard on the lowest rank that has it, or None if that is not below `rank`."""
+        while (key, offsets) not in self._first and self._unread and self._unread[0] < rank:
+            other = self._unread[0]
+            listed = _read_from_staging_folder(read_state, rank_folder(self._staging, other))["shards"]
+            for other_key, (other_offsets, digest) in listed.items():
+                self._first.setdefault((other_key, other_offsets), (other, digest))
+            self._unread.popleft()
+        holder, digest = self._first.get((key, offsets), (rank, ""))
+        return digest if holder < rank else None
+
+
+_listed_shards: WeakKeyDictionary[Gathering, _ListedShards] = WeakKeyDictionary()
+
+
 class DistributedCheckpointWriter:
     """One worker's part in writing a distributed checkpoint.
 
@@ -211,20 +237,23 @@ class DistributedCheckpointWriter:
         structure = _model_and_optimizer_entries(self._state)
         write_state(self._staging_folder(self._rank), {"shards": self._shards, "structure": structure})
 
-    def write(self, workers: Sequence[int]) -> dict[str, Any]:
+    def write(self, workers: Sequence[int], listing: Gathering | None = None) -> dict[str, Any]:
         """Write this worker's model and optimizer shards, skipping those that a lower rank also holds.
 
         `workers` must be sorted. Returns the worker's state with `SharedTensor` placeholders for these tensors.
+
+        Args:
+            listing: The barrier after `publish_shard_metadata`. Simulated workers share it, and so read the lists once.
         """
         stored_digests: dict[str, str] = {}  # of this worker's shards that a lower rank writes
-        duplicated = {key for key, tensor in self._tensors.items() if key in self._replicated or not tensor.numel()}
-        for rank in workers:
-            if rank >= self._rank or duplicated <= stored_digests.keys():
-                break
-            listed_shards = _read_from_staging_folder(read_state, self._staging_folder(rank))["shards"]
-            for key, (offsets, digest) in listed_shards.items():
-                if key in self._shards and self._shards[key][0] == offsets:
-                    stored_digests.setdefault(key, digest)
+        listed = _ListedShards(self._folder, workers)
+        if listing is not None:
+            listed = _listed_shards.setdefault(listing, listed)
+        for key, tensor in self._tensors.items():
+            if key in self._replicated or not tensor.numel():
+                digest = listed.digest_below(self._rank, key, self._shards[key][0])
+                if digest is not None:
+                    stored_digests[key] = digest
 
         items = [item for key, item in self._items.items() if key not in stored_digests]
         self._write_items(self._rank, items, _ShardPlanner(self._tensors), self._paths)

@@ -33,6 +33,7 @@ from geartrain.training.checkpoint.frozen import check_same_base, omitted_checks
 from geartrain.training.checkpoint.health import is_running_statistic
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import CHECKPOINT_LOG_NAME
+from geartrain.training.core.gatherings import Gathering
 from geartrain.training.core.local_shards import is_dtensor, local_tensor
 from geartrain.training.core.worker import Worker
 from geartrain.training.task.definition import Task
@@ -84,9 +85,9 @@ def write_final_weights(
         if ctx.rank in writers:
             writer = DistributedCheckpointWriter(folder, ctx.rank, ctx.num_workers, {"model": weights})
             writer.publish_shard_metadata()
-        _wait_for_writers(barrier, "model shards listed", writers, ctx.rank)
+        listing = _wait_for_writers(barrier, "model shards listed", writers, ctx.rank)
         if writer is not None:
-            writer.write(writers)
+            writer.write(writers, listing)
         _wait_for_writers(barrier, "model saved", writers, ctx.rank)
         if writer is not None and ctx.rank == writers[0]:
             writer.merge(writers)
@@ -99,10 +100,11 @@ def _name_part(weights: Mapping[str, Any], rank: int) -> str:
     return hashlib.sha256("\n".join(weights).encode()).hexdigest()
 
 
-def _wait_for_writers(barrier: CheckpointBarrier, phase: str, writers: Sequence[int], rank: int) -> None:
-    arrived = barrier.arrive_and_wait(phase, 0)
-    if not all(writer in arrived for writer in writers):
+def _wait_for_writers(barrier: CheckpointBarrier, phase: str, writers: Sequence[int], rank: int) -> Gathering:
+    gathering = barrier.gather(phase, 0)
+    if not all(writer in gathering.values for writer in writers):
         raise RunError("a worker was lost while the final model was saved; resume the run", rank=rank)
+    return gathering
 
 
 def write_unsharded_weights(state_dict: Mapping[str, Any], folder: Path) -> None:

@@ -166,8 +166,9 @@ class CheckpointWriter:
             state = dict(snapshot.state)
             if shards is not None:
                 shards.publish_shard_metadata()
-                workers = list(barrier.arrive_and_wait("shards listed", steps))
-                state["worker"] = shards.write(workers)
+                listing = barrier.gather("shards listed", steps)
+                workers = list(listing.values)
+                state["worker"] = shards.write(workers, listing)
             own_checksums = self._write_rank_files(checkpoint, snapshot, state)
             posted = barrier.arrive_and_wait("written", steps, own_checksums, services=True)
         except Exception:

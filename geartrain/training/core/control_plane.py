@@ -26,6 +26,7 @@ LoopEvent = Literal["step begin", "step end", "pause", "resume", "finish"]
 """Why the training loop reads the clock."""
 
 PROGRESS_LOG_NAME = "progress"
+FIRST_STEP_LOG_NAME = "first steps"
 MEMBERSHIP_LOG_NAME = "members"
 CHECKPOINT_LOG_NAME = "checkpoint"
 CHECKPOINT_WRITE_LOG_NAME = "checkpoint writes"

@@ -70,12 +70,14 @@ class TaskLoop(TrainingLoop):
             the items per sample, or 1. Their product with `batch_weight()` is proportional to this worker's items.
         agree_on_overflow: For hooks that sum gradients without a `gradient_group`. Given this step's loss, it lets a
             group agree on whether a float16 gradient overflowed. Call it after backward, again if it fails.
+        release_gradients: Frees the batch after the optimizer's step, and the gradients unless the task may read them.
     """
 
     clip_gradients: Callable[[], None]
     needs_all_gradients: Callable[[], bool]
     loss_weight: Callable[[], tuple[float, float]] = lambda: (1.0, 1.0)
     agree_on_overflow: Callable[[Tensor, dist.ProcessGroup], None] = lambda loss, group: None
+    release_gradients: Callable[[], None] = lambda: None
 
 
 class StepHooks(Stateful):

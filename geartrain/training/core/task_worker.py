@@ -93,6 +93,7 @@ class TaskWorker(HookedWorker):
             needs_all_gradients=lambda: reason_update_needs_all_gradients(task, self._optimizer.optimizer) is not None,
             loss_weight=self._loss_weight,
             agree_on_overflow=self._backward.count_overflows,
+            release_gradients=self._release_gradients,
         )
         hooks = attach(ctx, loop)
         self.step_hooks = hooks
@@ -152,6 +153,11 @@ class TaskWorker(HookedWorker):
             return None
         unused = [parameter for parameter in self._parameters if parameter.grad is None]
         return BackwardResult(replica_loss=loss.mean, worker_loss=loss.mean, items=loss.items, unused_parameters=unused)
+
+    def _release_gradients(self) -> None:
+        self._batch = None
+        if self._task.after_step is None:
+            self._optimizer.zero_grad()
 
     def _loss_weight(self) -> tuple[float, float]:
         assert self._batch is not None, "a step has begun"

@@ -57,7 +57,8 @@ class ClientBatches(ShardedBatches):
         self.clients = clients_of(source, count, seed)
         self.clients.check()
         self.clients.keep_loaded(2 * num_workers)  # workers may be in different rounds
-        self._cohort = tuple(range(num_workers) if cohort is None else cohort)
+        self._cohort = range(num_workers) if cohort is None else cohort
+        self._share: float | None = None  # of the cohort's samples
         self.client = self._cohort[rank]
         self._round_batches: list[range] | None = None
         self._round_start = 0
@@ -73,10 +74,10 @@ class ClientBatches(ShardedBatches):
             TaskError: If the passes take more steps.
         """
         self.client = client
-        self._cohort = tuple(cohort)
+        self._cohort = cohort
         self._reader = self._make_reader()
         self._round_start = index * steps
-        self.clients.total_size(self._cohort)  # loads the datasets that are not known yet
+        self._share = self._find_share()
         size = self.clients.size(client)
         batch_size = len(self._shard)
         if epochs is None:
@@ -94,14 +95,21 @@ class ClientBatches(ShardedBatches):
                 f"of {batch_size}, but period={steps}.\n  give the steps of the largest client as the period"
             )
 
+    def _find_share(self) -> float:
+        """Return the client's share of the cohort's samples. This loads the datasets that are not known yet."""
+        with uncharged():
+            total = self.clients.total_size(tuple(self._cohort))
+            return self.clients.size(self.client) / total
+
     @property
     def has_finished_round(self) -> bool:
         """Whether the client has made its passes in this round."""
         return self._round_batches is not None and self._next_batch - self._round_start >= len(self._round_batches)
 
     def take(self, num_samples: int | None = None) -> Batch:
-        with uncharged():
-            share = self.clients.size(self.client) / self.clients.total_size(self._cohort)
+        if self._share is None:
+            self._share = self._find_share()
+        share = self._share
         if num_samples is not None:
             batch = super().take(num_samples)
             return replace(batch, weight=batch.weight * share * len(self._cohort))
