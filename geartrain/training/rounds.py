@@ -188,6 +188,17 @@ class Rounds:
                 batches.take()
         return trains
 
+    @property
+    def reason_to_sit_out(self) -> str | None:
+        """Why some workers may not train in a step, as words for an error. None if all always do."""
+        if self._is_sampled:
+            return f"with participation={self._strategy.participation}"
+        if self._strategy.local_epochs is not None:
+            return f"with local_epochs={self._strategy.local_epochs}"
+        if self._roster is not None:
+            return "when the cluster's nodes die, leave or join"
+        return None
+
     def sitting_out(self) -> AbstractContextManager[None]:
         """Return the context of a step that this worker sits out. One that is no member spends no time on it."""
         return nullcontext() if self._roster is None or self._roster.is_member else uncharged()

@@ -16,12 +16,14 @@ from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
+from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from geartrain.common.errors import ConfigurationError, NonFiniteLossError, PreemptedError, RunError, TaskError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
 from geartrain.common.seeding import derive_seed
+from geartrain.common.torch_compat import RankView
 from geartrain.perf.capture.compute_accounting import force_op_timing, uncharged
 from geartrain.perf.cluster.batch_split import describe_batch_split, split_global_batch
 from geartrain.perf.cluster.placement import ServicePlacement
@@ -67,7 +69,7 @@ from geartrain.training.task.batch import Batches
 from geartrain.training.task.client_batches import ClientBatches
 from geartrain.training.task.definition import Task
 from geartrain.training.task.evaluation import evaluate_metrics, with_loss
-from geartrain.training.task.loss_group import loss_group
+from geartrain.training.task.loss_group import loss_group, without_collectives
 from geartrain.training.task.rng import seed_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.stream import check_shards_can_be_shared
@@ -453,6 +455,9 @@ class _WorkerLoop:
             list_groups = partial(list_data_parallel_groups, trainer.strategy, ctx.num_workers)
             rank_groups = ctx.control_plane.compute_once(("data groups", str(trainer.strategy)), list_groups)
             self._data_group = join_own_group(ctx, rank_groups)
+        self._loss_group: ProcessGroup | RankView | None = self._data_group
+        if self._data_group is not None and rounds.reason_to_sit_out is not None:
+            self._loss_group = without_collectives(self._data_group, rounds.reason_to_sit_out)
         self._batch_norm_mode: AbstractContextManager[Any] = nullcontext()
         if trainer.task.sync_batch_norm:
             self._batch_norm_mode = SyncBatchNormMode(self._data_group)
@@ -662,7 +667,7 @@ class _WorkerLoop:
         else:
             self._steps_at_zero_lr = 0
         if self._rounds.begin_step(step):
-            with self._batch_norm_mode, loss_group(self._data_group):
+            with self._batch_norm_mode, loss_group(self._loss_group):
                 result = self._guard.step(step, self._batches)
         else:
             with self._rounds.sitting_out():

@@ -7,12 +7,14 @@ import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.optim.lr_scheduler import ExponentialLR
 from torch.utils.data import ConcatDataset, DataLoader, TensorDataset
 
 import geartrain as gt
-from geartrain.common.errors import ConfigurationError, RankFailed
+from geartrain.common.errors import ConfigurationError, RankFailed, TaskError
 from geartrain.models.tasks import text
 from geartrain.perf.cluster import InjectedFault, RecoveryTimes, load_cluster
+from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
 from geartrain.strategies.local.local_sgd import LocalSGD, LocalSGDHooks
 from geartrain.training.core.roster import draw
 
@@ -58,7 +60,7 @@ def weights(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
-def plain_fedavg(cohorts, epochs, *, keeps_momentum):
+def plain_fedavg(cohorts, epochs, *, keeps_momentum, build_optimizer=build_optimizer):
     shared = weights(build())
     states = {}
     for cohort in cohorts:
@@ -120,6 +122,90 @@ def test_fedavg_equals_pfl(option):
     assert cohorts == [[2, 3, 4], [0, 3, 5], [0, 3, 4], [0, 2, 6], [0, 5, 6]]
     result = train(regression(clients=7), f"fedavg:period=6,local_epochs=2,reset_optimizer=true,{option}", 30, 3)
     assert weights(result.model).tolist() == pytest.approx(RECORDED_FROM_PFL[option], rel=1e-6)
+
+
+class DecayingSGD(torch.optim.Optimizer):
+    """Keeps its state in its groups, as Prodigy and the schedule-free optimizers do, and under a name, as MADGRAD."""
+
+    def __init__(self, model):
+        super().__init__(model.parameters(), {"lr": 0.05, "k": 0})
+
+    @torch.no_grad()
+    def step(self):
+        self.state["calls"] = self.state.get("calls", 0) + 1
+        for group in self.param_groups:
+            group["k"] += 1
+            group["decay"] = 0.9 * group.get("decay", 1.0)
+            for parameter in group["params"]:
+                parameter -= group["lr"] * group["decay"] / (group["k"] + self.state["calls"]) * parameter.grad
+
+
+@pytest.mark.parametrize("resets", [False, True])
+def test_optimizer_state_in_the_groups_belongs_to_the_client(resets):
+    task = regression(clients=5, optimizer=lambda model: DecayingSGD(model))
+    result = train(task, f"fedavg:period=3,local_epochs=1,reset_optimizer={str(resets).lower()}", 12, workers=2)
+    cohorts = [draw(5, 2, 0, index) for index in range(4)]
+    expected = plain_fedavg(cohorts, 1, keeps_momentum=not resets, build_optimizer=DecayingSGD)
+    torch.testing.assert_close(weights(result.model), expected, rtol=1e-6, atol=1e-7)
+
+
+def test_schedule_free_optimizer_starts_anew_in_training_mode():
+    schedulefree = pytest.importorskip("schedulefree")
+    model = build()
+    optimizer = schedulefree.SGDScheduleFree(model.parameters(), lr=0.05)
+    new_state = copy.deepcopy(inner_state_dict(optimizer))
+    optimizer.train()
+    for _ in range(2):
+        loss(model, client_data(0).tensors).backward()
+        optimizer.step()
+        assert optimizer.param_groups[0]["k"] == 1
+        load_inner_state_dict(optimizer, new_state)
+
+
+def test_new_optimizer_keeps_the_schedule():
+    rates = []
+
+    class Recording(DecayingSGD):
+        def step(self):
+            rates.append(self.param_groups[0]["lr"])
+            super().step()
+
+    task = regression(
+        optimizer=lambda model: Recording(model), lr_scheduler=lambda optimizer: ExponentialLR(optimizer, 0.5)
+    )
+    train(task, "local_sgd:period=2,reset_optimizer=true", 4, workers=2)
+    assert rates[-1] == pytest.approx(0.05 / 8)
+
+
+def communicating_loss(model, batch):
+    if torch.distributed.is_initialized():
+        torch.distributed.all_reduce(torch.ones(1))
+    return loss(model, batch)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "events"),
+    [
+        ("fedavg:participation=0.5", []),
+        ("local_sgd:local_epochs=1", []),
+        ("ddp", [InjectedFault(at=0.0, node=1, action="leaves")]),
+    ],
+)
+def test_loss_with_collectives_is_refused_if_workers_sit_out(strategy, events):
+    with pytest.raises(TaskError, match="sit out"):
+        train(regression(loss=communicating_loss), strategy, 8, events=events)
+
+
+def test_loss_may_communicate_if_every_worker_runs_a_client():
+    result = train(regression(loss=communicating_loss, clients=5), "fedavg:period=2", 4, workers=2)
+    assert result.losses == train(regression(clients=5), "fedavg:period=2", 4, workers=2).losses
+
+
+def test_after_step_sees_the_gradients_at_the_end_of_a_round():
+    has_gradient = []
+    task = regression(after_step=lambda model, step: has_gradient.append(model.weight.grad is not None))
+    train(task, "local_sgd:period=1", 2, workers=2)
+    assert has_gradient[-4:] == [True] * 4
 
 
 def test_period_fits_the_epochs_of_the_largest_client():

@@ -25,12 +25,17 @@ class RankView:
     Attributes:
         rank: None leaves the true values in place, and only sets `was_read`.
         was_read: Whether the code looked at the default process group, `RANK` or `WORLD_SIZE`.
+        refusal: The message of the `TaskError` that the code gets if it communicates.
     """
 
     rank: int | None = None
     world_size: int = 1
     was_read: bool = False
     world_size_was_read: bool = False
+    refusal: str = (
+        "a stream communicates through torch.distributed, which could hang: workers do not read in lockstep.\n"
+        "  use only get_rank() and get_world_size() in it, and derive shared seeds from set_epoch"
+    )
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -113,10 +118,7 @@ class _ViewGroup:
         self._reject_communication()  # some collectives first look the group up in PyTorch's tables
 
     def _reject_communication(self) -> NoReturn:
-        raise TaskError(
-            "a stream communicates through torch.distributed, which could hang: workers do not read in lockstep.\n"
-            "  use only get_rank() and get_world_size() in it, and derive shared seeds from set_epoch"
-        )
+        raise TaskError(self._view.refusal)
 
 
 class _ViewGroupTable:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
+from numbers import Number
 from typing import Any
 
 import torch
@@ -21,8 +22,13 @@ from torch.optim import Optimizer
 
 from geartrain.distributed.averaging.flat_tensors import FlatTensors
 from geartrain.perf.capture.compute_accounting import cache_op_costs
+from geartrain.training.core.hyperparameters import SCHEDULED_OPTIONS
+from geartrain.training.task.optimizer_mode import enter_train_mode
 
 OptimizerFactory = Callable[[list[Tensor]], Optimizer]
+
+_SETTINGS = frozenset({"params", "param_names", "weight_decay", *SCHEDULED_OPTIONS})
+"""The entries of a parameter group that follow the run's schedule, whichever client trains."""
 
 
 class Fragment:
@@ -164,7 +170,7 @@ def _outer_state_dict(optimizer: Optimizer) -> dict[str, Any]:
                 changed[key] = value
         groups.append(changed)
     extras = {key: value for key, value in state_dict.items() if key not in ("state", "param_groups")}
-    return {"states": optimizer_state_list(optimizer), "groups": groups, "extras": extras}
+    return {"states": _parameter_states(state_dict), "groups": groups, "extras": extras}
 
 
 def _load_outer_state_dict(optimizer: Optimizer, saved: dict[str, Any]) -> None:
@@ -177,21 +183,53 @@ def _load_outer_state_dict(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     optimizer.load_state_dict(copy.deepcopy(state_dict))  # the optimizer would keep the caller's tensors
 
 
-def optimizer_state_list(optimizer: Optimizer) -> list[dict[str, Any]]:
-    """Return the state of each parameter of `optimizer`. Unlike its state dict, this has no integer keys."""
-    saved = optimizer.state_dict()
+def _parameter_states(state_dict: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the state of each parameter in an optimizer's state dict, as a list."""
     states = []
-    for group in saved["param_groups"]:
+    for group in state_dict["param_groups"]:
         for index in group["params"]:
-            states.append(dict(saved["state"].get(index, {})))
+            states.append(dict(state_dict["state"].get(index, {})))
     return states
 
 
-def load_optimizer_state_list(optimizer: Optimizer, states: Sequence[dict[str, Any]]) -> None:
-    """Invert `optimizer_state_list`."""
+def inner_state_dict(optimizer: Optimizer) -> dict[str, Any]:
+    """Return what the steps of a worker's optimizer have accumulated, without its schedule and without integer keys.
+
+    Besides the state of each parameter, that may be values in the groups, such as Prodigy's step size, or under a name.
+    """
     state_dict = optimizer.state_dict()
-    state_dict["state"] = {index: state for index, state in enumerate(states) if state}
+    groups = []
+    for group in state_dict["param_groups"]:
+        groups.append({key: group[key] for key in _state_keys(optimizer, group)})
+    named = {key: value for key, value in state_dict["state"].items() if isinstance(key, str)}
+    return {"states": _parameter_states(state_dict), "groups": groups, "named": named}
+
+
+def load_inner_state_dict(optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    """Invert `inner_state_dict`."""
+    has_state = optimizer.state or any(_state_keys(optimizer, group) for group in optimizer.param_groups)
+    if not (has_state or saved["named"] or any(saved["states"]) or any(saved["groups"])):
+        return  # as for plain SGD, whose client's round may take less time than loading
+    state_dict = optimizer.state_dict()
+    for group, saved_group in zip(state_dict["param_groups"], saved["groups"], strict=True):
+        for key in _state_keys(optimizer, group):
+            del group[key]
+        group.update(saved_group)
+    states = {index: state for index, state in enumerate(saved["states"]) if state}
+    state_dict["state"] = {**states, **saved["named"]}
     optimizer.load_state_dict(copy.deepcopy(state_dict))  # the optimizer would keep the caller's tensors
+    enter_train_mode(optimizer)  # a user's loop may have attached it before calling train()
+
+
+def _state_keys(optimizer: Optimizer, group: dict[str, Any]) -> list[str]:
+    """Return the entries of a parameter group that the optimizer's step may write. PyTorch's own write none."""
+    if type(optimizer).__module__.startswith("torch.optim."):
+        return []
+    keys = []
+    for key, value in group.items():
+        if key not in _SETTINGS and isinstance(value, Number | Tensor | list | None):
+            keys.append(key)
+    return keys
 
 
 def assign_fragments(numels: Sequence[int], count: int) -> dict[int, list[int]]:

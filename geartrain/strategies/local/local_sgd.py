@@ -29,8 +29,8 @@ from geartrain.strategies.local import cost, inner_muon
 from geartrain.strategies.local.fragment import (
     Fragment,
     assign_fragments,
-    load_optimizer_state_list,
-    optimizer_state_list,
+    inner_state_dict,
+    load_inner_state_dict,
 )
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import trainable_parameters
@@ -479,7 +479,7 @@ class LocalSGDHooks(StepHooks):
         self._merges_fully = not strategy.delay_steps and not strategy.local_weight
         self._depends_on_theta = not (self._merges_fully and strategy.takes_the_mean and is_lossless)
         self._is_user_loop = not isinstance(loop, TaskLoop)
-        self._new_optimizer_state = copy.deepcopy(optimizer_state_list(loop.optimizer))  # Adagrad starts with some
+        self._new_optimizer_state = copy.deepcopy(inner_state_dict(loop.optimizer))  # Adagrad starts with some
         self._membership = ctx.membership(self)
 
     def _create_fragments(self) -> dict[int, Fragment]:
@@ -691,7 +691,7 @@ class LocalSGDHooks(StepHooks):
         elif not self._progress[current.phase].is_stale:
             self._fragments[current.phase].merge(self._strategy.local_weight)
             if self._strategy.reset_optimizer:
-                load_optimizer_state_list(self._loop.optimizer, self._new_optimizer_state)
+                load_inner_state_dict(self._loop.optimizer, self._new_optimizer_state)
 
     # --- weights that a user's loop has loaded ------------------------------------------------------------------------
 
@@ -745,7 +745,7 @@ class LocalSGDHooks(StepHooks):
         if self._step < self._strategy.warmup:
             state["fragments"] = None
             state["parameters"] = [parameter.detach() for parameter in self._parameters]
-            state["optimizer"] = optimizer_state_list(self._loop.optimizer)
+            state["optimizer"] = inner_state_dict(self._loop.optimizer)
         return state
 
     @torch.no_grad()
@@ -759,7 +759,7 @@ class LocalSGDHooks(StepHooks):
         if state["fragments"] is None:
             for parameter, values in zip(self._parameters, state["parameters"], strict=True):
                 parameter.copy_(values)
-            load_optimizer_state_list(self._loop.optimizer, state["optimizer"])
+            load_inner_state_dict(self._loop.optimizer, state["optimizer"])
             return
         for fragment in self._fragments.values():
             fragment.theta.unpack_parameters()
@@ -767,7 +767,7 @@ class LocalSGDHooks(StepHooks):
     def client_state_dict(self) -> dict[str, Any]:
         state = super().client_state_dict()
         if not self._strategy.reset_optimizer:
-            state["inner optimizer"] = optimizer_state_list(self._loop.optimizer)
+            state["inner optimizer"] = inner_state_dict(self._loop.optimizer)
         if residuals := self._changes.reducer.residuals():
             state["codec residuals"] = residuals
         return state
@@ -775,8 +775,8 @@ class LocalSGDHooks(StepHooks):
     @torch.no_grad()
     def load_client_state_dict(self, state: dict[str, Any]) -> None:
         super().load_client_state_dict(state)
-        if "inner optimizer" in state and (any(state["inner optimizer"]) or self._loop.optimizer.state):
-            load_optimizer_state_list(self._loop.optimizer, state["inner optimizer"])
+        if "inner optimizer" in state:
+            load_inner_state_dict(self._loop.optimizer, state["inner optimizer"])
         for residual, saved in zip(self._changes.reducer.residuals(), state.get("codec residuals", ()), strict=True):
             residual.copy_(saved)
 

@@ -19,7 +19,7 @@ from geartrain.distributed.servers.asynchronous import (
     build_flat_model,
 )
 from geartrain.distributed.servers.asynchronous_strategy import single_server_roles
-from geartrain.strategies.local.fragment import load_optimizer_state_list, optimizer_state_list
+from geartrain.strategies.local.fragment import inner_state_dict, load_inner_state_dict
 from geartrain.training.core.strategy_options import AccumulationOptions
 from geartrain.training.strategy_api import (
     Context,
@@ -128,7 +128,7 @@ class _PushHooks(StepHooks):
         self._weights = weights
         self._server = server
         self._optimizer = loop.optimizer
-        self._new_optimizer_state = copy.deepcopy(optimizer_state_list(loop.optimizer))
+        self._new_optimizer_state = copy.deepcopy(inner_state_dict(loop.optimizer))
         self._pulled = weights.clone()
         self._steps = 0
 
@@ -142,7 +142,7 @@ class _PushHooks(StepHooks):
         self._server.push(self._weights - self._pulled)  # the reply overwrites the weights
         self._pulled.copy_(self._weights)
         self._steps = 0
-        load_optimizer_state_list(self._optimizer, self._new_optimizer_state)
+        load_inner_state_dict(self._optimizer, self._new_optimizer_state)
 
     def finish(self) -> None:
         if self._steps:
