@@ -154,7 +154,7 @@ BENCHMARKS = (
         "simulating a user's task on one and two cores",
         timed=True,
     ),
-    Benchmark("speed-many-workers", "speed.many_workers:cost", 10, "simulated FedAvg on up to 1,024 workers"),
+    Benchmark("speed-many-workers", "speed.many_workers:cost", 20, "simulated FedAvg on up to 10,000 clients"),
     Benchmark("speed-memory-advice", "speed.memory_advice:advice_cost", 3, "all advice for Llama 3 8B"),
     Benchmark(
         "speed-simulate", "speed.simulate:against_meta_device", 2, "the README's Llama 3 8B against a plain loop"
