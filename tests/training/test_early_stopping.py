@@ -106,6 +106,19 @@ def test_workers_stop_one_step_after_target_and_time_matches_logs(text):
     assert [result.time_to_target for result in results] == pytest.approx([expected] * 2)
 
 
+def test_workers_do_not_read_the_start_of_every_other(monkeypatch):
+    read = []
+    process_entries = EarlyStoppingMonitor.process_entries
+
+    def record_entries(monitor, entries):
+        read.extend(entry for entry in entries if isinstance(entry, FirstStepBegan))
+        process_entries(monitor, entries)
+
+    monkeypatch.setattr(EarlyStoppingMonitor, "process_entries", record_entries)
+    run("ddp", StoppingTargets(loss=1e-9), workers=4, steps=2)
+    assert 0 < len(read) <= 4
+
+
 def test_monitoring_takes_no_virtual_time():
     plain, evaluated = run("ddp", None, steps=4), run("ddp", StoppingTargets(evaluate_every=2), steps=4)
     assert plain.logs == evaluated.logs

@@ -1,11 +1,12 @@
 """What the simulator does for each rank must not grow with the number of ranks. These tests count, and time nothing."""
 
 import pytest
+import torch
 
 import geartrain as gt
 from geartrain.engines.simulated.discrete_event.scheduler import Scheduler
 from geartrain.training.checkpoint import dcp
-from geartrain.training.core.gatherings import Gatherings
+from geartrain.training.core.gatherings import Gathering, Gatherings
 from geartrain.training.requests import RequestSchedule
 from tests.training.task.parts import make_task
 
@@ -44,6 +45,20 @@ def test_switches_messages_and_file_reads_grow_with_the_ranks(strategy, monkeypa
             calls.clear()
     for few, many in zip(counts[4], counts[16], strict=True):
         assert 0 < many <= 5 * few
+
+
+def test_each_list_of_shards_is_read_once_for_all_workers(monkeypatch, tmp_path):
+    reads = count_calls(monkeypatch, dcp, "read_state")
+    listing = Gathering(set())
+    writers = []
+    for rank in range(8):  # two replicas of four stages
+        state = {"model": {f"stage {rank % 4}": torch.ones(1)}}
+        writers.append(dcp.DistributedCheckpointWriter(tmp_path, rank, 8, state))
+        writers[-1].publish_shard_metadata()
+    for writer in reversed(writers):
+        writer.write(range(8), listing)
+    assert len(reads) == 4
+    assert sorted(path.name for path in tmp_path.glob("*.distcp")) == [f"__{rank}_0.distcp" for rank in range(4)]
 
 
 def test_rank_takes_its_local_steps_without_giving_way(monkeypatch):
