@@ -65,6 +65,8 @@ class DeferredInitModel:
         self.model = model
         parameters = ParameterReplacer(model)
         self.loaders: dict[str, WeightLoader] = {}
+        # A large buffer may be paged out, and its checksum bypasses the operators that would reload it.
+        recorder.before_raw_memory_access(list(model.buffers()), escapes=True)
         with recorder.paused():
             checksums = [_value_checksum(buffer) for buffer in model.buffers() if is_plain_tensor(buffer)]
             for name in parameters.aliases:

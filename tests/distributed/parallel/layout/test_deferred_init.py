@@ -114,3 +114,16 @@ def test_no_rank_holds_more_than_40_percent_of_the_training_state(tmp_path):
     for peak in peaks:
         assert 0.25 < peak / state_bytes < 0.4
     assert metrics[0]["loss"] == pytest.approx(recipe.loss(model, recipe.collate(recipe.samples)).item(), rel=1e-5)
+
+
+def test_large_buffer_that_was_paged_out_during_the_build_keeps_its_values():
+    values = torch.arange(10_001)
+
+    def build():
+        model = nn.Sequential()
+        model.register_buffer("table", values.to("cpu", copy=True))
+        for _ in range(8):
+            model.append(nn.Linear(128, 128))
+        return model
+
+    assert torch.equal(DeferredInitModel(build).model.table, values)
