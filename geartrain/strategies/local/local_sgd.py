@@ -37,7 +37,7 @@ from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.membership import Members
 from geartrain.training.core.shardability import check_optimizer_shardable, is_optimizer_shardable
-from geartrain.training.core.strategy import Equivalence, OnLostWorker, Paper, Requirements, Roles
+from geartrain.training.core.strategy import Equivalence, OnLostWorker, Paper, Requirements, Roles, SearchSpace
 from geartrain.training.core.strategy_options import Count, Momentum, Positive, Proportion, Range, UserClass
 from geartrain.training.core.user_part import UserPart
 from geartrain.training.strategy_api import Context, NoOpHooks, Service, StepHooks, Task, TaskWorker, TrainingLoop
@@ -122,7 +122,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     on_lost_worker: ClassVar[OnLostWorker] = "survives"
     on_resize = "own"
     cost_includes_accumulation = True
-    search_space = {
+    search_space: ClassVar[SearchSpace] = {
         "period": (2, 4, 8, 16, 32, 64, 128),
         "codec": ("none", "int8", "int4"),
         "delay": (0, 1, 2, 4, 8, 16, 32, 64),
