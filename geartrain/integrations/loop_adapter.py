@@ -40,6 +40,11 @@ class TrainingLoopAdapter:
 
     def __init__(self, strategy: str | Strategy, *, skip_unused: bool = False) -> None:
         self.strategy = arguments.resolve_strategy(strategy)
+        if self.strategy.requirements.dynamic_batch_size and self.strategy.requirements.attachable:
+            raise StrategyError(
+                f"{self.strategy} lets a slow worker skip steps, but this library logs, evaluates and saves at fixed "
+                "ones.\n  leave out period_seconds, or use geartrain.train or geartrain.attach"
+            )
         self.optimizer: Optimizer | None = None
         self._skip_unused = skip_unused
         self._attach_block = ExitStack()

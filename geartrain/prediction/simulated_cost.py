@@ -61,7 +61,7 @@ def _simulate(
 ) -> Cost:
     from geartrain.engines.simulated.engine import SimulatedEngine
     from geartrain.models.tasks.timing_only import TimingOnlyTask
-    from geartrain.perf.trace.step_times import mean_step_statistics
+    from geartrain.perf.trace.step_times import mean_step_samples, mean_step_statistics
     from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
 
     warmup = _WARMUP_STEPS + strategy.profiling_steps
@@ -70,7 +70,8 @@ def _simulate(
     record = SimulatedEngine(compute_model).run(
         run, placement.cluster, workers=placement.num_workers, services=placement.services, meta=True
     )
-    mean = mean_step_statistics(compute_run_time_breakdown(record), warmup, strategy.steps_per_wait)
+    breakdown = compute_run_time_breakdown(record)
+    mean = mean_step_statistics(breakdown, warmup, strategy.steps_per_wait)
     assert mean is not None, "a finished run has steps"
     allocated: _StrategyMemory = record.results[0]
     num_microbatches = strategy.num_microbatches or 1
@@ -86,6 +87,9 @@ def _simulate(
     strategy_bytes = allocated.peak_bytes - allocated.gradient_bytes
     if num_microbatches > 1:  # the sum of the earlier micro-batches lives through the next forward pass
         gradients = "kept"
+    step_samples = None
+    if strategy.requirements.dynamic_batch_size:
+        step_samples = round(mean_step_samples(record, breakdown, warmup, strategy.steps_per_wait))
     return Cost(
         compute=mean.compute - mean.codec,
         codec=mean.codec,
@@ -95,6 +99,7 @@ def _simulate(
         sent=sent,
         memory=worker_memory(workload, samples, gradients=gradients, method=strategy_bytes),
         notes=tuple(notes),
+        samples=step_samples,
     )
 
 
@@ -155,12 +160,14 @@ class _MetaTrainingProgram:
         try:
             for step in range(self._steps):
                 ctx.mark_step(step, "begin")
+                samples = 0
                 if rounds.begin_step(step):
-                    worker.step(batches)
+                    samples = worker.step(batches).samples
                 else:
                     with rounds.sitting_out():
                         worker.sit_out()
-                ctx.mark_step(step, "end")
+                rounds.end_step()
+                ctx.mark_step(step, "end", samples=samples)
             owned_grad_bytes = 0
             for parameter in trainable_parameters(worker.model):
                 if footprint is not None and parameter.grad is not None and footprint.is_tracked(parameter.grad):

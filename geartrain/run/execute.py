@@ -158,7 +158,13 @@ def _train(
             convert_weights(trainer, options.out / WEIGHTS_DIR, options.out / MODEL_DIR)
         return result, {}
 
-    notes = [*callbacks.notes, *record.notes, *data_notes(record), *map(str, record.restarts)]
+    notes = [
+        *callbacks.notes,
+        *record.notes,
+        *data_notes(record),
+        *_pace_notes(record, run),
+        *map(str, record.restarts),
+    ]
     result, logs = evaluate_record(result.replace(notes=(*result.notes, *notes)), record, run, options)
     if options.keep_model and folder is not None and not result.error:
         result = keep_model(result, trainer, options, folder)
@@ -312,6 +318,19 @@ def data_notes(record: RunRecord) -> list[str]:
             epochs += worker.stream_epochs
     notes = [note for note in notes if note != CHANGED_DATA_NOTE]  # it is one of the `_training_warnings`
     return [*dict.fromkeys(notes), *uneven_epochs_notes(epochs)]
+
+
+def _pace_notes(record: RunRecord, run: Run) -> list[str]:
+    """Return a note on the steps that the workers had time for, if periods end by time."""
+    if not (run.strategy.can_sit_out and run.strategy.requirements.dynamic_batch_size):
+        return []
+    losses = [worker.losses for worker in record.results if isinstance(worker, WorkerResult)]
+    taken = [len(each) - each.count(None) for each in losses]
+    steps = max(map(len, losses))
+    if min(taken) == steps:
+        return ["no worker here has skipped a step; with a longer period, fast ones would take more in period_seconds"]
+    counts = f"{min(taken)} to {max(taken)}" if min(taken) < max(taken) else str(taken[0])
+    return [f"in period_seconds, each worker here has taken {counts} of the {steps} steps"]
 
 
 def with_worker_result(result: RunResult, worker: WorkerResult) -> RunResult:

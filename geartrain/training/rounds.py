@@ -151,6 +151,7 @@ class Rounds:
             self._roster = Roster(ctx, is_sampled=self._is_sampled or plan.residents is None)
             ctx.roster = self._roster
         ctx.num_clients = plan.num_clients
+        ctx.has_clients = plan.source is not None
         ctx.changes_clients = plan.residents is None
         self.client = None if plan.residents is None else plan.residents[self._replica]
         self._round = -1
@@ -163,6 +164,7 @@ class Rounds:
         """Call once the strategy has created its worker."""
         self._worker = worker
         self._batches = batches
+        self._pace = worker.step_hooks.pace if isinstance(worker, HookedWorker) else None
         if self._roster is not None:
             self._roster.states.append(_LoopState(worker))
         if self.plan.residents is None:
@@ -181,12 +183,21 @@ class Rounds:
         trains = self._roster is None or self._roster.may_train
         if isinstance(batches, ClientBatches) and batches.has_finished_round:
             trains = False
+        if trains and self._pace is not None and not self._pace.begin_step():
+            if not (has_rounds and isinstance(batches, ClientBatches)):  # those have a batch for each step of a round
+                return False  # the batch is left for the next step, so that a slow worker passes over no data
+            trains = False
         if not trains and isinstance(batches, ShardedBatches):
             batches.skip()
         elif not trains:
             with uncharged():
                 batches.take()
         return trains
+
+    def end_step(self) -> None:
+        """Call after each step, before any evaluation or checkpoint."""
+        if self._pace is not None:
+            self._pace.end_step()
 
     @property
     def reason_to_sit_out(self) -> str | None:
@@ -195,6 +206,8 @@ class Rounds:
             return f"with participation={self._strategy.participation}"
         if self._strategy.local_epochs is not None:
             return f"with local_epochs={self._strategy.local_epochs}"
+        if self._pace is not None:
+            return "with period_seconds"
         if self._roster is not None:
             return "when the cluster's nodes die, leave or join"
         return None

@@ -451,7 +451,8 @@ class _WorkerLoop:
         self._rng_stream, _ = trainer.strategy.data_shard(ctx.rank, ctx.num_workers)
         self._data_group = None  # the workers that run the same forward passes on the other shards of the batch
         may_communicate = trainer.task.sync_batch_norm or not ctx.uses_meta_tensors
-        if may_communicate and not trainer.strategy.requirements.dynamic_batch_size:
+        has_fixed_passes = trainer.strategy.can_sit_out or not trainer.strategy.requirements.dynamic_batch_size
+        if may_communicate and has_fixed_passes:
             list_groups = partial(list_data_parallel_groups, trainer.strategy, ctx.num_workers)
             rank_groups = ctx.control_plane.compute_once(("data groups", str(trainer.strategy)), list_groups)
             self._data_group = join_own_group(ctx, rank_groups)
@@ -673,6 +674,7 @@ class _WorkerLoop:
             with self._rounds.sitting_out():
                 result = self._guard.sit_out(step)
         self._average.update()
+        self._rounds.end_step()
         self._complete_before_pause(step)
 
         if result.values:

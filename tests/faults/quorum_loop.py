@@ -35,7 +35,7 @@ def plain(ctx, model, options):
             scaler.step(optimizer)
             scaler.update()
             scheduler.step()
-            time.sleep(STEP_SECONDS)
+            time.sleep(options.get("step_seconds", STEP_SECONDS))
             if ctx.rank == 0:
                 log_step(job.step)
     return optimizer

@@ -1,6 +1,7 @@
 """What `test_quorum.py` runs in namespaces of its own: python -m tests.faults.quorum_scenarios LOGS SCENARIO..."""
 
 import json
+import re
 import signal
 import sys
 import tempfile
@@ -94,6 +95,40 @@ def a_slow_host_on_a_slow_link_stays(hosts, logs):
             job.start(host, step_seconds=seconds)
         assert_same_model(job, hosts[:3])
         assert not any("Repeating" in job.output(host) or "Joined" in job.output(host) for host in hosts)
+
+
+def run_unequal_hosts(hosts, logs, strategy, steps, **options):
+    """Return the fast host's seconds for each of the last two periods of 12 steps. The other takes 0.3 s for a step."""
+    with QuorumJob(hosts, logs, min_hosts=2, steps=steps, strategy=strategy, **options) as job:
+        script = {"script": LOOP} if "loop" in options else {}
+        job.start(hosts[0], step_seconds=0.1, **script)
+        job.start(hosts[1], step_seconds=0.3, **script)
+        assert_same_model(job, hosts[:2])
+        # Every change of the members is logged, and so is a host that had to catch up.
+        assert re.findall(r"has (\d+) host", job.output(hosts[0])) == ["2"]
+        output = job.output(hosts[0]) + job.output(hosts[1])
+        assert "Repeating" not in output
+        # The loops of `LOOP` begin with different weights, so one takes those of the other in the first round.
+        assert re.findall(r"Joined .* (\d+)", output) == (["12"] if script else [])
+        ends = {step.number: step.time for step in job.steps(hosts[0])}
+        return (ends[36] - ends[12]) / 2
+
+
+@scenario
+def a_host_that_is_three_times_slower_is_in_every_round(hosts, logs):
+    """With a period by time, the fast host also waits much less. Both sleep, so the ratio needs no fast machine."""
+    waiting = run_unequal_hosts(hosts, logs / "steps", "diloco:period=12", 36)
+    timed = run_unequal_hosts(hosts, logs / "time", "diloco:period=12,period_seconds=1.35", 41)
+    strategy = "diloco:period=12,period_seconds=1.35,weights=equal,delay=3"
+    attached = run_unequal_hosts(hosts, logs / "attach", strategy, 43, loop="plain")
+    print(f"a period of the fast host: {waiting:.2f} s by steps, {timed:.2f} s by time, {attached:.2f} s in attach")
+    assert max(timed, attached) < 0.7 * waiting
+
+
+@scenario
+def periods_end_by_time_while_hosts_come_and_go(hosts, logs):
+    strategy = "streaming_diloco:period=8,period_seconds=0.25,fragments=2,delay=1,weights=equal"
+    kill_and_join(hosts, logs, workers=(1, 2, 1), steps=45, strategy=strategy)
 
 
 @scenario

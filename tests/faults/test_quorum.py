@@ -20,6 +20,8 @@ SLOW_SCENARIOS = [
     "a_host_joins_after_the_warmup",
     "sharded_replicas",
     "a_slow_host_on_a_slow_link_stays",
+    "a_host_that_is_three_times_slower_is_in_every_round",
+    "periods_end_by_time_while_hosts_come_and_go",
     "survivors_save_without_the_lighthouse_and_the_newest_checkpoint_wins",
     "survivors_save_without_a_quorum",
     "sigterm_ends_a_long_exchange",

@@ -20,7 +20,6 @@ from geartrain.distributed.exchange.bucket_cost import Shapes, make_time_estimat
 from geartrain.distributed.exchange.cost import DTYPES, reduction_cost
 from geartrain.distributed.exchange_options import ExchangeOptions
 from geartrain.perf.capture.op_cost import record_op_costs
-from geartrain.perf.cluster.batch_split import microbatch_sizes
 from geartrain.strategies.local.fragment import Fragment
 
 _DTYPES_BY_SIZE = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}
@@ -88,12 +87,9 @@ def local_step_times(
     batch: int,
     compute_model: ComputeModel,
     num_microbatches: int,
-    batch_sizes: Sequence[int] | None = None,
 ) -> StepComputeTimes:
     """Return the slowest worker's times. Its earlier micro-batches count as part of the last one's forward pass."""
     microbatches = cost_terms.split_microbatches(placement, batch, num_microbatches)
-    if batch_sizes is not None:
-        microbatches = microbatch_sizes(batch_sizes, num_microbatches)
     _, first_sizes = microbatches[0]
     _, last_sizes = microbatches[-1]
     last = cost_terms.slowest_worker_compute(

@@ -42,7 +42,7 @@ class DiLoCo(LocalSGD):
     Use it on very slow networks, for example between sites, with the shortest period that the network allows. When
     training from scratch, give it a `warmup` and a large batch per worker: without them it learned much less than DDP.
     The inner optimizer is that of the task or your loop; its state and batch-norm statistics stay local to each worker.
-    All workers must take the same number of steps.
+    All workers must count the same number of steps.
 
     Example:
         >>> str(DiLoCo(period=500))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -16,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from geartrain.common.errors import IncompatibleComponents, StrategyError
+from geartrain.common.torch_compat import scale_tensors_in_place
 from geartrain.distributed.averaging.flat_tensors import FlatTensors
 from geartrain.distributed.compression.base import BucketSpec
 from geartrain.distributed.cost_terms import DEFAULT_COMPUTE, ComputeModel, Cost, Placement, Workload
@@ -32,10 +34,12 @@ from geartrain.strategies.local.fragment import (
     inner_state_dict,
     load_inner_state_dict,
 )
+from geartrain.strategies.local.unequal_steps import change_scale
 from geartrain.training.checkpoint.resharding import reshard_exchange_state
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.hooks import TaskLoop
 from geartrain.training.core.membership import Members
+from geartrain.training.core.pace import Pace
 from geartrain.training.core.shardability import check_optimizer_shardable, is_optimizer_shardable
 from geartrain.training.core.strategy import Equivalence, OnLostWorker, Paper, Requirements, Roles, SearchSpace
 from geartrain.training.core.strategy_options import Count, Momentum, Positive, Proportion, Range, UserClass
@@ -66,6 +70,9 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
 
     Args:
         period: steps between two rounds of a weight, 1 or more.
+        period_seconds: the time that a worker has for the steps of a period; none: no limit. One that is too slow sits
+            some out, but never the first or the last. Give a `period` that the fastest takes in this time. With clients
+            or `weights=equal`, changes are normalized by their steps, as in FedNova.
         warmup: number of synchronous steps at the start, whose gradients are aggregated but not compressed. Periods
             count from their end.
         fragments: number of parts of the model, of about equal size, whose rounds end in turn, at even intervals.
@@ -100,7 +107,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     Use it if the network is slow compared with a step: it communicates `period` times less often. Then add
     `codec=int8`, and a `delay` that hides the rest. With a long period, do not use it if data differs greatly between
     workers, because models drift apart. Batch-norm statistics and the inner optimizer's state stay local to each
-    worker. All workers must take the same number of steps; one that a gradient scaler skips counts too.
+    worker. All workers must count the same number of steps, also those that they or a gradient scaler skip.
 
     Example:
         >>> str(LocalSGD(period=8, codec="int8", delay=8))
@@ -129,6 +136,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
     }
 
     period: Count = 4
+    period_seconds: Positive | None = None
     warmup: int = 0
     fragments: Count = 1
     delay: int = 0
@@ -158,6 +166,9 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             self.check_separate_rounds(f"participation={self.participation}")
         if self.local_epochs is not None:
             self.check_separate_rounds(f"local_epochs={self.local_epochs}")
+        if self.period_seconds is not None and (self.local_epochs is not None or not self.can_sit_out):
+            other = "local_epochs" if self.can_sit_out else "its own schedule"
+            raise IncompatibleComponents(f"{self.name}: {other} decides the steps of a round; leave out period_seconds")
         if self.reset_optimizer:
             self.check_separate_rounds("reset_optimizer")
         if self.outer_lr is None and not options.exchange_parts.codec.keeps_magnitude:
@@ -309,8 +320,12 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             optimizer = self.create_outer_optimizer([torch.zeros(2, 2)])
             whole_model = whole_model or not is_optimizer_shardable(optimizer, "element")
         position_dependent = self.fragments > 1 or not self.exchange_options.is_lossless
-        attachable = self._always_trains
-        return Requirements(attachable=attachable, whole_model=whole_model, position_dependent=position_dependent)
+        return Requirements(
+            attachable=self._always_trains,
+            whole_model=whole_model,
+            position_dependent=position_dependent,
+            dynamic_batch_size=self.period_seconds is not None,
+        )
 
     @property
     def can_use_quorum(self) -> bool:
@@ -333,7 +348,7 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
 
     @property
     def has_analytical_model(self) -> bool:
-        return self._always_trains and super().has_analytical_model
+        return self._always_trains and self.period_seconds is None and super().has_analytical_model
 
     @property
     def steps_per_period(self) -> int:
@@ -359,18 +374,11 @@ class LocalSGD(CheckpointingStrategy, ExchangeOptions):
             workload = inner_muon.workload_with_muon(workload)
         return checkpointed_workload(workload, self.activation_checkpoint)
 
-    def local_batch_sizes(
-        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
-    ) -> Sequence[int] | None:
-        """Return each worker's local batch size, or None for the cluster's split."""
-        return None
-
     def cost(
         self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel = DEFAULT_COMPUTE
     ) -> Cost:
         workload = self.trained_workload(workload)
-        batch_sizes = self.local_batch_sizes(workload, placement, batch, compute_model)
-        compute = cost.local_step_times(workload, placement, batch, compute_model, self.num_microbatches, batch_sizes)
+        compute = cost.local_step_times(workload, placement, batch, compute_model, self.num_microbatches)
         rounds: tuple[cost.RoundProfile, ...] = ()
         if placement.num_workers > 1 or not self.matches_single_process:
             rounds = cost.profile_rounds(workload, self.create_fragments, self.local_weight, cache_key=self)
@@ -419,7 +427,7 @@ class _Progress:
     Attributes:
         sent_after: The step after which it was last sent.
         weight_sum, num_steps: The sum of this worker's shares of the global batch since then, and their number.
-        weight: The mean share when it was last sent.
+        weight, sent_steps: The mean share and the number of steps when it was last sent.
         is_stale: Whether the loop has loaded other weights, to which the shared model does not belong.
     """
 
@@ -427,12 +435,14 @@ class _Progress:
     weight: float
     weight_sum: float = 0.0
     num_steps: int = 0
+    sent_steps: int = 0
     is_stale: bool = False
 
     def take_weight(self) -> float:
         """Return this worker's weight in the round that starts now. Without new steps, it is the last one."""
         if self.num_steps:
             self.weight = self.weight_sum / self.num_steps
+            self.sent_steps = self.num_steps
         self.weight_sum = 0.0
         self.num_steps = 0
         return self.weight
@@ -473,11 +483,16 @@ class LocalSGDHooks(StepHooks):
         self._open_channels(self._create_fragments())
         if strategy.warmup:
             self._open_gradient_channel()
+        if strategy.period_seconds is not None:
+            seconds = strategy.period_seconds
+            self.pace = Pace(ctx.clock, strategy.period, seconds, self._fragments, lambda: self._step - strategy.warmup)
+        # Otherwise the data belongs to nobody, and in the plain mean of the changes each sample counts once.
+        self._normalizes_steps = self.pace is not None and (ctx.has_clients or strategy.weights == "equal")
 
         # The exact mean of the changes leads to the mean of the weights, whatever the shared model was.
-        is_lossless = strategy.exchange_options.is_lossless
+        is_exact = strategy.exchange_options.is_lossless and not self._normalizes_steps
         self._merges_fully = not strategy.delay_steps and not strategy.local_weight
-        self._depends_on_theta = not (self._merges_fully and strategy.takes_the_mean and is_lossless)
+        self._depends_on_theta = not (self._merges_fully and strategy.takes_the_mean and is_exact)
         self._is_user_loop = not isinstance(loop, TaskLoop)
         self._new_optimizer_state = copy.deepcopy(inner_state_dict(loop.optimizer))  # Adagrad starts with some
         self._membership = ctx.membership(self)
@@ -527,13 +542,14 @@ class LocalSGDHooks(StepHooks):
         if self._step <= self._strategy.warmup:
             return
         self._channels.pop("gradients", None)  # releases its copy of the gradients
-        self._merge_if_due()
-        phase = self._phase_that_starts()
-        if phase is not None:
-            self._send_changes(phase, self._strategy.delay_steps)
-            if isinstance(self._loop, TaskLoop):  # simulated workers wait here together, in one process
-                self._loop.release_gradients()
+        with nullcontext() if self.pace is None else self.pace.paused():
             self._merge_if_due()
+            phase = self._phase_that_starts()
+            if phase is not None:
+                self._send_changes(phase, self._strategy.delay_steps)
+                if isinstance(self._loop, TaskLoop):  # simulated workers wait here together, in one process
+                    self._loop.release_gradients()
+                self._merge_if_due()
 
     def _send_changes(self, phase: int, delay: int) -> None:
         self._send(_OpenRound("changes", phase, due=self._step + delay))
@@ -629,7 +645,6 @@ class LocalSGDHooks(StepHooks):
         if self._strategy.weights == "equal":
             members = replace(members, host_share=self._ctx.num_workers / members.group.size())
         self._members = members
-        self._on_round_start(members)
         kind = self._round.kind
         phase = self._round.phase
         channel = self._channels[kind]
@@ -641,17 +656,18 @@ class LocalSGDHooks(StepHooks):
             progress = self._progress[phase]
             progress.sent_after = self._step
             weight = progress.take_weight()
+        if members.rejoined:
+            weight = 0.0
         if kind == "weights":
             channel.tensors[phase].pack_parameters()
         elif kind == "changes":
+            scale = change_scale(self._ctx, members, weight, progress.sent_steps) if self._normalizes_steps else 1.0
             self._start_stale_check(phase, members)
             self._start_message(members)
             self._fragments[phase].pack_changes(lambda: self._ctx.shared_rng(f"{self._strategy.name} {self._step}"))
-        channel.start(phase, 0.0 if members.rejoined else weight, members)
-
-    def _on_round_start(self, members: Members) -> None:
-        """Let a subclass exchange something of its own. If a member is lost, the round's exchange fails too."""
-        return
+            if scale != 1:
+                scale_tensors_in_place(channel.tensors[phase].flats, scale)
+        channel.start(phase, weight, members)
 
     def _receive(self) -> None:
         """Wait until the open round has succeeded on all members, and update the shared model."""
@@ -812,6 +828,7 @@ class LocalSGDHooks(StepHooks):
             "num_workers": self._ctx.num_workers,
             "progress": [asdict(progress) for progress in self._progress.values()],
             "unmerged": unmerged,
+            "pace": None if self.pace is None else self.pace.state_dict(),
         }
 
     @torch.no_grad()
@@ -821,6 +838,8 @@ class LocalSGDHooks(StepHooks):
         self._set_attributes(self.shared_state, state)
         self._changes.reducer.load_state_dict(state)
         self._load_common_state(state)
+        if self.pace is not None and state["pace"]:
+            self.pace.load_state_dict(state["pace"])
         for phase, saved in zip(self._fragments, state["progress"], strict=True):
             progress = _Progress(**saved)
             if state["num_workers"] != self._ctx.num_workers:  # the saved shares would no longer sum to 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 
 import torch
 from torch import Tensor, nn
@@ -45,7 +45,7 @@ class SPARTA(LocalSGD):
 
     Use it on links with little bandwidth but low latency: it sends as much as `local_sgd` with a period of 1 / density,
     but workers wait for each other in every step. Batch-norm statistics and the optimizer's state stay local to each
-    worker. All workers must take the same number of steps.
+    worker. All workers must count the same number of steps.
 
     Example:
         >>> str(SPARTA(density=0.05))
@@ -83,7 +83,7 @@ class SPARTA(LocalSGD):
 
     @property
     def requirements(self) -> Requirements:
-        return Requirements(attachable=True, whole_model=self.inner_optimizer == "muon", position_dependent=True)
+        return replace(super().requirements, position_dependent=True)
 
     def create_fragments(self, parameters: Sequence[nn.Parameter]) -> dict[int, Fragment]:
         return {0: RandomFragment(parameters, self.density, keeps_snapshot=self.keeps_snapshot)}

@@ -41,7 +41,7 @@ class StreamingDiLoCo(DiLoCo):
         round = period * t_c + sum_k max(0, A_k - delay * t_c),    t_c: step time, A_k: all-reduce time of fragment k
 
     Use it instead of `diloco` if the pause for the all-reduce is a large part of a period. Raise `delay` until the
-    communication is hidden. All workers must take the same number of steps.
+    communication is hidden. All workers must count the same number of steps.
 
     Example:
         >>> str(StreamingDiLoCo(period=100, fragments=8, delay=5))

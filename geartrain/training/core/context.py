@@ -89,6 +89,7 @@ class Context(ABC):
             one host, so every engine runs the same algorithm.
         uses_meta_tensors: Whether the run uses meta tensors. If so, `device` is the meta device.
         control_plane: Coordination for the trainer and checkpointing. Strategies should not use it.
+        has_clients: Whether the task's data belongs to clients.
         changes_clients: Whether this worker runs another client in each round.
         roster: Chooses the members among the workers, unless all take part in every round. For `membership`.
         quorum: The job of several hosts that this one is part of, or None. All else here describes this host alone.
@@ -107,6 +108,7 @@ class Context(ABC):
     clock: Clock
     trace: Trace
     control_plane: ControlPlane
+    has_clients = False
     changes_clients = False
     roster: MemberSource | None = None
     quorum: Quorum | None = None

@@ -30,6 +30,7 @@ from torch.optim import Optimizer
 from geartrain.perf.capture.forward_trace import repeatable_hook
 from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
+from geartrain.training.core.pace import Pace
 from geartrain.training.core.stateful import Stateful
 
 
@@ -96,12 +97,15 @@ class StepHooks(Stateful):
             to change or remove it. See `TaskLoop.loss_weight`.
         consumes_gradients: Whether a backward pass moves gradients into the strategy, where the loop can neither
             add to them nor clear them.
+        pace: If set, it decides which steps this worker sits out for lack of time. The strategy must then declare
+            `can_sit_out` and `dynamic_batch_size`.
     """
 
     owns_step: bool = False
     sums_gradients: bool = False
     needs_own_weight: bool = False
     consumes_gradients: bool = False
+    pace: Pace | None = None
 
     @property
     def needs_grad_hooks(self) -> bool:

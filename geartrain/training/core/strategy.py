@@ -480,6 +480,11 @@ def check_batch_size(strategy: Strategy, num_workers: int, batch: int) -> None:
 def check_supports_sharded_replicas(strategy: Strategy) -> None:
     """Raise `StrategyError` unless `strategy` can synchronize the replicas of a sharded model."""
     requirements = strategy.requirements
+    if requirements.dynamic_batch_size and strategy.can_sit_out:
+        raise StrategyError(
+            f"{strategy} lets each worker skip steps by its own clock, but the shards of a replica must take the same "
+            "ones.\n  leave out period_seconds, and give a slow replica a smaller batch"
+        )
     needs_own_step = requirements.closure or strategy.num_microbatches != 1
     if not requirements.attachable or requirements.whole_model or needs_own_step:
         raise StrategyError(

@@ -61,6 +61,7 @@ def attach(
 
     After `init(lighthouse=...)`, the strategy also exchanges with the workers of the other hosts. The loop should then
     run until `attached(optimizer).step` is its number of steps, because a host that joins skips the earlier ones.
+    So must a loop whose strategy has `period_seconds`, with which a slow worker skips steps.
 
     Models or optimizers that already communicate, and optimizers that step during backward are rejected. Of the
     strategies that exchange gradients, only `ddp` accepts sparse ones. Batch norm statistics are not synchronized.
@@ -148,6 +149,8 @@ def attach(
                 )
             yield dispatcher.optimizer_wrapper or user_optimizer
             dispatcher.loaded_weights.notify_strategy()
+            if dispatcher.skipper is not None:
+                dispatcher.skipper.finish()
             # Not after an error: it may wait for workers that have failed.
             if host is None:
                 step_hooks.finish()
@@ -222,6 +225,11 @@ def _check_attachable(strategy: Strategy, loop: TrainingLoop, ctx: Context, *, o
         raise _not_attachable_error(strategy, ctx.num_workers)
     if ctx.quorum is not None and not strategy.can_use_quorum:
         raise unsupported_strategy_error(strategy)
+    if strategy.requirements.dynamic_batch_size and isinstance(loop.batch_weight, ValidatedBatchWeight):
+        raise StrategyError(
+            f"{strategy} lets a slow worker skip steps, but batch_weight needs all workers in each.\n"
+            "  give all workers the same batch size, and leave out batch_weight"
+        )
     if loop.num_microbatches < 1:
         raise StrategyError(f"num_microbatches must be at least 1, got {loop.num_microbatches}")
     num_microbatches = strategy.num_microbatches

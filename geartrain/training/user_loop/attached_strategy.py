@@ -12,12 +12,18 @@ from geartrain.training.user_loop.loaded_weights import LoadedWeights
 from geartrain.training.user_loop.loop_host import LoopHost
 
 _STEP_KEY = "step of the job"
+_SKIPPED_KEY = "skipped steps"
 
 
 class AttachedStrategy:
     """The methods of `StepHooks` that a user's loop calls. After the `attach` block they raise `StrategyError`.
 
     Other attributes, such as AdaScale's `progress`, are read from `step_hooks`.
+
+    Attributes:
+        shared: The objects that were given to `share`.
+        has_read_step: Whether the loop has looked at `step`.
+        num_skipped: The steps that this worker has skipped since its last one, and that its schedulers still lack.
     """
 
     def __init__(self, step_hooks: StepHooks, loaded_weights: LoadedWeights, host: LoopHost | None = None) -> None:
@@ -26,6 +32,9 @@ class AttachedStrategy:
         self._loaded_weights = loaded_weights
         self._host = host
         self._step = 0
+        self.shared: list[Any] = [] if host is None else host.shared
+        self.has_read_step = False
+        self.num_skipped = 0
 
     def __getattr__(self, name: str) -> Any:
         # `self.step_hooks` would recurse on the empty object that `copy` creates.
@@ -33,7 +42,11 @@ class AttachedStrategy:
 
     @property
     def step(self) -> int:
-        """The number of steps since `attach`. With a lighthouse, those of the job: it jumps when this host joins."""
+        """The number of steps since `attach`, or with a lighthouse those of the job.
+
+        It jumps when this host joins, and with `period_seconds` over the steps for which this worker has no time.
+        """
+        self.has_read_step = True
         return self._step if self._host is None else self._host.step
 
     @step.setter
@@ -45,10 +58,9 @@ class AttachedStrategy:
     def share(self, *objects: Any) -> None:
         """Send the `state_dict()` of these objects, such as schedulers, to hosts that join. Call before the first step.
 
-        Without a lighthouse, this does nothing.
+        Schedulers are also stepped for the steps that this worker skips.
         """
-        if self._host is not None:
-            self._host.shared.extend(objects)
+        self.shared.extend(objects)
 
     def end_step(self) -> None:
         """Count a step. The hooks of `attach` call this."""
@@ -65,7 +77,9 @@ class AttachedStrategy:
         """Return the strategy's state on this worker. Call between steps."""
         self._check_attached()
         state = self.step_hooks.state_dict()
-        return state if self._host is None else {**state, _STEP_KEY: self.step}
+        if self._host is None and self.step_hooks.pace is None:
+            return state
+        return {**state, _STEP_KEY: self.step, _SKIPPED_KEY: self.num_skipped}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the result of `state_dict`."""
@@ -73,6 +87,7 @@ class AttachedStrategy:
         self._loaded_weights.has_loaded_state = True
         state = dict(state)
         self.step = state.pop(_STEP_KEY, self.step)
+        self.num_skipped = state.pop(_SKIPPED_KEY, 0)
         self.step_hooks.load_state_dict(state)
 
     def _check_attached(self) -> None:

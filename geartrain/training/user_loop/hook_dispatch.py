@@ -39,6 +39,7 @@ from geartrain.training.user_loop.manual_sync import ManualGradSyncDetector
 from geartrain.training.user_loop.optimizer_wrapper import OptimizerWrapper
 from geartrain.training.user_loop.registry import ATTACHED_LOOPS
 from geartrain.training.user_loop.replica_drift import DRIFT_CHECK_INTERVAL, warn_if_replicas_differ
+from geartrain.training.user_loop.skipped_steps import StepSkipper
 
 
 class HookDispatcher:
@@ -55,6 +56,7 @@ class HookDispatcher:
         loaded_weights: Tells them if the loop loads weights. Set by `register_hooks`.
         optimizer_wrapper: What the loop must step, if the strategy controls the step. Set by `register_hooks`.
         attached_strategy: What `attached` returns. Set by `register_hooks`.
+        skipper: Set by `register_hooks` if the strategy has a `Pace`.
     """
 
     step_hooks: StepHooks
@@ -70,6 +72,7 @@ class HookDispatcher:
             loop, optimizer=optimizer, recompute_gradients=self._recompute_gradients, loss_scale=self._get_loss_scale
         )
         self.optimizer_wrapper: Optimizer | None = None
+        self.skipper: StepSkipper | None = None
         self.thread = threading.current_thread()
         self._parameters = trainable_parameters(loop.model)
         self._names = {id(p): name for name, p in loop.model.named_parameters() if p.requires_grad}
@@ -107,6 +110,8 @@ class HookDispatcher:
         if host is not None and step_hooks.sums_gradients:  # the gradients that hosts exchange are still scaled
             host.get_scaler = lambda: self._scaler
         optimizer = self._loop.optimizer
+        if step_hooks.pace is not None:
+            self.skipper = StepSkipper(step_hooks.pace, self.attached_strategy, optimizer, self._sit_out)
         owned_objects: list[object] = [optimizer, user_optimizer, *self._parameters]
         if self._marks_steps:
             owned_objects.append(self._ctx)
@@ -264,6 +269,8 @@ class HookDispatcher:
             )
         if self._has_run_backward or has_closure:
             self.loaded_weights.notify_strategy()
+            if self.skipper is not None:
+                self.skipper.before_step()
             self.step_hooks.before_step()
 
     def _check_trainable_parameters_unchanged(self) -> None:
@@ -305,9 +312,20 @@ class HookDispatcher:
             self.attached_strategy.end_step()
         if self._loss_scale is None:  # any scaler so far was that of another model
             self._scaler = None
+        self._mark_next_step()
+        if self._has_run_backward and self.skipper is not None:
+            self.skipper.after_step()
+
+    def _mark_next_step(self) -> None:
         self._mark_step("end", **checked_metrics(self.step_hooks.step_metrics()))
         self._step += 1
         self._mark_step("begin")
+
+    def _sit_out(self) -> None:
+        self.step_hooks.sit_out(lambda: None)
+        self.loaded_weights.after_step()  # a delayed result may have been merged
+        self.attached_strategy.end_step()
+        self._mark_next_step()
 
     # --- gradient scalers ---------------------------------------------------------------------------------------------
 

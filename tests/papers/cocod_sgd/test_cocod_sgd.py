@@ -3,19 +3,15 @@
 import pytest
 import torch
 
-from geartrain.common.errors import StrategyError
-from geartrain.common.options import Option
-from geartrain.engines.simulated.engine import SimulatedEngine
+import geartrain as gt
+from geartrain.distributed.cost_terms import set_node_speeds
 from geartrain.models.tasks.digits import Digits
+from geartrain.perf.cluster import Overrides
 from geartrain.perf.cluster.batch_split import split_proportionally
 from geartrain.perf.cluster.files import load_cluster
 from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
-from geartrain.perf.step_cost import Traffic
 from geartrain.strategies import parse
-from geartrain.training.trainer import Trainer
-from tests.conformance.harness import StepRunner, sent_per_step
-from tests.conformance.tasks import CurveFitTask
 from tests.strategies.non_iid import train
 from tests.strategies.quadratic import Quadratic, history, plain_trajectory
 from tests.strategies.round_timing import BATCH, cluster, local_step_time, round_time, wait_times, workload
@@ -93,19 +89,11 @@ def test_proportional_batches_remove_waiting():
     still = wait_times("cocod_sgd:period=4", slow, 2)
     # The copies that are merged and sent take a thousandth of a step.
     assert still[0] == 0 and still[1] == pytest.approx((2 - 1) * 4 * t_c - 0.5 * t_c, rel=1e-3)
-    equal, proportional = (run(f"cocod_sgd:period=4,sampling={sampling}") for sampling in ("equal", "proportional"))
-    assert [log.steps[-1].values["samples"] for log in equal.logs] == [32, 32]
-    assert [log.steps[0].values["samples"] for log in proportional.logs] == [32, 32]  # measured in the first period
-    samples = [log.steps[-1].values["samples"] for log in proportional.logs]
-    assert sum(samples) == 64 and samples[0] < samples[1]
-
-
-def run(text, steps=12):
-    half = load_cluster("ethernet-10g").model_validate(
-        {**load_cluster("ethernet-10g").model_dump(), "overrides": {"nodes": HALF_SPEED}}
-    )
-    training = Trainer(strategy=parse(text), task=Digits(), steps=steps, batch=64)
-    return SimulatedEngine(DEFAULT_COMPUTE).run(training, half, workers=2)
+    overrides = Overrides.model_validate({"nodes": HALF_SPEED})
+    half = load_cluster("ethernet-10g").model_copy(update={"overrides": overrides})
+    options = {"strategy": "cocod_sgd:period=4", "workers": 2, "batch": 64, "steps": 12, "engine": "simulated"}
+    by_speed = gt.train("digits", cluster=half, batch_split="speed", **options)
+    assert any("21 + 43" in note for note in by_speed.notes)
 
 
 def test_proportional_split_uses_largest_remainder():
@@ -114,54 +102,10 @@ def test_proportional_split_uses_largest_remainder():
     assert split_proportionally(4, [1e-9, 1.0, 1e-9]) == [1, 2, 1]  # every worker gets a sample
 
 
-def test_proportional_sampling_resumes_exactly():
-    strategy = parse("cocod_sgd:period=2,sampling=proportional")
-    task = CurveFitTask()
-    for before in (1, 3):
-        whole = simulated(StepRunner(strategy, task, 6, 8))
-        saved = simulated(StepRunner(strategy, task, before, 8))
-        rest = simulated(StepRunner(strategy, task, 6 - before, 8, tuple(result["state"] for result in saved)))
-        for one, two, full in zip(saved, rest, whole, strict=True):
-            assert one["losses"] + two["losses"] == full["losses"]
-            assert all(map(torch.equal, two["weights"], full["weights"]))
-
-
-def simulated(main):
-    return SimulatedEngine(DEFAULT_COMPUTE).run(main, load_cluster("ethernet-10g"), workers=2).results
-
-
-def test_proportional_sampling_costs_one_all_gather():
-    def sent(sampling):
-        main = StepRunner(parse(f"cocod_sgd:period=2,sampling={sampling}"), CurveFitTask(), 6, 8)
-        return SimulatedEngine(DEFAULT_COMPUTE).run(main, load_cluster("ethernet-10g"), workers=2)
-
-    proportional = sent("proportional")
-    equal = sent("equal")
-    assert [op.size for op in proportional.logs[0].ops if op.kind == "all_gather"] == [32]
-    # 44 parameters, one message to the other worker, every second step.
-    assert (
-        sent_per_step(proportional, 6, 2)
-        == sent_per_step(equal, 6, 2)
-        == [Traffic(nbytes=4 * 44 / 2, messages=1 / 2)] * 2
-    )
-
-
-def test_proportional_sampling_rejects_attach_and_meta_tensors():
-    strategy = parse("cocod_sgd:sampling=proportional")
-    with pytest.raises(StrategyError, match="batch_weight"):
-        strategy.attach(None, None)
-    with pytest.raises(StrategyError) as caught:
-        SimulatedEngine().run(
-            StepRunner(strategy, CurveFitTask(), 1, 8), load_cluster("ethernet-10g"), workers=2, meta=True
-        )
-    assert caught.value.options == (Option("task"),)
-
-
 def test_cost_model_uses_proportional_batch_sizes():
-    placement = Placement(cluster(0.5, 2, HALF_SPEED), 2)
-    equal, proportional = (
-        parse(f"cocod_sgd:sampling={sampling}").cost(workload(), placement, BATCH)
-        for sampling in ("equal", "proportional")
-    )
+    equal = parse("cocod_sgd").cost(workload(), Placement(cluster(0.5, 2, HALF_SPEED), 2), BATCH)
+    by_speed = Placement(cluster(0.5, 2, HALF_SPEED).model_copy(update={"batch_split": "speed"}), 2)
+    set_node_speeds(by_speed, workload(), BATCH, DEFAULT_COMPUTE)
+    proportional = parse("cocod_sgd").cost(workload(), by_speed, BATCH)
     # 64 samples at speeds 1 and 2: 21 and 43 in place of 32 and 32; the slower one decides, at half speed.
     assert proportional.compute / equal.compute == pytest.approx(43 / 64, rel=0.05)

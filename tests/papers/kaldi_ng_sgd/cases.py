@@ -4,5 +4,5 @@ VARIANTS = {
     "kaldi_ng_sgd": [
         "kaldi_ng_sgd:period=2",
         "kaldi_ng_sgd:period=3,natural_gradient=false",
-    ],  # period_seconds is tested separately
+    ],
 }

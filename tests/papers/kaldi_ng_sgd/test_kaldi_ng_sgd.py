@@ -9,7 +9,6 @@ from torch import nn
 
 import geartrain
 from geartrain.common.errors import StrategyError
-from geartrain.common.options import Option
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.papers.kaldi_ng_sgd.natural_gradient import NaturalGradient, OnlineFisherEstimate
 from geartrain.perf.cluster.files import load_cluster
@@ -278,40 +277,6 @@ def test_real_run_matches_simulation():
     for real, simulated in zip(run(real_engine(), main, 2).results, run(ENGINE, main, 2).results, strict=True):
         assert real["losses"] == simulated["losses"]
         assert all(map(torch.equal, real["weights"], simulated["weights"]))
-
-
-def averages(text, steps, states=None):
-    """Return the cumulative number of averages after each step, and the run's record."""
-    record = run(ENGINE, StepRunner(parse(text), CurveFitTask(), steps, 8, states), 2)
-    large = [op.posted for op in record.logs[0].ops if op.kind == "all_reduce" and op.size > 8]
-    return [sum(posted < step_record.end for posted in large) for step_record in record.logs[0].steps], record
-
-
-def test_period_seconds_sets_averaging_interval():
-    """Two steps show how long they take; then the time of about 5 of them goes by between two averages."""
-    _, record = averages("kaldi_ng_sgd:period=2", 2)
-    seconds = record.logs[0].steps[1].begin  # of a first step, which is as long as any before an average
-    counts, _ = averages(f"kaldi_ng_sgd:period=2,period_seconds={5 * seconds!r}", 12)
-    assert counts[:3] == [0, 1, 1]
-    assert counts[-1] in (2, 3)
-
-
-def test_period_seconds_resumes_exactly():
-    text = "kaldi_ng_sgd:period=2,period_seconds=1e-7"
-    whole = averages(text, 6)[1].results
-    saved = averages(text, 3)[1].results
-    rest = averages(text, 3, tuple(result["state"] for result in saved))[1].results
-    for one, two, full in zip(saved, rest, whole, strict=True):
-        assert one["losses"] + two["losses"] == full["losses"]
-
-
-def test_period_seconds_rejects_meta_tensors_and_zero():
-    with pytest.raises(StrategyError) as caught:
-        run(ENGINE, StepRunner(parse("kaldi_ng_sgd:period_seconds=60"), CurveFitTask(), 1, 8), 2, meta=True)
-    assert caught.value.options == (Option("task"),)
-    with pytest.raises(StrategyError, match="period_seconds="):
-        parse("kaldi_ng_sgd:period_seconds=0")
-    assert len(train(ENGINE, parse("kaldi_ng_sgd"), CurveFitTask(), 1)) == 1
 
 
 @pytest.mark.parametrize("shape", [(20, 6), (4, 5, 6)])
