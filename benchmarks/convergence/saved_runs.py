@@ -7,12 +7,17 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import asdict, dataclass
+from contextlib import closing
+from dataclasses import asdict, dataclass, replace
 
 import geartrain as gt
 from benchmarks.common.results import ROOT
 from benchmarks.common.tasks import cpu_cluster
 from geartrain.models.tasks.registry import get_task
+from geartrain.perf.trace.progress import NullProgress
+from geartrain.run.compare.compare import build_grid
+from geartrain.run.compare.runner import run_grid
+from geartrain.run.options import RunOptions
 
 SAVED_RUNS = ROOT / "build/convergence-runs.jsonl"
 EVALUATE_EVERY = 100
@@ -73,18 +78,25 @@ def train(setup: Setup, *, save: bool) -> Outcome:
 
 
 def _compare(setup: Setup) -> Outcome:
-    (result,) = gt.compare(
+    run = gt.Run(
         task=get_task(setup.task).with_lr_scale(setup.lr_scale),
-        strategies=[setup.strategy],
+        strategy=setup.strategy,
         cluster=cpu_cluster(1, *setup.network),
         workers=setup.workers,
         batch=setup.batch,
+    )
+    options = RunOptions(
         steps=setup.steps,
-        seeds=[setup.seed],
+        seed=setup.seed,
         target_metric=setup.target,
         evaluate_every=0 if setup.target is None else EVALUATE_EVERY,
-        jobs=1,
-    ).results
+        progress=False,
+    )
+    grid = build_grid([run], options, [setup.seed], (), 1, follow_schedule=False, runs_here=True)
+    with closing(grid.engines):
+        grid.check()
+        # With a baseline, one worker would be trained beside every inexact strategy.
+        (result,) = run_grid(replace(grid, baseline=None), NullProgress()).results
     if result.diverged:
         return Outcome(metric=math.nan, steps_to_target=math.inf, step_time=math.nan)
     if result.error:

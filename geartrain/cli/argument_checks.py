@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from geartrain.cli.catalog import load_catalog, saved_option_types
-from geartrain.cli.world_sizes import parse_worker_counts
+from geartrain.cli.world_sizes import parse_batch_sizes, parse_worker_counts
 from geartrain.common.errors import ConfigurationError, UnknownNameError
 from geartrain.common.options import Option
 from geartrain.common.resource_limits import MAX_SEED, check_int_range
@@ -58,8 +58,11 @@ def _check_numbers(params: Mapping[str, Any]) -> None:
             check_positive_number(flag, params[flag])
     for flag in ("target_loss", "target_metric"):
         check_target(flag, params.get(flag))
-    if params.get("batch") is not None:
+    if isinstance(params.get("batch"), int):
         validate_batch_size(params["batch"])
+    elif params.get("batch") is not None:
+        for batch in parse_batch_sizes(params["batch"]):
+            validate_batch_size(batch)
     if params.get("seed") is not None:
         check_int_range(Option("seed"), params["seed"], minimum=0, maximum=MAX_SEED)
     if isinstance(params.get("workers"), int):

@@ -18,6 +18,11 @@ def parse_int_list(name: str, text: str, example: str) -> list[int]:
         ) from None
 
 
+def parse_batch_sizes(text: str) -> list[int]:
+    """Parse batch sizes such as "64,128"."""
+    return parse_int_list("batch", text, "64,128")
+
+
 def parse_worker_counts(text: str) -> list[int]:
     """Parse worker counts such as "2,4,8", keeping their order and dropping duplicates."""
     counts = parse_int_list("workers", text, "2,4,8")

@@ -87,6 +87,8 @@ def find_crossovers(sweep: Sequence[BandwidthVerdict]) -> Iterator[Crossover]:
     """Yield where a winning strategy loses first place. Times are taken to be linear in 1 / bandwidth."""
     winners = {point.verdict.winner for point in sweep}
     for low, high in pairwise(point for point in sweep if point.verdict.ranking):
+        if low.verdict.scope.cut_short or high.verdict.scope.cut_short:  # first place is open there
+            continue
         below = low.verdict.scope.ranked[0]
         above = high.verdict.scope.ranked[0]
         leads = []
@@ -106,11 +108,17 @@ def describe_sweep(sweep: Sequence[BandwidthVerdict]) -> list[str]:
     if not any(point.verdict.winner for point in sweep):
         return []
     clauses = []
-    for winner, points in groupby(sweep, key=lambda point: point.verdict.winner):
+    for outcome, points in groupby(sweep, key=_describe_outcome):
         lowest, *higher = (format_bandwidth(point.bandwidth) for point in points)
         span = f"from {lowest} to {higher[-1]}" if higher else f"at {lowest}"
-        clauses.append(f"{winner or 'no strategy'} wins {span}")
+        clauses.append(f"{outcome} {span}")
     return [f"{'; '.join(clauses)}."]
+
+
+def _describe_outcome(point: BandwidthVerdict) -> str:
+    if point.verdict.scope.cut_short:
+        return "the winner is not known"
+    return f"{point.verdict.winner or 'no strategy'} wins"
 
 
 def bandwidth_chart(sweep: Sequence[BandwidthVerdict], styles: LineStyles) -> alt.LayerChart:

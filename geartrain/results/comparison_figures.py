@@ -19,9 +19,8 @@ from geartrain.display.charts import (
 from geartrain.display.number_format import format_workers
 from geartrain.display.views import FigureView
 from geartrain.results.loader import read_step_records
-from geartrain.results.run_result import RunResult
+from geartrain.results.run_result import ONE_WORKER, RunResult
 from geartrain.results.trials import Trial
-from geartrain.results.verdict import ONE_WORKER
 
 if TYPE_CHECKING:
     import altair as alt
@@ -39,6 +38,7 @@ class LineStyles:
 
     @classmethod
     def from_runs(cls, runs: Sequence[RunResult]) -> LineStyles:
+        runs = [run for run in runs if run.strategy != ONE_WORKER]
         return cls(list(dict.fromkeys(run.strategy for run in runs)), sorted({run.workers for run in runs}))
 
     def make_series(self, run: RunResult, points: Sequence[tuple[float, float]]) -> LineSeries:

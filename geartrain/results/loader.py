@@ -40,6 +40,7 @@ class SavedGrid(BaseModel):
         restorable: Whether all arguments were plain values, so that the call can be repeated from this file.
         files: Content fingerprint of each user file that affects the runs.
         earlier_workers: Numbers of workers that the comparison had before it was resumed with others.
+        step_limits: The steps that the comparison has chosen for runs so far, by the names of their folders.
         runs: Each run by the name of its folder, in order.
     """
 
@@ -48,6 +49,7 @@ class SavedGrid(BaseModel):
     restorable: bool = False
     files: dict[str, str]
     earlier_workers: list[Count] = Field(default_factory=list)
+    step_limits: dict[str, Annotated[Count, Field(ge=1)]] = Field(default_factory=dict)
     runs: Annotated[dict[str, RunSetup], Field(min_length=1)]
 
 
@@ -137,7 +139,7 @@ def _take_runs_of_comparison(folder: Path, saved: dict[Path, RunResult]) -> dict
         if "\0" in name:
             raise TaskError(f"{str(folder / GRID_FILE)!r} is not a valid description of a grid: {name!r} is no folder")
         run = saved.pop(folder / name, None)
-        # After a resume with more steps, the result of the shorter run stays until the longer one starts.
+        # When a run gets more steps, the result of the shorter run stays until the longer one starts.
         if run is None or (run.max_steps < setup.max_steps and run.time_to_target is None):
             run = RunResult.missing(setup)
         runs[folder / name] = run.replace(baseline=baselines.get(run.baseline_name))

@@ -19,7 +19,9 @@ def ranking_figure(verdict: Verdict) -> FigureView | None:
     if not verdict.ranking:
         return None
     by_target = verdict.scope.basis == "time to target"
-    trials = [*verdict.ranking, *filter(None, [verdict.one_worker])]
+    trials = list(verdict.ranking)
+    if verdict.one_worker and (not by_target or verdict.one_worker.statistics("time_to_target")):
+        trials.append(verdict.one_worker)
     if by_target:
         title = f"Time to target with {format_workers(verdict.scope.workers)}"
         caption = "Training time until each strategy reached the target."

@@ -34,6 +34,9 @@ from geartrain.results.schemas import (
 if TYPE_CHECKING:
     from torch import nn
 
+ONE_WORKER = "one worker"
+"""Stands for the strategy in the runs that tell whether distributing pays, unless `single` is among those compared."""
+
 _MAX_CURVE_POINTS = 500
 _MAX_MARKED_POINTS = 30
 
@@ -77,9 +80,12 @@ class RunSetup(BaseModel):
         subject: The same with its options. Only runs with the same subject are ranked together.
         samples_per_step: The global batch size, unless the strategy uses all the data in each step.
         max_steps: The number of steps to train for, unless a target is reached first.
+        given_steps: The `steps` of a comparison with a target, which gives each run more or fewer than these.
+        schedule_steps: The steps after which its learning-rate schedule ends, if such a comparison can get there.
         seed: Seed of the weights, the data order and the cluster's jitter.
         seed_varies: Whether the comparison repeats this run with other seeds.
         lr_scale: The multiple of the task's learning rate, if one was given or searched.
+        batch_varies: Whether the comparison tunes the batch size of this strategy.
         effect: What the strategy changes in learning; "exact" if nothing.
         steps_per_period: Steps after which the strategy's communication repeats.
         warmup_steps: Initial steps that are not timed.
@@ -102,8 +108,11 @@ class RunSetup(BaseModel):
     subject: str = ""
     samples_per_step: Count = 0
     max_steps: Count = 0
+    given_steps: Count = 0
+    schedule_steps: Count | None = None
     seed: int = 0
     seed_varies: bool = False
+    batch_varies: bool = False
     lr_scale: float | None = None
     effect: str = "exact"
     steps_per_period: Count = 1
@@ -122,17 +131,17 @@ class RunSetup(BaseModel):
 
     @property
     def is_single(self) -> bool:
-        """Whether the strategy is `single`, which has one worker and is compared with any number of them."""
-        return self.strategy.partition(":")[0] == "single"
+        """Whether the strategy is `single` or `ONE_WORKER`, which are compared with any number of workers."""
+        return self.strategy.partition(":")[0] in ("single", ONE_WORKER)
 
     @property
     def label(self) -> str:
-        """The strategy, followed by the learning-rate scale and the seed if they vary."""
+        """The strategy, followed by the batch size, the learning-rate scale and the seed if they vary."""
         return self.strategy + self._variation()
 
     @property
     def description(self) -> str:
-        """The strategy, the cluster and the number of workers, and the learning-rate scale and seed if they vary."""
+        """The strategy, the cluster and the number of workers, followed by what varies as in `label`."""
         return f"{self.strategy} on {self.cluster} with {self.workers} worker(s){self._variation()}"
 
     @property
@@ -148,6 +157,8 @@ class RunSetup(BaseModel):
 
     def _variation(self) -> str:
         text = ""
+        if self.batch_varies:
+            text += f", batch {self.batch}"
         if self.lr_scale is not None:
             text += f", lr_scale {self.lr_scale}"
         if self.seed_varies:
@@ -363,6 +374,32 @@ class RunResult(RunSetup):
     def meets_target_at_once(self) -> bool:
         """Whether the first evaluation met the target, which makes `time_to_target` only an upper bound."""
         return self.steps_to_target is not None and self.steps_to_target == min(self.evaluations, default=None)
+
+    @property
+    def learning_time(self) -> float:
+        """Seconds until the run or its learning-rate schedule ended, on the clock of `time_to_target`."""
+        if self.schedule_steps in self.loss_times:
+            return self.loss_times[self.schedule_steps]
+        return max(self.loss_times.values(), default=self.training_time or 0.0)
+
+    @property
+    def least_time_to_target(self) -> float:
+        """The time to target or, if the run ended before that, the time that it is known to exceed."""
+        if self.time_to_target is not None:
+            return self.time_to_target
+        return self.learning_time
+
+    @property
+    def may_reach_target_later(self) -> bool:
+        """Whether the run ended before its target for a reason other than its strategy, such as a limit on steps.
+
+        An error counts if the run had begun to train, as when the data ends, unless it diverged or met a fault.
+        """
+        if self.time_to_target is not None or self.diverged:
+            return False
+        if self.error is None or self.interrupted:
+            return True
+        return self.steps > 0 and not self.has_faults
 
     @property
     def is_exact(self) -> bool:

@@ -13,7 +13,7 @@ from geartrain.display.number_format import format_throughput
 from geartrain.display.views import CellView, RowView, TableView
 from geartrain.perf.trace.table_format import format_table_time
 from geartrain.results.run_result import RunResult, main_metric_name
-from geartrain.results.trials import format_time_to_target
+from geartrain.results.trials import describe_time_to_target
 from geartrain.results.verdict import Verdict
 
 _Column = tuple[str, Callable[[RunResult], str | None]]
@@ -106,7 +106,7 @@ def _select_columns(runs: Sequence[RunResult]) -> tuple[list[_Column], list[_Col
         ("sent per worker", lambda run: format_size(run.bytes_sent_per_rank) if run.has_phases else None),
         ("final loss", lambda run: _format_optional(run.final_loss, "{:#.3g}".format)),
         (metric_name, lambda run: _format_optional(run.metric, "{:#.3g}".format)),
-        ("time to target", lambda run: format_time_to_target([run])),
+        ("time to target", lambda run: describe_time_to_target([run]) if run.has_target else None),
     ]
     compression = _COMPRESSION_COLUMNS if any(run.codec for run in runs) else ()
     return identifying + main, [*identifying, *compression, *_DETAIL_TABLE_COLUMNS, *constant]

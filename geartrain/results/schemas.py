@@ -124,7 +124,7 @@ class ArgumentsSchema(TypedDict, total=False):
     strategies: str | None
     cluster: str
     workers: list[int]
-    batch: int | None
+    batch: int | list[int] | None
     engine: str
     compute: str | None
     batch_split: str | None

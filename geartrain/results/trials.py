@@ -1,4 +1,4 @@
-"""Groups comparable runs, averages them over seeds, and selects each strategy's best learning rate."""
+"""Groups comparable runs, averages them over seeds, and selects each strategy's best learning rate and batch size."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class SeedStatistics:
 
 @dataclass(frozen=True)
 class Trial:
-    """The runs that differ only in their seed: one strategy with one learning rate and number of workers."""
+    """The runs that differ only in their seed: one strategy, learning rate, batch size and number of workers."""
 
     runs: tuple[RunResult, ...]
 
@@ -59,6 +59,10 @@ class Trial:
     @property
     def workers(self) -> int:
         return self.runs[0].workers
+
+    @property
+    def batch(self) -> int:
+        return self.runs[0].batch
 
     @property
     def lr_scale(self) -> float | None:
@@ -77,6 +81,17 @@ class Trial:
     def meets_target_at_once(self) -> bool:
         """Whether a seed's first evaluation met the target, which makes the mean time to it only an upper bound."""
         return any(run.meets_target_at_once for run in self.runs)
+
+    @property
+    def least_time_to_target(self) -> float:
+        """The mean time to target or, if a seed ended before that, the time that the mean is known to exceed."""
+        return fmean(run.least_time_to_target for run in self.runs)
+
+    @property
+    def may_reach_target_later(self) -> bool:
+        """Whether some seeds have missed the target, and all of these might have reached it had they gone on."""
+        missed = [run for run in self.runs if run.time_to_target is None]
+        return bool(missed) and all(run.may_reach_target_later for run in missed)
 
     @property
     def ignores_seed(self) -> bool:
@@ -142,6 +157,22 @@ def format_time_to_target(runs: Sequence[RunResult]) -> str | None:
     return text
 
 
+def describe_time_to_target(runs: Sequence[RunResult]) -> str:
+    """Return `format_time_to_target`, or else how many seeds reached the target, or how long they trained in vain."""
+    trial = Trial(tuple(runs))
+    time = format_time_to_target(runs)
+    if time and (trial.succeeded or len(runs) == 1):
+        return time
+    num_reached = sum(run.time_to_target is not None for run in runs)
+    if num_reached:
+        return f"only {num_reached} of {len(runs)} seeds"
+    if not trial.succeeded:
+        return "not reached"
+    if runs[0].training_time is None:  # one worker's step was only timed
+        return "-"
+    return f"more than {format_table_time(trial.least_time_to_target)}"
+
+
 def group_runs(runs: Sequence[RunResult]) -> list[RunGroup]:
     """Group the comparable runs, in order of first appearance."""
     groups: dict[tuple[str, ...], list[RunResult]] = {}
@@ -164,27 +195,29 @@ def _describe_target(run: RunResult) -> str:
     return ", ".join(parts)
 
 
-def learning_rate_searches(runs: Sequence[RunResult]) -> list[list[Trial]]:
-    """Return, for each strategy, cluster and number of workers, one trial per learning rate."""
-    searches: dict[tuple[object, ...], dict[float | None, list[RunResult]]] = {}
+def tuning_searches(runs: Sequence[RunResult]) -> list[list[Trial]]:
+    """Return, for each strategy, cluster and number of workers, one trial per learning rate and tuned batch size."""
+    searches: dict[tuple[object, ...], dict[tuple[int, float | None], list[RunResult]]] = {}
     seen = Counter[tuple[object, ...]]()
     for run in runs:
-        setup = (run.subject, run.cluster, run.engine, run.strategy, run.workers, run.batch)
+        fixed_batch = None if run.batch_varies else run.batch
+        setup = (run.subject, run.cluster, run.engine, run.strategy, run.workers, fixed_batch)
+        setting = (run.batch, run.lr_scale)
         # Merged folders may repeat a run. The repetition is not another seed, so it gets a trial of its own.
-        repetition = seen[setup, run.lr_scale, run.seed]
-        seen[setup, run.lr_scale, run.seed] += 1
-        runs_by_scale = searches.setdefault((setup, repetition), {})
-        runs_by_scale.setdefault(run.lr_scale, []).append(run)
+        repetition = seen[setup, setting, run.seed]
+        seen[setup, setting, run.seed] += 1
+        runs_by_setting = searches.setdefault((setup, repetition), {})
+        runs_by_setting.setdefault(setting, []).append(run)
     trials = []
-    for runs_by_scale in searches.values():
-        trials.append([Trial(tuple(seeds)) for seeds in runs_by_scale.values()])
+    for runs_by_setting in searches.values():
+        trials.append([Trial(tuple(seeds)) for seeds in runs_by_setting.values()])
     return trials
 
 
 def best_trial(search: Sequence[Trial]) -> Trial:
-    """Return the trial with the best learning rate.
+    """Return the trial with the best learning rate and batch size.
 
-    The mean time to target decides, then the main metric, then the last training losses.
+    Fitting in memory decides, then the mean time to target, the main metric, and the last training losses.
     """
     return min(search, key=_badness)
 
@@ -193,11 +226,12 @@ def next_lr_scale(search: Sequence[Trial]) -> float | None:
     """Return the scale that would extend a learning-rate search, or None unless its best scale is at an edge.
 
     The new scale continues the ratio between the edge and its neighbor. If every run diverged, it is a lower one.
+    Only the trials with the best batch size count.
     """
-    scales = sorted(trial.lr_scale for trial in search if trial.lr_scale is not None)
+    best = best_trial(search)
+    scales = sorted(trial.lr_scale for trial in search if trial.lr_scale is not None and trial.batch == best.batch)
     if len(scales) < 2:
         return None
-    best = best_trial(search)
     best_scale = best.lr_scale
     if not best.succeeded:
         if not all(run.diverged for run in best.runs if run.error):
@@ -217,8 +251,8 @@ def next_lr_scale(search: Sequence[Trial]) -> float | None:
 
 
 def best_trials(runs: Sequence[RunResult]) -> list[Trial]:
-    """Return the trial with the best learning rate for each strategy, cluster and number of workers."""
-    return [best_trial(search) for search in learning_rate_searches(runs)]
+    """Return the trial with the best learning rate and batch size for each strategy, cluster and number of workers."""
+    return [best_trial(search) for search in tuning_searches(runs)]
 
 
 def _badness(trial: Trial) -> tuple[float, ...]:
@@ -237,6 +271,7 @@ def _badness(trial: Trial) -> tuple[float, ...]:
     return (
         not trial.succeeded,
         -len(trial.runs),  # an interrupted search leaves a trial with fewer seeds
+        first.memory_shortage is not None,
         time.mean if time else math.inf,
         metric_cost,
         sum(last_losses) / len(last_losses) if last_losses else math.inf,

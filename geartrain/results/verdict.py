@@ -14,33 +14,29 @@ from geartrain.common.terminal_text import expand_plural_markers
 from geartrain.common.units import format_size, format_time
 from geartrain.display.number_format import format_number, format_workers
 from geartrain.perf.trace.table_format import format_table_time
-from geartrain.results.run_result import RunResult
+from geartrain.results.equal_time import (
+    LEAD_IN_DEVIATIONS,
+    cut_short_before,
+    describe_cut,
+    is_short_of,
+    is_tie,
+    time_of_slowest,
+    time_to_lose,
+    time_tolerance,
+)
+from geartrain.results.run_result import ONE_WORKER, RunResult
 from geartrain.results.trials import (
     RunGroup,
     SeedStatistics,
     Trial,
     best_trial,
     group_runs,
-    learning_rate_searches,
     next_lr_scale,
+    tuning_searches,
 )
 
 Outcome = Literal["winner", "no winner", "not checked"]
 Basis = Literal["time to target", "step time"]
-
-_TIE_TOLERANCE = 0.05
-"""Relative difference up to which two times, losses or traffic volumes count as equal."""
-
-_MEASURED_TIE_TOLERANCE = 0.15
-"""The same for simulated times that rest on one measurement of the operators, which all seeds share. A heuristic."""
-
-ONE_WORKER = "one worker"
-
-_LEAD_IN_DEVIATIONS = {2: 3.04, 3: 1.60, 4: 1.22, 5: 1.03}
-"""The lead that a winner needs, in combined standard deviations, by the number of seeds. With more seeds it is 1.
-
-Few seeds understate the spread. The values are those of a two-sided t-test at 95 %: t(2 n - 2) / sqrt(n).
-"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,6 +50,7 @@ class Scope:
         basis: What the runs are ranked by.
         ranked: The strategies that have a place in the ranking, the best first.
         unranked: The others, because they failed, missed the target or were not timed over a whole period.
+        cut_short: The strategies with a run that ended before it had its rivals' time, and might have come first.
     """
 
     subject: str
@@ -63,6 +60,7 @@ class Scope:
     basis: Basis
     ranked: tuple[str, ...]
     unranked: tuple[str, ...]
+    cut_short: tuple[str, ...]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,16 +74,18 @@ class Verdict:
             stopped before the first met the target.
         winner: The winning strategy, or None.
         speedup: How many times as fast as one worker the best distributed strategy is. None if one worker did not run
-            or does not fit in memory.
-        pays: Whether that speedup is more than a tie, or None without one.
+            or does not fit in memory, or if the runs give only a bound.
+        pays: Whether that speedup is more than a tie. None if the runs cannot tell, as when one that was cut short
+            might change the answer.
         headline: The answer in one sentence.
         reasons: Sentences that explain it.
         scope: What was ranked, and by what.
         warnings: What a reader must know before acting on the answer.
         out_of_memory: The simulated runs that would not fit in memory, and what they lack.
-        ranking: The runs of each strategy in `scope.ranked`, at its best learning rate.
+        ranking: The runs of each strategy in `scope.ranked`, at its best learning rate and batch size.
         trials: The same for all strategies and numbers of workers, in the order in which they ran.
-        one_worker: The estimate for one worker alone, or None if it did not run, does not fit or is among the `trials`.
+        one_worker: One worker alone, extrapolated or trained. None if it did not run, does not fit or is among the
+            `trials`.
     """
 
     outcome: Outcome
@@ -127,26 +127,41 @@ class _Answer:
     headline: str
     reasons: Sequence[str] = ()
     ranking: Sequence[Trial] = ()
+    cut_short: Sequence[Trial] = ()
+
+
+@dataclass(frozen=True)
+class _Payoff:
+    """Whether distributing pays; see `Verdict`. The sentence has no final period, and is empty if nothing is known."""
+
+    speedup: float | None = None
+    pays: bool | None = None
+    sentence: str = ""
 
 
 def rank_runs(runs: Sequence[RunResult]) -> list[Verdict]:
     """Rank the strategies, and return a verdict for each task or workload, cluster and engine among `runs`.
 
-    Seeds are averaged, and each strategy is judged at its best learning rate. The time to a target loss or metric
-    decides if any strategy reaches one. Otherwise the step time does, but it makes a winner only among strategies that
-    all compute the same weights.
+    Seeds are averaged, and each strategy is judged at its best learning rate and batch size. The time to a target loss
+    or metric decides if any strategy reaches one. Otherwise the step time does, but it makes a winner only among
+    strategies that all compute the same weights. Nothing is claimed that a run which was cut short could overturn.
     """
     return [_rank_group(group) for group in group_runs(runs)]
 
 
 def _rank_group(group: RunGroup) -> Verdict:
-    searches = learning_rate_searches(group.runs)
+    compared = [run for run in group.runs if run.strategy != ONE_WORKER] or group.runs
+    searches = tuning_searches(compared)
     trials = [best_trial(search) for search in searches]
     finished = [trial for trial in trials if trial.statistics("step_time")]
     reached = [trial for trial in finished if trial.statistics("time_to_target")]
     reached_in_parallel = [trial for trial in reached if not trial.runs[0].is_single]
     workers = max((trial.workers for trial in reached_in_parallel or finished), default=0)
     rivals = [trial for trial in finished if trial.workers == workers or trial.runs[0].is_single]
+    # With all learning rates and batch sizes. More workers would have been ranked had they reached the target.
+    contenders = []
+    for search in tuning_searches(group.runs):
+        contenders += [trial for trial in search if trial.workers >= workers or trial.runs[0].is_single]
 
     if not finished:
         answer = _Answer("not checked", "No run finished, so there is nothing to compare")
@@ -155,7 +170,7 @@ def _rank_group(group: RunGroup) -> Verdict:
         for trial, search in zip(trials, searches, strict=True):
             if trial in rivals and next_lr_scale(search) is not None:
                 unfinished_searches.append(trial.strategy)
-        answer = _rank_by_time_to_target(rivals, reached, unfinished_searches)
+        answer = _rank_by_time_to_target(rivals, reached, unfinished_searches, contenders)
     else:
         answer = _rank_by_step_time(rivals)
 
@@ -171,37 +186,36 @@ def _rank_group(group: RunGroup) -> Verdict:
     if answer.ranking and not reached:
         reasons += _describe_faster_setting(answer.ranking[0], finished)
 
-    one_worker = _estimate_one_worker(answer.ranking)
-    speedup = None
-    pays = None
-    distributed = [trial for trial in answer.ranking if trial.workers > 1]
-    alone = next((trial for trial in answer.ranking if trial.workers == 1), one_worker)
-    if alone and distributed and alone.runs[0].memory_shortage:
-        reasons.insert(0, "One worker alone would run out of memory.")
-        one_worker = None
-    elif alone and distributed:
-        best = distributed[0]
-        speedup = _ranked_time(alone, bool(reached)) / _ranked_time(best, bool(reached))
-        pays = not _is_tie(1.0, speedup, _time_tolerance(best.runs[0]))
-        # Only an exact strategy tells how many steps one worker needs.
-        unit = "" if reached and alone.runs[0].is_exact else " per step"
-        if pays:
-            reasons.insert(0, f"{best.strategy} is {format_number(speedup, 2)} times as fast{unit} as one worker.")
-        else:
-            reasons.insert(0, headline.replace(" wins", " is the best strategy"))
-            ratio = "about" if _is_tie(speedup, 1.0) else f"{format_number(1 / speedup, 2)} times"
-            headline = f"{workers} workers do not pay: one worker alone is {ratio} as fast{unit}"
-            headline += f" ({group.title})." if group.title else "."
-
     first = group.runs[0]
+    one_worker = _one_worker(answer.ranking, contenders, by_target=bool(reached))
+    alone = next((trial for trial in trials if trial.workers == 1 and trial in rivals), one_worker)
+    payoff = _Payoff()
+    if alone and answer.ranking and workers > 1:
+        if alone.runs[0].memory_shortage:
+            payoff = _Payoff(sentence="One worker alone would run out of memory")
+            one_worker = None
+        elif reached:
+            payoff = _payoff_by_time_to_target(alone, answer.ranking, contenders, workers)
+        elif not first.has_target:
+            payoff = _payoff_by_step_time(alone, answer.ranking, workers)
+
+    if payoff.pays is False:
+        reasons.insert(0, headline.replace(" wins", " is the best strategy"))
+        headline = payoff.sentence + (f" ({group.title})." if group.title else ".")
+    elif payoff.sentence:
+        reasons.insert(0, f"{payoff.sentence}.")
+
+    cut_short = answer.cut_short
     if finished and first.has_target and not reached:
         reasons.insert(0, headline)
-        outcome, headline = _judge_missed_target(finished)
-        headline += suffix
+        missed = _judge_missed_target(finished, searches)
+        outcome = missed.outcome
+        headline = missed.headline + suffix
+        cut_short = missed.cut_short
     elif not reached and answer.ranking and _learn_differently(rivals):
         reasons.append(
-            "These strategies learn differently. To find a winner, train a task to a "
-            f"{Option('target_loss')} or {Option('target_metric')}."
+            "These strategies learn differently, and had equal steps, not equal time. To find a winner, train a task "
+            f"to a {Option('target_loss')} or {Option('target_metric')}."
         )
 
     ranked = tuple(trial.strategy for trial in answer.ranking)
@@ -210,6 +224,9 @@ def _rank_group(group: RunGroup) -> Verdict:
     if finished:  # otherwise the headline says it all
         for trial, search in zip(trials, searches, strict=True):
             warnings += _trial_warnings(trial, search)
+        trained_alone = [trial for trial in contenders if trial.strategy == ONE_WORKER]
+        if trained_alone:
+            warnings += _trial_warnings(best_trial(trained_alone), trained_alone)
     warnings += _run_warnings(trials)
     if any(TRAINING_SET_LOSS in run.metrics for run in group.runs):
         warnings.append("The target loss is measured on training samples. Give the task eval_data.")
@@ -220,8 +237,8 @@ def _rank_group(group: RunGroup) -> Verdict:
     return Verdict(
         outcome=outcome,
         winner=ranked[0] if outcome == "winner" else None,
-        speedup=speedup,
-        pays=pays,
+        speedup=payoff.speedup,
+        pays=payoff.pays,
         headline=headline,
         reasons=tuple(reasons),
         scope=Scope(
@@ -232,6 +249,7 @@ def _rank_group(group: RunGroup) -> Verdict:
             basis="time to target" if reached else "step time",
             ranked=ranked,
             unranked=tuple(name for name in strategies if name not in ranked),
+            cut_short=tuple(dict.fromkeys(trial.strategy for trial in cut_short)),
         ),
         warnings=tuple(dict.fromkeys(warnings)),  # each number of workers repeats those about a strategy
         out_of_memory=tuple(out_of_memory),
@@ -241,17 +259,31 @@ def _rank_group(group: RunGroup) -> Verdict:
     )
 
 
-def _estimate_one_worker(ranking: Sequence[Trial]) -> Trial | None:
-    """Return runs with the step time of one worker alone, or None if it has none or is ranked itself.
+# --- one worker ---
 
-    It is only timed, since training it to a target would hold up a whole cluster. It needs as many samples as an exact
-    strategy, which computes the same weights. Without one, it is given those of the best strategy.
-    """
+
+def _one_worker(ranking: Sequence[Trial], contenders: Sequence[Trial], *, by_target: bool) -> Trial | None:
+    """Return the runs of one worker alone, or None if there are none, or if it is among the compared strategies."""
+    trained = [trial for trial in contenders if trial.strategy == ONE_WORKER]
+    if trained:
+        best = best_trial(trained)
+        return best if best.statistics("step_time") else None
     if not ranking or any(trial.workers == 1 for trial in ranking):
         return None
     reference = next((trial for trial in ranking if trial.runs[0].is_exact), ranking[0])
     if reference.runs[0].is_own_baseline:  # another strategy's baseline does other work than the best one
         reference = ranking[0]
+    if by_target:
+        # Only an exact strategy tells how many steps one worker needs, and only for its own batch size.
+        has_one_batch = len({trial.batch for trial in contenders}) == 1
+        is_compared = any(trial.workers == 1 for trial in contenders)
+        if is_compared or not has_one_batch or not reference.runs[0].is_exact:
+            return None
+    return _extrapolate_one_worker(reference)
+
+
+def _extrapolate_one_worker(reference: Trial) -> Trial | None:
+    """Return runs with the steps of `reference` and the step time of one worker alone, or None if that is missing."""
     runs = []
     for run in reference.runs:
         if run.baseline is None or run.efficiency is None:
@@ -275,10 +307,59 @@ def _estimate_one_worker(ranking: Sequence[Trial]) -> Trial | None:
     return Trial(tuple(runs))
 
 
-def _ranked_time(trial: Trial, by_target: bool) -> float:
-    """Return the seconds to the target or per sample. They are never 0, so that they have a ratio."""
-    seconds = _time_to_target(trial).mean if by_target else _time_per_sample(trial.mean_run())
-    return max(seconds, 1e-30)
+def _payoff_by_step_time(alone: Trial, ranking: Sequence[Trial], workers: int) -> _Payoff:
+    best = next((trial for trial in ranking if trial.workers > 1), None)
+    if best is None or (alone.strategy != ONE_WORKER and alone not in ranking):
+        return _Payoff()
+    speedup = _ratio(_time_per_sample(alone.mean_run()), _time_per_sample(best.mean_run()))
+    if not is_tie(1.0, speedup, time_tolerance(best.runs[0])):
+        sentence = f"{best.strategy} is {format_number(speedup, 2)} times as fast per step as one worker"
+        return _Payoff(speedup, True, sentence)
+    return _Payoff(speedup, False, f"{_describe_no_gain(workers, speedup, '')} per step")
+
+
+def _payoff_by_time_to_target(
+    alone: Trial, ranking: Sequence[Trial], contenders: Sequence[Trial], workers: int
+) -> _Payoff:
+    """Compare one worker with the best of several. Either side is known only between bounds if a run was cut short."""
+    best = next((trial for trial in ranking if trial.workers > 1), None)
+    time = _time_to_target(best).mean if best else math.inf
+    time_alone = _time_to_target(alone).mean if alone.statistics("time_to_target") else math.inf
+    cut = cut_short_before([trial for trial in contenders if trial.workers > 1], time)
+    cut_alone = cut_short_before([trial for trial in contenders if trial.workers == 1], time_alone)
+    least_time = min([time, *(trial.least_time_to_target for trial in cut)])
+    least_time_alone = min([time_alone, *(trial.least_time_to_target for trial in cut_alone)])
+    if math.isinf(least_time) or math.isinf(least_time_alone):  # one side has failed
+        return _Payoff()
+
+    lowest = _ratio(least_time_alone, time)
+    highest = _ratio(time_alone, least_time)
+    speedup = None if cut or cut_alone else lowest
+    bound = "at least " if speedup is None else ""
+    tolerance = time_tolerance(alone.runs[0])
+    if best is not None and not is_tie(1.0, lowest, tolerance):
+        sentence = f"{best.strategy} is {bound}{format_number(lowest, 2)} times as fast as one worker"
+        return _Payoff(speedup, True, sentence)
+    if is_tie(1.0, highest, tolerance):
+        return _Payoff(speedup, False, _describe_no_gain(workers, highest, bound))
+    first_cut = min([*cut, *cut_alone], key=lambda trial: trial.least_time_to_target)
+    sentence = f"Whether {workers} workers pay is not known"
+    if first_cut.strategy == ONE_WORKER:  # the headline names any other
+        sentence += f": {describe_cut(first_cut, 'and might still be faster')}"
+    return _Payoff(sentence=sentence)
+
+
+def _describe_no_gain(workers: int, speedup: float, bound: str) -> str:
+    ratio = "about" if is_tie(speedup, 1.0) else f"{format_number(1 / speedup, 2)} times"
+    return f"{workers} workers do not pay: one worker alone is {bound}{ratio} as fast"
+
+
+def _ratio(seconds: float, other_seconds: float) -> float:
+    """Return the ratio of two times, of which either may be 0."""
+    return max(seconds, 1e-30) / max(other_seconds, 1e-30)
+
+
+# --- ties ---
 
 
 def _learn_differently(trials: Sequence[Trial]) -> bool:
@@ -287,16 +368,6 @@ def _learn_differently(trials: Sequence[Trial]) -> bool:
     if len({run.samples_per_step for run in runs}) > 1:
         return True
     return len({run.strategy for run in runs}) > 1 and not all(run.is_exact for trial in trials for run in trial.runs)
-
-
-def _is_tie(best: float, other: float, tolerance: float = _TIE_TOLERANCE) -> bool:
-    return other - best <= tolerance * abs(best)
-
-
-def _time_tolerance(run: RunResult) -> float:
-    if run.config.get("compute") == "measured":
-        return _MEASURED_TIE_TOLERANCE
-    return _TIE_TOLERANCE
 
 
 def _has_timing_noise(trial: Trial) -> bool:
@@ -310,20 +381,20 @@ def _describe_single_measurement() -> str:
 
 def _leads_beyond_spread(times: Sequence[float], other_times: Sequence[float]) -> bool:
     """Return whether `times` are shorter on average, by more than the seeds' spread explains. One seed has none."""
-    if _is_tie(fmean(times), fmean(other_times)):
+    if is_tie(fmean(times), fmean(other_times)):
         return False
     num_seeds = min(len(times), len(other_times))
     if num_seeds == 1:
         return True
     spread = math.hypot(stdev(times), stdev(other_times))
-    return fmean(other_times) - fmean(times) > _LEAD_IN_DEVIATIONS.get(num_seeds, 1.0) * spread
+    return fmean(other_times) - fmean(times) > LEAD_IN_DEVIATIONS.get(num_seeds, 1.0) * spread
 
 
 # --- by time to target ---
 
 
-def _judge_missed_target(trials: Sequence[Trial]) -> tuple[Outcome, str]:
-    """Return the outcome and the headline if none of the finished `trials` reaches the target."""
+def _judge_missed_target(trials: Sequence[Trial], searches: Sequence[Sequence[Trial]]) -> _Answer:
+    """Return the answer if none of the finished `trials`, the best of their `searches`, reaches the target."""
     first = trials[0].runs[0]
     values: dict[str, list[float | None]] = {}
     if first.target_loss is not None:
@@ -332,8 +403,22 @@ def _judge_missed_target(trials: Sequence[Trial]) -> tuple[Outcome, str]:
         values[first.metric_name] = [run.metric for trial in trials for run in trial.runs]
     for name, results in values.items():
         if all(result is not None and math.isnan(result) for result in results):
-            return "not checked", f"The target cannot be judged: {name} is NaN on an evaluation batch in every run"
-    return "no winner", f"No strategy reaches the target in every run; raise {Option('steps')}, or ease the target"
+            headline = f"The target cannot be judged: {name} is NaN on an evaluation batch in every run"
+            return _Answer("not checked", headline)
+
+    all_trials = [trial for search in searches for trial in search]
+    seconds = time_of_slowest([run for trial in all_trials for run in trial.runs])
+    cut_short = []
+    for trial in all_trials:
+        if trial.may_reach_target_later and any(is_short_of(run, seconds) for run in trial.runs):
+            cut_short.append(trial)
+    if cut_short:
+        cut = describe_cut(cut_short[0], f"while others had {format_time(seconds)}")
+        return _Answer("not checked", f"No strategy has reached the target yet, but {cut}", cut_short=cut_short)
+    advice = f"raise {Option('steps')}"
+    if first.schedule_steps is not None and first.given_steps >= first.schedule_steps:
+        advice = "lengthen the task's learning-rate schedule"
+    return _Answer("no winner", f"No strategy reaches the target in every run; {advice}, or ease the target")
 
 
 def _time_to_target(trial: Trial) -> SeedStatistics:
@@ -348,18 +433,28 @@ def _describe_time_to_target(trial: Trial) -> str:
 
 
 def _rank_by_time_to_target(
-    rivals: Sequence[Trial], reached: Sequence[Trial], unfinished_searches: Collection[str]
+    rivals: Sequence[Trial], reached: Sequence[Trial], unfinished_searches: Collection[str], contenders: Sequence[Trial]
 ) -> _Answer:
     """Rank `rivals`, which have the same number of workers, except for `single`.
 
     Args:
         reached: All trials that reach the target.
         unfinished_searches: The rivals whose best learning rate is the lowest or the highest that was tried.
+        contenders: All trials that could take first place, at any learning rate and batch size.
     """
     overall = sorted(reached, key=lambda trial: _time_to_target(trial).mean)
     ranking = [trial for trial in overall if trial in rivals]
     best = ranking[0]
     outcome, headline = _judge_lead(best, [trial for trial in rivals if trial is not best], unfinished_searches)
+    others = []
+    for trial in contenders:
+        if trial.strategy != ONE_WORKER and (trial.strategy, trial.workers) != (best.strategy, best.workers):
+            others.append(trial)
+    cut_short = cut_short_before(others, time_to_lose(best, beyond_spread=False))
+    if cut_short:
+        outcome = "not checked"
+        cut = describe_cut(min(cut_short, key=lambda trial: trial.least_time_to_target), "and might still be faster")
+        headline = f"{best.strategy} reaches the target {_describe_time_to_target(best)}, but {cut}"
 
     reasons = []
     if overall[0] is not best:
@@ -368,7 +463,7 @@ def _rank_by_time_to_target(
             f"With {format_workers(soonest.workers)}, {soonest.strategy} reaches it sooner: "
             f"{_describe_time_to_target(soonest)}."
         )
-    return _Answer(outcome, headline, reasons, ranking)
+    return _Answer(outcome, headline, reasons, ranking, cut_short)
 
 
 def _judge_lead(best: Trial, others: Sequence[Trial], unfinished_searches: Collection[str]) -> tuple[Outcome, str]:
@@ -388,7 +483,7 @@ def _judge_lead(best: Trial, others: Sequence[Trial], unfinished_searches: Colle
     if not all(run.covers_period for run in best.runs):
         return "not checked", f"{best.strategy} {reaches}, but within its first period; set a harder target"
 
-    for other in sorted(others, key=lambda trial: fmean(_least_times_to_target(trial))):
+    for other in sorted(others, key=lambda trial: trial.least_time_to_target):
         if _leads(best, other):
             continue
         if not other.statistics("time_to_target"):
@@ -420,7 +515,7 @@ def _doubt_about_lead(best: Trial, other: Trial, unfinished_searches: Collection
     if other.strategy in unfinished_searches:
         return f"{other.strategy} may be faster at a learning rate that was not tried; widen {Option('lr_scales')}"
     synchronized = fmean(_time_of_next_synchronization(run) for run in best.runs)
-    if synchronized >= fmean(_least_times_to_target(other)):
+    if synchronized >= other.least_time_to_target:
         return (
             f"it leads {other.strategy} only by interpolation within a period, which ends after "
             f"{format_time(synchronized)}; shorten its period"
@@ -431,8 +526,7 @@ def _doubt_about_lead(best: Trial, other: Trial, unfinished_searches: Collection
 def _describe_stopped_rival(best: Trial, other: Trial) -> str:
     if _leads_with_every_seed(best, other):  # more steps could only make the rival's times longer
         return f"its lead over {other.strategy} may be chance; raise {Option('seeds')}"
-    stopped = format_time(min(run.training_time or 0.0 for run in other.runs if run.time_to_target is None))
-    return f"{other.strategy} ran out of steps after {stopped} and might still be faster; raise {Option('steps')}"
+    return describe_cut(other, "and might still be as fast")
 
 
 def _describe_early_target(trial: Trial) -> str:
@@ -464,29 +558,22 @@ def _differ_only_in_speed(best: Trial, other: Trial) -> bool:
     for run, rival in zip(best.runs, other.runs, strict=True):
         if run.time_to_target is None or not run.steps_to_target:
             continue
-        time = _least_time_to_target(rival)
+        time = rival.least_time_to_target
         time_without_luck = run.time_to_target * (rival.steps_to_target or rival.steps) / run.steps_to_target
-        if _is_tie(time_without_luck, time) and not _is_tie(run.time_to_target, time):
+        if is_tie(time_without_luck, time) and not is_tie(run.time_to_target, time):
             return False
     return True
 
 
-def _least_time_to_target(run: RunResult) -> float:
-    """Return the time to target. For a run that ran out of steps, the time that it trained is a bound."""
-    if run.time_to_target is not None:
-        return run.time_to_target
-    return run.training_time or 0.0
-
-
 def _least_times_to_target(trial: Trial) -> list[float]:
-    return [_least_time_to_target(run) for run in trial.runs]
+    return [run.least_time_to_target for run in trial.runs]
 
 
 def _leads(best: Trial, other: Trial) -> bool:
     """Return whether `best` meets the target sooner than `other`, by more than the seeds' spread explains."""
     times = _least_times_to_target(best)
     other_times = _least_times_to_target(other)
-    if _is_tie(fmean(times), fmean(other_times), _time_tolerance(best.runs[0])):
+    if is_tie(fmean(times), fmean(other_times), time_tolerance(best.runs[0])):
         return False
     if not _differ_only_in_speed(best, other):
         return _leads_beyond_spread(times, other_times)
@@ -500,7 +587,7 @@ def _leads_with_every_seed(best: Trial, other: Trial) -> bool:
     if [run.seed for run in best.runs] != [run.seed for run in other.runs]:
         return False
     pairs = zip(_least_times_to_target(best), _least_times_to_target(other), strict=True)
-    return not any(_is_tie(*pair) for pair in pairs)
+    return not any(is_tie(*pair) for pair in pairs)
 
 
 # --- by step time ---
@@ -512,7 +599,7 @@ def _time_per_sample(run: RunResult) -> float:
 
 
 def _has_equal_steps(best: RunResult, other: RunResult) -> bool:
-    return _is_tie(_time_per_sample(best), _time_per_sample(other), _time_tolerance(best))
+    return is_tie(_time_per_sample(best), _time_per_sample(other), time_tolerance(best))
 
 
 def _has_faster_steps(best: Trial, other: Trial) -> bool:
@@ -530,7 +617,7 @@ def _doubt_about_learning(best: Trial, other: Trial) -> str | None:
     loss = best.statistics("evaluation_loss")
     other_loss = other.statistics("evaluation_loss")
     if loss and other_loss:
-        if _is_tie(other_loss.mean, loss.mean):
+        if is_tie(other_loss.mean, loss.mean):
             return None
         return f"its loss is {loss.mean:.3g} where {other.strategy} has {other_loss.mean:.3g}"
     # A lower training loss need not be better: a contrastive one falls with the size of a micro-batch.
@@ -539,7 +626,7 @@ def _doubt_about_learning(best: Trial, other: Trial) -> str | None:
         if not all(run.losses for run in trial.runs):
             return None
         means.append(fmean(fmean(run.losses.values()) for run in trial.runs))
-    if _is_tie(min(means), max(means)):
+    if is_tie(min(means), max(means)):
         return None
     return f"its training loss differs from that of {other.strategy}, so either may learn less"
 
@@ -569,7 +656,7 @@ def _doubt_about_restarts(best: Trial, others: Sequence[Trial]) -> str | None:
         return fmean(run.training_time or 0.0 for run in trial.runs)
 
     soonest = min(others, key=training_time)
-    if not _is_tie(training_time(best), training_time(soonest)):
+    if not is_tie(training_time(best), training_time(soonest)):
         return None
     return (
         f"with its restarts it trained for {format_time(training_time(best))}, "
@@ -647,14 +734,14 @@ def _explain_speedup(fast: RunResult, slow: RunResult) -> str:
         return f"it computes {format_time(fast.compute)} per step instead of {format_time(slow.compute)}"
     if extra_wait > extra_exposed:
         return f"it waits {format_table_time(fast.wait)} per step instead of {format_table_time(slow.wait)}"
-    if not _is_tie(fast.max_bytes_sent, slow.max_bytes_sent):
+    if not is_tie(fast.max_bytes_sent, slow.max_bytes_sent):
         return (
             f"its busiest rank sends {format_size(fast.max_bytes_sent)} "
             f"per step instead of {format_size(slow.max_bytes_sent)}"
         )
     if fast.hidden_communication - slow.hidden_communication > extra_exposed / 2:
         return f"it hides {format_time(fast.hidden_communication)} of communication behind compute"
-    if not _is_tie(fast.messages, slow.messages):
+    if not is_tie(fast.messages, slow.messages):
         return f"a worker sends {fast.messages:.4g} message(s) per step instead of {slow.messages:.4g}"
     return (
         f"it waits {format_time(fast.exposed_communication)} per step for communication instead of "
@@ -683,7 +770,7 @@ def _run_warnings(trials: Sequence[Trial]) -> list[str]:
 
 
 def _trial_warnings(trial: Trial, search: Sequence[Trial]) -> list[str]:
-    """Return the caveats about a strategy's best trial. `search` has its trials at all learning rates."""
+    """Return the caveats about a strategy's best trial. `search` has its trials with all rates and batch sizes."""
     if not trial.succeeded:
         return [f"{trial.description} did not finish, so it is not ranked"]
     run = trial.runs[0]
@@ -702,6 +789,12 @@ def _trial_warnings(trial: Trial, search: Sequence[Trial]) -> list[str]:
         warnings.append(
             f"the best learning-rate scale, {trial.lr_scale:g}, is the lowest or highest; widen {Option('lr_scales')}"
         )
+    batches = sorted({other.batch for other in search})
+    if len(batches) > 1 and trial.batch in (batches[0], batches[-1]):
+        warnings.append(f"the best batch size is the lowest or highest; widen {Option('batch')}")
+    if trial.statistics("time_to_target"):
+        for other in cut_short_before(search, _time_to_target(trial).mean)[:1]:
+            warnings.append(f"its best setting is not known: {describe_cut(other, 'and might still be faster')}")
     if run.target_metric is None and run.time_to_target is None and _maximized_metric_rises_with_loss(search):
         warnings.append(
             f"its learning rate was chosen for the highest {run.metric_name}, which rises with the loss; if lower is "

@@ -35,6 +35,8 @@ class RunOptions(TrainingOptions):
         keep_model: Collect the model at the end, and save it if there is a folder.
         shapes_only: The weights are placeholders, so the result gets an `UntrainedModel` instead.
         seed_varies: Whether a comparison repeats the run with other seeds.
+        batch_varies, given_steps, schedule_steps: See `RunSetup`.
+        is_one_worker: Whether a comparison has added the run to see if distributing pays; see `ONE_WORKER`.
         charge_evaluation, target_loss, target_metric: See `geartrain.compare`.
     """
 
@@ -49,6 +51,10 @@ class RunOptions(TrainingOptions):
     shapes_only: bool = False
 
     seed_varies: bool = False
+    batch_varies: bool = False
+    given_steps: int | None = None
+    schedule_steps: int | None = None
+    is_one_worker: bool = False
     charge_evaluation: bool = False
     target_loss: float | None = None
     target_metric: float | None = None

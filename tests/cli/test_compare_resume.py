@@ -201,6 +201,14 @@ def test_resume_with_different_worker_count(strategy, capsys, tmp_path):
     assert [run.workers for run in read_runs([tmp_path])] == [3]
 
 
+@pytest.mark.extended
+def test_tuned_batch_sizes_are_restored_on_resume(capsys, tmp_path):
+    flags = ["--strategies", "ddp", "--batch", "64,32", "--steps", "10", "--checkpoint-every", "0", "--jobs", "1"]
+    rows = run_cli_json(capsys, *GRID, *flags, "--out", str(tmp_path))
+    assert [row["batch"] for row in rows] == [32, 64] and sum(row["selected"] for row in rows) == 1
+    assert run_cli_json(capsys, "compare", "--resume", str(tmp_path), "--json") == rows
+
+
 @pytest.mark.parametrize(("reason", "code"), [("rank 0 was killed", 1), ("CUDA out of memory", 0)])
 def test_failed_baseline_is_reported_and_repeated_on_resume(reason, code, capsys, monkeypatch, tmp_path):
     def fail_baseline(grid, job, engines):

@@ -148,6 +148,16 @@ def test_crossover_is_exact_for_compute_plus_bytes_over_bandwidth():
         assert drawn == pytest.approx(1 + 4 / 3, rel=0.01)
 
 
+def test_run_that_was_cut_short_leaves_the_crossover_open():
+    runs = []
+    for cluster, gbits in {"ethernet-100m": 0.1, "ethernet-10g": 10}.items():
+        runs.append(make_run("ddp", cluster=cluster, time=1 + 4 / gbits))
+        runs.append(make_run("top_k", cluster=cluster, time=2 + 1 / gbits))
+    assert list(find_crossovers(*bandwidth_sweeps(rank_runs(runs))))
+    runs.append(runs[-1].replace(strategy="qsgd", time_to_target=None, loss_times={1: 0.1}))
+    assert not list(find_crossovers(*bandwidth_sweeps(rank_runs(runs))))
+
+
 def test_win_that_turns_into_a_tie_has_a_crossover(sweep_runs):
     verdicts = rank_runs([run for run in sweep_runs if run.cluster != "ethernet-10g"])
     (crossover,) = find_crossovers(*bandwidth_sweeps(verdicts))

@@ -299,3 +299,43 @@ def test_order_of_the_runs_does_not_change_the_answer(runs):
 def test_shortest_step_does_not_win_if_restarts_cost_its_lead(training_time, outcome):
     restarted = FAST.model_copy(update={"training_time": training_time, "restarts": [{"lost_work": 1.0}]})
     assert verdict_of(restarted, SLOW.replace(training_time=15.0)).outcome == outcome
+
+
+def stopped(run, seconds, **values):
+    """Return two seeds of `run` that ended after `seconds` without reaching the target."""
+    return [seed.replace(training_time=seconds, steps=50, **values) for seed in reaching(run, None, None)]
+
+
+@pytest.mark.parametrize(
+    ("rival", "outcome", "pays"),
+    [
+        (stopped(LOSSY, 9), "winner", False),
+        (stopped(LOSSY, 1), "not checked", None),
+        (stopped(LOSSY, 1, error="stopped", interrupted=True), "not checked", None),
+        (stopped(LOSSY, 1, error="the data has ended"), "not checked", None),
+        (stopped(LOSSY, 1, error="NaN", diverged=True), "winner", False),
+        (stopped(LOSSY.replace(workers=8), 1), "not checked", None),
+        # Its other batch size has lost, but this one may not have.
+        (
+            [
+                *reaching(LOSSY.replace(batch_varies=True), 8, 8),
+                *stopped(LOSSY.replace(batch_varies=True, batch=10), 1),
+            ],
+            "not checked",
+            None,
+        ),
+    ],
+)
+def test_no_claim_rests_on_a_run_that_was_cut_short(rival, outcome, pays):
+    verdict = verdict_of(*reaching(SINGLE, 2, 2), *reaching(FAST, 4, 4), *rival)
+    assert (verdict.outcome, verdict.pays) == (outcome, pays)
+
+
+@pytest.mark.parametrize(("seconds", "pays"), [(1, None), (9, True)])
+def test_one_worker_that_was_cut_short_is_not_extrapolated(seconds, pays):
+    verdict = verdict_of(*alone_in(0.005, reaching(FAST, 4, 4)), *stopped(SINGLE, seconds))
+    assert (verdict.pays, verdict.speedup, verdict.one_worker) == (pays, None, None)
+
+
+def test_steps_of_an_inexact_strategy_tell_nothing_about_one_worker():
+    assert verdict_of(*alone_in(0.005, reaching(LOSSY, 4, 4))).pays is None

@@ -25,7 +25,7 @@ from geartrain.cli.flags import (
 )
 from geartrain.cli.output import print_json, print_notes, stdout_console, try_write
 from geartrain.cli.resume_option import resolve_run_folder
-from geartrain.cli.world_sizes import parse_worker_counts
+from geartrain.cli.world_sizes import parse_batch_sizes, parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.usercode.trust_policy import allow_code_from_data_files
 
@@ -86,14 +86,16 @@ def compare(
         int | None,
         typer.Option(
             metavar="N",
-            help="Training steps. (default: 50 for a task; with a target, its schedule or 500; 3 for a workload)",
+            help="Training steps. With a target, a run that could still win goes on for equal time, up to 10 N. "
+            "(default: 50 for a task; with a target, its schedule or 500; 3 for a workload)",
         ),
     ] = None,
     batch: Annotated[
-        int | None,
+        str | None,
         typer.Option(
-            metavar="N",
-            help="Global batch size, over all workers; the same in all runs. (default: 32 per worker)",
+            metavar="N|LIST",
+            help="Global batch size, over all workers. With a target, try several; report each strategy's best. "
+            "(default: 32 per worker)",
         ),
     ] = None,
     seeds: Annotated[
@@ -204,7 +206,7 @@ def compare(
             "strategies": strategies,
             "cluster": cluster,
             "workers": parse_worker_counts(workers),
-            "batch": batch,
+            "batch": None if batch is None else parse_batch_sizes(batch),
             "engine": engine,
             "compute": compute,
             "batch_split": batch_split,

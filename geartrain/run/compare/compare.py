@@ -22,12 +22,19 @@ from geartrain.models.tasks.workload_cache import task_workload_if_traceable
 from geartrain.models.tracing.meta_device import check_models_fit_in_ram
 from geartrain.perf.compute.models import ComputeModel
 from geartrain.perf.trace.step_times import WARMUP_STEPS
-from geartrain.run.arguments import ClusterLike, StrategyLike, TaskLike, WorkloadLike, resolve_worker_counts
+from geartrain.run.arguments import (
+    ClusterLike,
+    StrategyLike,
+    TaskLike,
+    WorkloadLike,
+    resolve_worker_counts,
+    validate_batch_size,
+)
 from geartrain.run.compare.comparison import Comparison
-from geartrain.run.compare.grid import Grid
+from geartrain.run.compare.grid import MAX_STEPS_FACTOR, Grid
 from geartrain.run.compare.output_folder import OP_TIMINGS_FILE
 from geartrain.run.compare.runner import run_grid
-from geartrain.run.compare.targets import prepare_targets
+from geartrain.run.compare.targets import end_of_schedule, prepare_targets
 from geartrain.run.config import TrainingOptions
 from geartrain.run.engines import create_engines
 from geartrain.run.options import RunOptions, as_folder
@@ -37,7 +44,7 @@ from geartrain.run.rank_agreement import agree_on_runs, check_same
 from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid, unchecked_copy
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Strategy
-from geartrain.training.task.dry_run import validate_task
+from geartrain.training.task.dry_run import has_batch_norm, validate_task
 
 _Value = TypeVar("_Value")
 
@@ -71,7 +78,7 @@ def compare(
     strategies: StrategyLike | Iterable[StrategyLike] | None = None,
     cluster: ClusterLike | Iterable[ClusterLike] = LOCAL_CLUSTER_NAME,
     workers: int | Iterable[int] = (2, 4),
-    batch: int | None = None,
+    batch: int | Iterable[int] | None = None,
     engine: str = "simulated",
     compute: str | ComputeModel | None = None,
     batch_split: str | None = None,
@@ -106,12 +113,15 @@ def compare(
             `strategies`, `cluster` and `workers` also accept several values. Default strategies: parameter_server,
             peer_to_peer and ddp, or those written for a specialized task such as a graph. `single` always runs on
             one worker, with the global batch of the most workers, and is ranked against them.
+            Several batch sizes need a target. Every strategy, and one worker, is then reported at its best.
         steps: Number of training steps. Default: 50 for a task, 3 for a workload; more if needed to time a whole
-            period of each strategy. With a target, up to `Task.schedule_steps()`, or else 500.
+            period of each strategy. With a target, `Task.schedule_steps()` or else 500, and rivals get equal time:
+            a run that could still win goes on, up to ten times these steps or the end of the schedule. A learning
+            rate or batch size that has lost to its strategy's best stops sooner.
         seeds: A number of seeds, which start at 0, or a list of particular ones. A seed determines the weights, the
             data order and the cluster's jitter. With several, the mean and the standard deviation are reported.
         lr_scales: Search the learning rate. Every strategy trains with each of these multiples of the task's learning
-            rate, for the same steps and seeds, and is reported at its best. If that is the lowest or the highest, the
+            rate, for the same time and seeds, and is reported at its best. If that is the lowest or the highest, the
             strategy gets up to four more.
         target_loss: Stop a run when its model's loss on `eval_data` is at most this. A task without such data is
             judged on a fixed set of training samples, unless they are a stream.
@@ -151,6 +161,7 @@ def compare(
     _check_executor(executor, engine, jobs)
     seed_list = parse_seeds(seeds)
     scales = _parse_distinct_values("lr_scales", lr_scales, float, "numbers, like 0.3,1,3")
+    batches = _parse_batch_sizes(batch)
     worker_counts = sorted(resolve_worker_counts(workers))
     # These are read twice, which an iterator would not survive.
     if isinstance(strategies, Iterator):
@@ -168,11 +179,13 @@ def compare(
                 general_defaults=DEFAULT_STRATEGIES,
                 cluster=cluster,
                 workers=worker_counts,
-                batch=batch,
+                batch=batches[0] if batches else None,
                 engine=engine,
                 compute=compute,
                 batch_split=batch_split,
             )
+            if len(batches) > 1:
+                runs = _with_batch_sizes(runs, batches)
             runs = _with_single_on_one_worker(runs)
             has_target = target_loss is not None or target_metric is not None
             options = RunOptions(
@@ -203,7 +216,7 @@ def compare(
         arguments = {
             **{name: _saved_name(value) for name, value in named.items()},
             "workers": worker_counts,
-            "batch": None if batch is None else runs[0].batch,
+            "batch": batches[0] if len(batches) == 1 else batches or None,
             "engine": engine,
             "batch_split": batch_split,
             "steps": None if steps is None else options.steps,
@@ -237,11 +250,22 @@ def build_grid(
     *,
     follow_schedule: bool,
     runs_here: bool,
+    run_lr_scales: Sequence[float] = (),
 ) -> Grid:
     """Try out the task, trace it, and choose the engine, the baseline and the number of processes.
 
     With `follow_schedule`, the steps are those of the task's learning-rate schedule, if it has an end. Without
     `runs_here`, the runs need not fit this machine.
+
+    `runs` may be any list for one task, each with its own strategy, workers and batch size. Give `single` one worker.
+    To compare them each at its own learning rate, pass one of `run_lr_scales` for each, and no `lr_scales`:
+
+        grid = build_grid(runs, options, seeds, (), jobs, follow_schedule=False, runs_here=True, run_lr_scales=scales)
+        with closing(grid.engines):
+            grid.check()
+            comparison = run_grid(grid, reporter, executor)
+
+    The folder and resuming are those of `options`. Each strategy and number of workers gets one row.
     """
     options.check(runs[0])
     options.check_checkpoints_by_steps()
@@ -264,6 +288,11 @@ def build_grid(
         warnings = (*warnings, *target_warnings)
     if follow_schedule:
         options = replace(options, steps=task.schedule_steps() or options.steps)
+    depends_on_split = False
+    if options.has_target:
+        schedule_steps = end_of_schedule(task, options.steps, MAX_STEPS_FACTOR * options.steps)
+        options = replace(options, schedule_steps=schedule_steps)
+        depends_on_split = not task.sync_batch_norm and has_batch_norm(task.build_model(options.seed))
     warnings = (*warnings, *task.warnings_for_steps(options.steps))
 
     if jobs is None:
@@ -277,9 +306,26 @@ def build_grid(
         engines=create_engines(runs, options, timings_file=options.out / OP_TIMINGS_FILE if options.out else None),
         seeds=seeds,
         lr_scales=lr_scales,
+        run_lr_scales=run_lr_scales,
+        depends_on_split=depends_on_split,
         baseline=Single(),
         processes=jobs,
     )
+
+
+def _with_batch_sizes(runs: Sequence[Run], batches: Sequence[int]) -> list[Run]:
+    """Return each of `runs` once for each batch size."""
+    repeated = []
+    for run in runs:
+        if run.strategy.local_epochs is not None:
+            raise ConfigurationError(
+                "{} counts its period in epochs, whose steps depend on the batch size\n"
+                "  give it a period in steps, or only one {}",
+                run.strategy.name,
+                Option("batch"),
+            )
+        repeated += [unchecked_copy(run, batch=batch) for batch in batches]
+    return repeated
 
 
 def _with_single_on_one_worker(runs: Sequence[Run]) -> list[Run]:
@@ -328,6 +374,18 @@ def _check_executor(executor: object, engine: str, jobs: int | None) -> None:
         )
     if jobs is not None:
         raise ConfigurationError("the executor decides how many runs it executes at once; leave out {}", Option("jobs"))
+
+
+def _parse_batch_sizes(given: int | Iterable[int] | None) -> list[int]:
+    """Return the distinct batch sizes in increasing order, or none for the default."""
+    if given is None:
+        return []
+    if isinstance(given, str) or not isinstance(given, Iterable):
+        return [validate_batch_size(given)]
+    sizes = sorted({validate_batch_size(size) for size in given})
+    if not sizes:
+        raise ConfigurationError("{} is empty; give one or more batch sizes, like 64 or [64, 128]", Option("batch"))
+    return sizes
 
 
 def parse_seeds(given: int | str | Iterable[int]) -> tuple[int, ...]:

@@ -17,11 +17,11 @@ from geartrain.results.bandwidth import bandwidth_sweeps, describe_sweep, find_c
 from geartrain.results.learning_curves import Quality
 from geartrain.results.page import report_html
 from geartrain.results.run_result import Baseline, RunResult
-from geartrain.results.trials import Trial, best_trial, best_trials, learning_rate_searches
+from geartrain.results.trials import Trial, best_trial, best_trials, tuning_searches
 from geartrain.results.verdict import Verdict, rank_runs
 from geartrain.run.compare.grid import Grid, folder_name
 from geartrain.run.compare.plot import Axis, comparison_figure
-from geartrain.run.compare.table import column_legends, runs_table, trials_legend, trials_table
+from geartrain.run.compare.table import column_legends, equal_time_legend, runs_table, trials_legend, trials_table
 
 
 @dataclass(repr=False)
@@ -30,6 +30,7 @@ class Comparison(Result):
 
     Attributes:
         results: One result for each run that started, ordered by cluster, number of workers and strategy.
+        one_worker_results: The runs of one worker alone, where its time to the target could not be extrapolated.
         baselines: The step of one worker alone, by cluster and batch size.
         baseline_errors: Why a baseline failed, under the same names. Resuming runs it again.
         interrupted: Whether the user stopped the comparison.
@@ -39,6 +40,7 @@ class Comparison(Result):
 
     grid: Grid
     results: list[RunResult] = field(default_factory=list)
+    one_worker_results: list[RunResult] = field(default_factory=list)
     baselines: dict[str, Baseline] = field(default_factory=dict)
     baseline_errors: dict[str, str] = field(default_factory=dict)
     interrupted: bool = False
@@ -52,12 +54,12 @@ class Comparison(Result):
 
     @property
     def best_trials(self) -> list[Trial]:
-        """For each strategy, cluster and number of workers, the runs of all seeds at the best learning rate."""
+        """For each strategy, cluster and number of workers, all seeds at the best learning rate and batch size."""
         return best_trials(self.results)
 
     @property
     def failed(self) -> list[RunResult]:
-        """The runs that failed, except at a learning rate that is not their strategy's best."""
+        """The runs that failed, except at a learning rate or batch size that is not their strategy's best."""
         failed = []
         for trial in self.best_trials:
             failed += [run for run in trial.runs if run.error and not run.interrupted]
@@ -73,7 +75,7 @@ class Comparison(Result):
 
     def _results_of_all_runs(self) -> list[RunResult]:
         """Return `results`, with a placeholder for each run that did not start. The folder reads back the same."""
-        started = {folder_name(result): result for result in self.results}
+        started = {folder_name(result): result for result in (*self.results, *self.one_worker_results)}
         return [started.get(name) or RunResult.missing(setup) for name, setup in self.grid.setups.items()]
 
     def plot(self, x: Axis | None = None, y: Quality | None = None, *, cluster: str | None = None) -> Figure:
@@ -108,13 +110,13 @@ class Comparison(Result):
     def records(self) -> list[dict[str, Any]]:
         """Return one dict of results per run, for a CSV file or a data frame.
 
-        With several seeds or learning rates, each also has the mean and the standard deviation over its seeds, and
-        whether its learning rate was `selected` as the best.
+        With several seeds, learning rates or batch sizes, each also has the mean and the standard deviation over its
+        seeds, and whether its learning rate and batch size were `selected` as the best.
         """
         if not self.grid.repeats_runs:
             return [result.record() for result in self.results]
         statistics = {}
-        for search in learning_rate_searches(self.results):
+        for search in tuning_searches(self.results):
             best = best_trial(search)
             for trial in search:
                 for run in trial.runs:
@@ -179,7 +181,8 @@ class Comparison(Result):
         for line in self._lost_worker_messages():
             yield Paragraph(line, "yellow")
         legends = trials_legend(self.grid)
-        if any(verdict.one_worker and verdict.scope.basis == "time to target" for verdict in verdicts):
+        legends += equal_time_legend(self.grid)
+        if any(_is_one_worker_extrapolated(verdict) for verdict in verdicts):
             legends.append("One worker's time is extrapolated; add the strategy `single` to train it.")
         if details:
             legends += column_legends(self.grid, self.results)
@@ -219,7 +222,8 @@ class Comparison(Result):
     def failure_messages(self) -> list[str]:
         """Return messages for runs that failed, were interrupted or never ran."""
         names_by_error: dict[str, list[str]] = {}  # one user error often fails many runs; report it once
-        for result in self.results:
+        started = [*self.results, *self.one_worker_results]
+        for result in started:
             error = result.error
             if result.interrupted:
                 error = f"stopped after {result.steps} of {result.max_steps} steps ({error})"
@@ -230,8 +234,8 @@ class Comparison(Result):
                 names_by_error.setdefault(error, []).append(f"one worker alone on {name}")
         lines = [f"{'; '.join(names)}: {error}" for error, names in names_by_error.items()]
         total = len(self.grid.setups)
-        if len(self.results) < total:
-            lines.append(f"{total - len(self.results)} of {total} runs did not start")
+        if len(started) < total:
+            lines.append(f"{total - len(started)} of {total} runs did not start")
         return lines
 
     def _lost_worker_messages(self) -> list[str]:
@@ -240,6 +244,12 @@ class Comparison(Result):
             for worker, reason in result.lost_workers.items():
                 lines.append(f"{result.description}: worker {worker} {reason}; the others continued without it")
         return lines
+
+
+def _is_one_worker_extrapolated(verdict: Verdict) -> bool:
+    if verdict.one_worker is None or verdict.scope.basis != "time to target":
+        return False
+    return verdict.one_worker.runs[0].training_time is None
 
 
 def _table_rows(trials: Sequence[Trial], verdicts: Sequence[Verdict]) -> list[Trial]:

@@ -90,7 +90,7 @@ class _Calls:
         if self._is_cancelled:
             return
         try:
-            resume = continues or self._grid.options.resume
+            resume = continues or any(self._grid.jobs[index].options.resume for index in indices)
             files: dict[str, bytes] = {}
             if self._packed is not None and resume:
                 for index in indices:

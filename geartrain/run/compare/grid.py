@@ -14,8 +14,7 @@ from geartrain.common.options import Option
 from geartrain.common.resource_limits import check_can_start_ranks, check_int_range
 from geartrain.engines.base import check_faults_supported
 from geartrain.engines.launch.launch import current_launch
-from geartrain.results.run_result import RunResult, RunSetup
-from geartrain.results.trials import learning_rate_searches, next_lr_scale
+from geartrain.results.run_result import ONE_WORKER, RunSetup
 from geartrain.run.compare.measure import describe_compared_run
 from geartrain.run.engines import EngineFactory
 from geartrain.run.options import SOME_FOLDER, RunOptions
@@ -28,20 +27,22 @@ from geartrain.training.core.sync_batch_norm import check_sync_batch_norm
 BASELINE_STEPS = 8
 """Number of training steps in the single-worker run that scaling efficiency is measured against."""
 
-MAX_ADDED_LR_SCALES = 4
-"""Number of scales by which a learning-rate search may grow."""
+MAX_STEPS_FACTOR = 10
+"""A run with cheap steps gets at most this multiple of a comparison's `steps`, which bounds its cost (chosen)."""
 
-SearchKey = tuple[str, str, int]
+RateSearchKey = tuple[str, str, int, int]
 
 
-def search_key(setup: RunSetup) -> SearchKey:
+def rate_search_key(setup: RunSetup) -> RateSearchKey:
     """Return what the runs of one learning-rate search have in common."""
-    return setup.strategy, setup.cluster, setup.workers
+    return setup.strategy, setup.cluster, setup.workers, setup.batch
 
 
 def folder_name(setup: RunSetup) -> str:
     """Return the name of a run's output folder: valid on every platform, and unique within a comparison."""
     text = f"{setup.strategy}--{setup.cluster}--{setup.workers}"
+    if setup.batch_varies:
+        text += f"--batch-{setup.batch}"
     if setup.lr_scale is not None:
         text += f"--lr_scale-{setup.lr_scale}"
     if setup.seed_varies:
@@ -59,10 +60,32 @@ class Job:
     setup: RunSetup
     is_baseline: bool = False
 
+    @property
+    def name(self) -> str:
+        """The name of the run's folder."""
+        return self.options.name
+
     def __str__(self) -> str:
         if self.is_baseline:
             return f"one worker alone on {self.setup.cluster}"
+        if self.setup.max_steps > self.setup.given_steps > 0:
+            return f"{self.setup.description}, up to {self.setup.max_steps} steps"
         return self.setup.description
+
+
+@dataclass(frozen=True)
+class Adjustments:
+    """What a comparison has decided from the results of its earlier rounds; see `rounds.py`.
+
+    Attributes:
+        step_limits: The steps of runs, by the names of their folders. Any other run has the comparison's `steps`.
+        added_lr_scales: The scales that extend a search whose best scale was at its edge, by `rate_search_key`.
+        one_worker_clusters: The names of the clusters on which one worker alone is trained to the target.
+    """
+
+    step_limits: Mapping[str, int] = field(default_factory=dict)
+    added_lr_scales: Mapping[RateSearchKey, Sequence[float]] = field(default_factory=dict)
+    one_worker_clusters: Sequence[str] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,10 +93,12 @@ class Grid:
     """A comparison's runs, and the seeds and learning rates with which each is repeated.
 
     Args:
-        runs: They share the task or workload and the engine.
+        runs: They share the task or workload and the engine. Those that differ only in their batch size tune it: the
+            strategy is reported at the best one.
         options: The options of all runs. Its `out` is the comparison's folder, with a subfolder for each run.
         seeds, lr_scales: The repetitions. Without scales, the learning rate is the task's.
-        added_lr_scales: The scales that extend a search whose best scale was at its edge, by `search_key`.
+        run_lr_scales: Instead of `lr_scales`, one scale for each of `runs`. It is not searched any further.
+        depends_on_split: Whether exact strategies learn otherwise than one worker does, as with batch norm.
         baseline: The single-worker strategy that efficiency is measured against, or None to omit efficiency.
         processes: Number of simulated runs at the same time; above 1, they run in separate processes.
         arguments, restorable, files, earlier_workers: See `SavedGrid`.
@@ -85,7 +110,9 @@ class Grid:
     engines: EngineFactory
     seeds: Sequence[int] = (0,)
     lr_scales: Sequence[float] = ()
-    added_lr_scales: Mapping[SearchKey, Sequence[float]] = field(default_factory=dict)
+    run_lr_scales: Sequence[float] = ()
+    adjustments: Adjustments = Adjustments()
+    depends_on_split: bool = False
     baseline: Strategy | None = None
     processes: int = 1
     arguments: Mapping[str, Any] = field(default_factory=dict)
@@ -98,13 +125,16 @@ class Grid:
         """Everything to execute, in order. Each baseline comes before the first run that needs it."""
         jobs = []
         baseline_names = set()
-        for run in self.runs:
-            repetitions = self._repetitions(run)
+        for run, lr_scales in self._runs_with_scales():
+            batch_varies = len(self._batch_sizes(run)) > 1
+            repetitions = self._repetitions(run, lr_scales, replace(self.options, batch_varies=batch_varies))
             name = repetitions[0].setup.baseline_name
             if self.baseline is not None and name not in baseline_names:
                 baseline_names.add(name)
-                jobs.append(self._baseline_job(repetitions[0], self.baseline))
+                jobs.append(self._baseline_job(repetitions[0]))
             jobs += repetitions
+        for cluster in self.adjustments.one_worker_clusters:
+            jobs += self._one_worker_jobs(cluster)
         return jobs
 
     @property
@@ -113,46 +143,89 @@ class Grid:
         return {folder_name(job.setup): job.setup for job in self.jobs if not job.is_baseline}
 
     @property
+    def tunes_batch(self) -> bool:
+        """Whether a strategy runs with several batch sizes."""
+        return any(len(self._batch_sizes(run)) > 1 for run in self.runs)
+
+    @property
     def repeats_runs(self) -> bool:
-        """Whether each run is repeated with several seeds or learning rates."""
-        return len(self.seeds) > 1 or bool(self.lr_scales)
+        """Whether the runs have several seeds or batch sizes, or scaled learning rates."""
+        return len(self.seeds) > 1 or bool(self.lr_scales or self.run_lr_scales) or self.tunes_batch
 
-    def with_wider_searches(self, results: Sequence[RunResult]) -> Grid:
-        """Return the grid with one more scale for each learning-rate search whose best scale is at its edge."""
-        added = dict(self.added_lr_scales)
-        for search in learning_rate_searches(results):
-            key = search_key(search[0].runs[0])
-            scales = added.get(key, ())
-            scale = next_lr_scale(search)
-            if scale is not None and len(scales) < MAX_ADDED_LR_SCALES:
-                added[key] = (*scales, scale)
-        return replace(self, added_lr_scales=added)
+    @property
+    def most_steps(self) -> int:
+        """The steps beyond which no run goes on, however cheap they are."""
+        most = MAX_STEPS_FACTOR * self.options.steps
+        if self.options.schedule_steps is not None:
+            most = min(most, self.options.schedule_steps)
+        return max(most, self.options.steps)
 
-    def _repetitions(self, run: Run) -> list[Job]:
-        added = self.added_lr_scales.get((str(run.strategy), run.cluster.name, run.workers), ())
+    def _runs_with_scales(self) -> list[tuple[Run, Sequence[float | None]]]:
+        if self.run_lr_scales:
+            return [(run, [scale]) for run, scale in zip(self.runs, self.run_lr_scales, strict=True)]
+        scales: Sequence[float | None] = self.lr_scales or [None]
+        return [(run, scales) for run in self.runs]
+
+    def _batch_sizes(self, run: Run) -> set[int]:
+        """Return the batch sizes of the runs with the strategy, the cluster and the number of workers of `run`."""
+        sizes = set()
+        for other in self.runs:
+            same_machines = (other.cluster.name, other.workers) == (run.cluster.name, run.workers)
+            if same_machines and str(other.strategy) == str(run.strategy):
+                sizes.add(other.batch)
+        return sizes
+
+    def _repetitions(self, run: Run, lr_scales: Sequence[float | None], options: RunOptions) -> list[Job]:
+        strategy = ONE_WORKER if options.is_one_worker else str(run.strategy)
+        added = self.adjustments.added_lr_scales.get((strategy, run.cluster.name, run.workers, run.batch), ())
+        given_steps = options.steps if options.has_target else None
+        # `overwrite` is about the comparison's folder, which is emptied before the first run.
+        options = replace(options, seed_varies=len(self.seeds) > 1, given_steps=given_steps, overwrite=False)
         jobs = []
-        for lr_scale in (*self.lr_scales, *added) or (None,):
+        for lr_scale in (*lr_scales, *added):
             for seed in self.seeds:
-                # `overwrite` is about the comparison's folder, which is emptied before the first run.
-                options = replace(
-                    self.options, seed=seed, seed_varies=len(self.seeds) > 1, lr_scale=lr_scale, overwrite=False
-                )
-                setup = describe_compared_run(run, options, self.engines)
-                options = replace(options, name=folder_name(setup))
-                if options.out is not None:
-                    options = replace(options, out=options.out / options.name)
-                jobs.append(Job(run, options, self.preflight, setup))
+                jobs.append(self._job(run, replace(options, seed=seed, lr_scale=lr_scale)))
         return jobs
 
-    def _baseline_job(self, compared: Job, strategy: Strategy) -> Job:
-        run = compared.run
-        if compared.setup.is_own_baseline:
+    def _job(self, run: Run, options: RunOptions) -> Job:
+        setup = describe_compared_run(run, options, self.engines)
+        options = replace(options, name=folder_name(setup))
+        if options.out is not None:
+            options = replace(options, out=options.out / options.name)
+        steps = self.adjustments.step_limits.get(options.name)
+        if steps is not None:
+            # An earlier round may have left checkpoints in the folder.
+            options = replace(options, steps=steps, resume=options.out is not None)
+            setup = setup.model_copy(update={"max_steps": steps})
+        return Job(run, options, self.preflight, setup)
+
+    def _one_worker_jobs(self, cluster: str) -> list[Job]:
+        """Return the jobs that train one worker alone, with the batch sizes and learning rates of the most workers."""
+        on_cluster = [(run, scales) for run, scales in self._runs_with_scales() if run.cluster.name == cluster]
+        first = max((run for run, _ in on_cluster), key=lambda run: run.workers)
+        scales_by_batch: dict[int, list[float | None]] = {}
+        for run, scales in on_cluster:
+            if run.workers == first.workers:
+                scales_by_batch.setdefault(run.batch, []).extend(scales)
+        options = replace(self.options, is_one_worker=True, batch_varies=len(scales_by_batch) > 1, keep_model=False)
+        jobs = []
+        for batch, scales in scales_by_batch.items():
+            alone = unchecked_copy(self._on_one_worker(first), batch=batch)
+            jobs += self._repetitions(alone, list(dict.fromkeys(scales)), options)
+        return jobs
+
+    def _on_one_worker(self, run: Run) -> Run:
+        strategy = self.baseline
+        if describe_compared_run(run, self.options, self.engines).is_own_baseline:
             strategy = run.strategy
             try:
                 strategy.roles(1)
             except StrategyError:  # its options describe a grid of several workers
                 strategy = type(strategy)()
-        alone = unchecked_copy(run, strategy=strategy, workers=1, cluster=run.cluster.without_faults())
+        return unchecked_copy(run, strategy=strategy, workers=1, cluster=run.cluster.without_faults())
+
+    def _baseline_job(self, compared: Job) -> Job:
+        alone = self._on_one_worker(compared.run)
         options = RunOptions(
             steps=min(self.options.steps, BASELINE_STEPS),
             seed=self.seeds[0],
@@ -190,7 +263,17 @@ class Grid:
             raise ConfigurationError(
                 "a workload does not learn, so {} has no effect; compare a task", Option("lr_scales")
             )
-        for scale in self.lr_scales:
+        if self.run_lr_scales and (self.lr_scales or len(self.run_lr_scales) != len(self.runs)):
+            raise ConfigurationError("run_lr_scales needs one scale for each run, and replaces lr_scales")
+        if self.tunes_batch and not self.options.has_target:
+            raise ConfigurationError(
+                "several values of {} need a target, because a larger batch learns more in the same number of steps\n"
+                "  give one batch size, or train a task to a {} or {}",
+                Option("batch"),
+                Option("target_loss"),
+                Option("target_metric"),
+            )
+        for scale in (*self.lr_scales, *self.run_lr_scales):
             if not 0 < scale < math.inf:
                 raise ConfigurationError(
                     "{} holds {}; give positive multipliers, like 0.3, 1 and 3", Option("lr_scales"), scale

@@ -20,7 +20,7 @@ from geartrain.perf.rank_memory import rank_memory
 from geartrain.perf.step_cost import Cost
 from geartrain.perf.trace.rank_log import RunRecord
 from geartrain.perf.trace.run_files import to_jsonable
-from geartrain.results.run_result import RunResult, RunSetup
+from geartrain.results.run_result import ONE_WORKER, RunResult, RunSetup
 from geartrain.run.callbacks import RunCallbacks
 from geartrain.run.engines import EngineFactory
 from geartrain.run.execute import (
@@ -52,7 +52,14 @@ def describe_compared_run(run: Run, options: RunOptions, engines: EngineFactory)
     # Where step times are ranked, they must be those of the steady state. A time to target includes all steps.
     if not options.has_target:
         warmup_steps += run.strategy.profiling_steps
-    return setup.model_copy(update={"warmup_steps": warmup_steps})
+    values = {
+        "strategy": ONE_WORKER if options.is_one_worker else setup.strategy,
+        "warmup_steps": warmup_steps,
+        "batch_varies": options.batch_varies,
+        "given_steps": options.given_steps or 0,
+        "schedule_steps": options.schedule_steps,
+    }
+    return setup.model_copy(update=values)
 
 
 def measure_run(

@@ -31,8 +31,8 @@ from geartrain.results.loader import (
     read_baselines,
     read_grid,
 )
-from geartrain.results.run_result import Baseline, RunSetup
-from geartrain.run.compare.grid import Grid, SearchKey, folder_name, search_key
+from geartrain.results.run_result import ONE_WORKER, Baseline, RunSetup
+from geartrain.run.compare.grid import Adjustments, Grid, RateSearchKey, folder_name, rate_search_key
 from geartrain.run.resume import CHECKPOINT_DIR
 
 OP_TIMINGS_FILE = "compute.json"
@@ -45,7 +45,7 @@ class ComparisonFolder:
     """The output folder of a comparison. On resume, it checks that the comparison is the same.
 
     Attributes:
-        grid: The comparison, with the earlier workers and the added learning-rate scales of one that is resumed.
+        grid: The comparison, with the earlier workers and the adjustments of one that is resumed.
         problems: Write errors, which do not stop the comparison.
     """
 
@@ -64,13 +64,13 @@ class ComparisonFolder:
         self.grid = replace(
             grid,
             earlier_workers=sorted(earlier - _worker_counts(grid.setups)),
-            added_lr_scales=_added_lr_scales(saved),
+            adjustments=_saved_adjustments(saved, grid),
         )
         if saved.runs != self.grid.setups:  # more steps or other workers, which later resumes must know
             write_files_atomically({path / GRID_FILE: _saved(self.grid)})
 
     def save_grid(self, grid: Grid) -> None:
-        """Save the list of runs after a learning-rate search has grown."""
+        """Save the list of runs before a round that adds some, or changes their steps."""
         self._write(GRID_FILE, _saved(grid))
 
     def save_baseline(self, name: str, baseline: Baseline) -> None:
@@ -97,26 +97,44 @@ def _saved(grid: Grid) -> bytes:
             "restorable": grid.restorable,
             "files": grid.files,
             "earlier_workers": grid.earlier_workers,
+            "step_limits": grid.adjustments.step_limits,
             "runs": grid.setups,
         }
     )
     return checksummed_json({**dict(saved), "runs": {name: dict(setup) for name, setup in saved.runs.items()}})
 
 
-def _is_added(setup: RunSetup, saved: SavedGrid) -> bool:
+def _has_added_scale(setup: RunSetup, saved: SavedGrid) -> bool:
     """Return whether the run has a learning-rate scale that the user did not give."""
     given = saved.arguments.get("lr_scales")
     return given is not None and setup.lr_scale not in given
 
 
-def _added_lr_scales(saved: SavedGrid) -> dict[SearchKey, list[float]]:
-    added: dict[SearchKey, list[float]] = {}
+def _given_steps(saved: SavedGrid) -> int:
+    return max(setup.given_steps or setup.max_steps for setup in saved.runs.values())
+
+
+def _saved_adjustments(saved: SavedGrid, grid: Grid) -> Adjustments:
+    """Return what the `saved` comparison has decided, for `grid`, which may have more steps or other workers."""
+    added: dict[RateSearchKey, list[float]] = {}
     for setup in saved.runs.values():
-        if setup.lr_scale is not None and _is_added(setup, saved):
-            scales = added.setdefault(search_key(setup), [])
+        if setup.lr_scale is not None and _has_added_scale(setup, saved):
+            scales = added.setdefault(rate_search_key(setup), [])
             if setup.lr_scale not in scales:  # each seed repeats it
                 scales.append(setup.lr_scale)
-    return added
+
+    limits = {}
+    for name, steps in saved.step_limits.items():
+        has_lost_early = steps < _given_steps(saved)
+        limits[name] = steps if has_lost_early else max(steps, grid.options.steps)
+    most_workers = max(_worker_counts(saved.runs))
+    for name, setup in grid.setups.items():
+        continued = folder_name(setup.model_copy(update={"workers": most_workers}))
+        if name not in saved.runs and continued in limits:  # its checkpoint may be beyond the comparison's steps
+            limits[name] = limits[continued]
+
+    clusters = dict.fromkeys(setup.cluster for setup in saved.runs.values() if setup.strategy == ONE_WORKER)
+    return Adjustments(step_limits=limits, added_lr_scales=added, one_worker_clusters=tuple(clusters))
 
 
 @contextmanager
@@ -160,7 +178,7 @@ def restore_arguments(folder: Path, given: Mapping[str, Any]) -> dict[str, Any]:
     for name in ("task", "workload"):
         if arguments.get(name) and name not in given:
             check_saved_task_is_trusted(arguments[name])
-    if "workers" in given and set(given["workers"]) != _worker_counts(saved.runs):
+    if "workers" in given and set(given["workers"]) != _worker_counts(saved.runs) and not arguments.get("batch"):
         arguments["batch"] = max(setup.batch for setup in saved.runs.values())
     return {**arguments, **given}
 
@@ -184,9 +202,10 @@ def _worker_counts(setups: Mapping[str, RunSetup]) -> set[int]:
 
 
 def comparable_values(setup: RunSetup) -> dict[str, Any]:
-    """Return a run's setup as JSON values, without the number of steps, which may grow on resume."""
+    """Return a run's setup as JSON values, without the numbers of steps, which may grow on resume."""
     values: dict[str, Any] = to_jsonable(dict(setup))
-    del values["max_steps"]
+    for name in ("max_steps", "given_steps", "schedule_steps"):
+        del values[name]
     return values
 
 
@@ -201,7 +220,7 @@ def _check_resumable(folder: Path, saved: SavedGrid, grid: Grid) -> None:
             ", ".join(changed_files),
             Option("out"),
         )
-    saved_steps = max(setup.max_steps for setup in saved.runs.values())
+    saved_steps = _given_steps(saved)
     if grid.options.steps < saved_steps:
         raise ConfigurationError(
             "the comparison in {!r} has {} steps, so it cannot resume with {}\n"
@@ -211,7 +230,10 @@ def _check_resumable(folder: Path, saved: SavedGrid, grid: Grid) -> None:
             grid.options.steps,
             Option("steps", saved_steps),
         )
-    requested = {name: setup for name, setup in saved.runs.items() if not _is_added(setup, saved)}
+    requested = {}
+    for name, setup in saved.runs.items():
+        if setup.strategy != ONE_WORKER and not _has_added_scale(setup, saved):
+            requested[name] = setup
     differences = _setup_differences(requested, grid.setups)
     if differences:
         lines = [*_argument_differences(saved.arguments, grid.arguments), *differences]

@@ -36,7 +36,8 @@ def training_key(job: Job) -> Hashable | None:
     config = job.setup.config
     machines = {name: value for name, value in config["cluster"].items() if name not in _NETWORK_FIELDS}
     setup = job.setup
-    return setup.strategy, run.workers, run.batch, setup.seed, setup.lr_scale, config["compute"], json.dumps(machines)
+    training = (setup.strategy, run.workers, run.batch, setup.seed, setup.lr_scale, options.steps)
+    return training, config["compute"], json.dumps(machines)
 
 
 def group_by_training(grid: Grid, indices: Sequence[int]) -> list[list[int]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from contextlib import nullcontext
 from dataclasses import replace
@@ -12,22 +12,23 @@ from itertools import chain
 from geartrain.common.units import format_time
 from geartrain.engines.launch.launch import current_launch
 from geartrain.perf.trace.progress import ProgressReporter
-from geartrain.results.run_result import Baseline, RunResult
+from geartrain.results.run_result import ONE_WORKER, Baseline, RunResult
 from geartrain.run.compare.comparison import Comparison
 from geartrain.run.compare.dispatch import run_in_parallel
 from geartrain.run.compare.grid import Grid, Job, folder_name
 from geartrain.run.compare.jobs import execute_job, saved_result
 from geartrain.run.compare.output_folder import ComparisonFolder, open_comparison_folder
 from geartrain.run.compare.retiming import RetimingEngines, group_by_training
+from geartrain.run.compare.rounds import next_round, waiting_runs
 
 
 def run_grid(grid: Grid, progress: ProgressReporter, executor: Executor | None = None) -> Comparison:
     """Execute all jobs of a comparison that `Grid.check` has accepted. On Ctrl-C, return the results so far."""
     launch = current_launch(grid.runs[0].engine)
     with open_comparison_folder(grid) if launch.rank == 0 else nullcontext() as folder:
-        added_lr_scales = launch.on_rank_zero(lambda: (folder.grid if folder else grid).added_lr_scales)
+        adjustments = launch.on_rank_zero(lambda: (folder.grid if folder else grid).adjustments)
         if folder is None:
-            return _run_jobs(replace(grid, added_lr_scales=added_lr_scales), None, progress, executor)
+            return _run_jobs(replace(grid, adjustments=adjustments), None, progress, executor)
         progress.extend(len(folder.grid.jobs) - len(grid.jobs))
         comparison = _run_jobs(folder.grid, folder, progress, executor)
         folder.write_results(comparison.records(), comparison.to_latex())
@@ -41,36 +42,43 @@ def _run_jobs(
     comparison = Comparison(grid)
     launch = current_launch(grid.runs[0].engine)
     comparison.baselines.update(launch.on_rank_zero(lambda: folder.baselines if folder else {}))
-    indices: Sequence[int] = range(len(grid.jobs))
-    while indices:
-        _complete(comparison, indices, folder, progress, executor)
-        if comparison.interrupted:
+    results: dict[str, RunResult] = {}
+    waiting = waiting_runs(grid)
+    indices = [index for index, job in enumerate(grid.jobs) if job.name not in waiting]
+    while True:
+        _complete(comparison, results, indices, folder, progress, executor)
+        finished = _with_baselines(comparison, results)
+        comparison.results = [result for result in finished if result.strategy != ONE_WORKER]
+        comparison.one_worker_results = [result for result in finished if result.strategy == ONE_WORKER]
+        adjusted = None if comparison.interrupted else next_round(comparison.grid, finished)
+        if adjusted is None:
             break
-        wider = comparison.grid.with_wider_searches(comparison.results)
-        finished = comparison.grid.setups
-        indices = []
-        for index, job in enumerate(wider.jobs):
-            if not job.is_baseline and folder_name(job.setup) not in finished:
-                indices.append(index)
-        if indices:
-            comparison.grid = wider
-            progress.extend(len(indices))
-            if folder:
-                folder.save_grid(wider)
+        earlier = comparison.grid.setups
+        for name, setup in adjusted.setups.items():
+            if name in results and setup.max_steps != earlier[name].max_steps:
+                del results[name]
+        waited = waiting
+        waiting = waiting_runs(adjusted)
+        remaining = adjusted.setups.keys() - results.keys()
+        indices = [index for index, job in enumerate(adjusted.jobs) if job.name in remaining - waiting]
+        comparison.grid = adjusted
+        progress.extend(len(remaining - waited))
+        if folder:
+            folder.save_grid(adjusted)
     comparison.notes = grid.engines.user_notes()
     return comparison
 
 
 def _complete(
     comparison: Comparison,
+    results: dict[str, RunResult],
     indices: Sequence[int],
     folder: ComparisonFolder | None,
     progress: ProgressReporter,
     executor: Executor | None,
 ) -> None:
-    """Add the results of the grid's jobs with these indices, or of as many as end before Ctrl-C."""
+    """Add to `results`, by name, those of the grid's jobs with these indices, or of as many as end before Ctrl-C."""
     grid = comparison.grid
-    results = {folder_name(result): result for result in comparison.results}
 
     # Finished runs are read first, so that an interrupted comparison has the same results as its folder.
     pending = []
@@ -96,8 +104,12 @@ def _complete(
             progress.done(describe_outcome(job, result))
     except KeyboardInterrupt:
         comparison.interrupted = True
-    started = [results[name] for name in grid.setups if name in results]
-    comparison.results = [result.replace(baseline=comparison.baselines.get(result.baseline_name)) for result in started]
+
+
+def _with_baselines(comparison: Comparison, results: Mapping[str, RunResult]) -> list[RunResult]:
+    """Return `results` in the order of the grid, each with the step of one worker alone."""
+    started = [results[name] for name in comparison.grid.setups if name in results]
+    return [result.replace(baseline=comparison.baselines.get(result.baseline_name)) for result in started]
 
 
 def _add_baseline(comparison: Comparison, folder: ComparisonFolder | None, name: str, result: RunResult) -> None:

@@ -10,9 +10,8 @@ from geartrain.common.metric_names import TRAINING_SET_LOSS
 from geartrain.common.units import format_memory, format_size
 from geartrain.display.number_format import format_metric, format_metrics, format_number
 from geartrain.perf.trace.table_format import build_table, choose_time_unit, format_table_time
-from geartrain.results.run_result import RunResult, main_metric_name
-from geartrain.results.trials import Quantity, Trial, format_time_to_target
-from geartrain.results.verdict import ONE_WORKER
+from geartrain.results.run_result import ONE_WORKER, RunResult, main_metric_name
+from geartrain.results.trials import Quantity, Trial, describe_time_to_target
 from geartrain.run.compare.grid import Grid
 
 LEGEND = (
@@ -40,14 +39,14 @@ _Columns = dict[str, list[str]]
 
 def runs_table(grid: Grid, results: Sequence[RunResult], details: bool) -> Table:
     """Build the table with one row per run."""
-    labels = _label_columns(results)
+    labels = _label_columns(grid, results)
     if any(result.lost_workers for result in results):
         labels["workers"] = [_describe_workers(result) for result in results]
 
     has_target = grid.options.has_target
     values: _Columns = {}
     if has_target:
-        values["time to\ntarget"] = [format_time_to_target([result]) or "not reached" for result in results]
+        values["time to\ntarget"] = [describe_time_to_target([result]) for result in results]
         values["steps"] = [_describe_steps(result) for result in results]
     values |= _step_time_columns(results, details)
     if details or not has_target:
@@ -87,12 +86,14 @@ def _describe_workers(result: RunResult) -> str:
     return str(result.workers)
 
 
-def _label_columns(results: Sequence[RunResult], *, with_seed: bool = True) -> _Columns:
+def _label_columns(grid: Grid, results: Sequence[RunResult], *, with_seed: bool = True) -> _Columns:
     """Return the strategy of each run, and those of its other settings that differ between runs."""
     columns = {"strategy": [result.strategy for result in results]}
     settings = ("cluster", "workers", "batch", "seed") if with_seed else ("cluster", "workers", "batch")
     for name in settings:
-        if len({getattr(result, name) for result in results if result.strategy != ONE_WORKER}) > 1:
+        differs = len({getattr(result, name) for result in results if result.strategy != ONE_WORKER}) > 1
+        is_chosen = name == "batch" and (grid.tunes_batch or grid.run_lr_scales)
+        if differs or is_chosen:
             columns[name] = _column(results, name, str)
     columns["lr\nscale"] = _column(results, "lr_scale", "{:g}".format)
     return columns
@@ -163,7 +164,7 @@ def trials_table(grid: Grid, trials: Sequence[Trial]) -> Table:
     runs = [trial.runs[0] for trial in trials]
     columns = {}
     if grid.options.has_target:
-        columns["time to target"] = [_describe_time_to_target(trial) for trial in trials]
+        columns["time to target"] = [describe_time_to_target(trial.runs) for trial in trials]
     columns["step"] = column("step_time", format_table_time, "failed")
     columns["comm."] = [_share_of_step(trial.mean_run(), "exposed_communication") for trial in trials]
     if not grid.options.has_target:
@@ -173,15 +174,7 @@ def trials_table(grid: Grid, trials: Sequence[Trial]) -> Table:
             columns[_loss_heading(runs)] = column("evaluation_loss", format_metric)
         columns[_metric_heading(runs)] = column("metric", format_metric)
     sections = [run.cluster for run in runs]
-    return build_table(_label_columns(runs, with_seed=False), columns, _title(grid), sections)
-
-
-def _describe_time_to_target(trial: Trial) -> str:
-    time = format_time_to_target(trial.runs)
-    if time and trial.succeeded:
-        return time
-    num_reached = sum(run.time_to_target is not None for run in trial.runs)
-    return f"only {num_reached} of {len(trial.runs)} seeds" if num_reached else "not reached"
+    return build_table(_label_columns(grid, runs, with_seed=False), columns, _title(grid), sections)
 
 
 def _metric_heading(results: Sequence[RunResult]) -> str:
@@ -200,14 +193,15 @@ def _any_run_compresses(results: Sequence[RunResult]) -> bool:
 
 
 def _title(grid: Grid) -> str:
-    setups = list(grid.setups.values())
+    setups = [setup for setup in grid.setups.values() if setup.strategy != ONE_WORKER]
     clusters = ", ".join(dict.fromkeys(setup.cluster for setup in setups))
     title = f"{setups[0].task} on {clusters}, {setups[0].engine}"
     if len({setup.workers for setup in setups}) == 1:
         title += f", {setups[0].workers} worker(s)"
     limit = "at most " if grid.options.has_target else ""
+    steps = max(setup.max_steps for setup in grid.setups.values())
     sizes = " or ".join(map(str, sorted({setup.samples_per_step for setup in setups})))
-    return f"{title}: {limit}{grid.options.steps} step(s) of {sizes} samples"
+    return f"{title}: {limit}{steps} step(s) of {sizes} samples"
 
 
 # --- legends ---
@@ -218,9 +212,23 @@ def trials_legend(grid: Grid) -> list[str]:
     lines = []
     if len(grid.seeds) > 1:
         lines.append(f"Mean +/- standard deviation of {len(grid.seeds)} seeds.")
+    tuned = []
+    if grid.tunes_batch:
+        tuned.append("batch size")
     if grid.lr_scales:
-        lines.append("Each strategy is shown at its best multiple of the learning rate.")
+        tuned.append("multiple of the learning rate")
+    if tuned:
+        lines.append(f"Each strategy is shown at its best {' and '.join(tuned)}.")
     return lines
+
+
+def equal_time_legend(grid: Grid) -> list[str]:
+    """Return which strategies got more than the comparison's steps, or nothing if none did."""
+    steps = grid.options.steps
+    extended = dict.fromkeys(setup.strategy for setup in grid.setups.values() if setup.max_steps > steps)
+    if not extended:
+        return []
+    return [f"For equal time, {', '.join(extended)} went on beyond {steps} steps; the limit is {grid.most_steps}."]
 
 
 def column_legends(grid: Grid, results: Sequence[RunResult]) -> list[str]:

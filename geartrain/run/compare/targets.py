@@ -1,8 +1,9 @@
-"""Tries a comparison's target loss and metric on the untrained model, before anything trains."""
+"""Tries a comparison's targets on the untrained model, and its learning-rate schedule, before anything trains."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from warnings import catch_warnings
 
 from torch import Tensor, nn
 
@@ -11,7 +12,13 @@ from geartrain.common.metric_names import is_lower_better, loss_name
 from geartrain.common.options import Option
 from geartrain.perf.capture.op_cost import ZERO_COST, ExecutedOp, OpRecorder
 from geartrain.run.options import RunOptions
-from geartrain.training.task.definition import Task, num_eval_samples, sample_eval_batches, with_eval_batch_size
+from geartrain.training.task.definition import (
+    Task,
+    num_eval_samples,
+    plateau_mode,
+    sample_eval_batches,
+    with_eval_batch_size,
+)
 from geartrain.training.task.evaluation import batch_dependence, evaluate_metrics, isolated_evaluation, with_loss
 from geartrain.training.task.sharded_batches import ShardedBatches
 
@@ -36,6 +43,28 @@ def prepare_targets(task: Task, options: RunOptions) -> tuple[Task, list[str]]:
                 task = with_eval_batch_size(task, num_samples)
     _check_targets(task, model, options)
     return task, _batch_mean_warnings(task, model, options)
+
+
+def end_of_schedule(task: Task, steps: int, most_steps: int) -> int | None:
+    """Return the step after which a run that was given `steps` cannot learn, or None if it can until `most_steps`.
+
+    A task need not know the end of its schedule, as with a `LambdaLR`, so the scheduler is also tried out.
+    """
+    declared = task.schedule_steps()
+    if declared is not None and declared >= steps:
+        return declared
+    optimizer = task.build_optimizer(task.build_model(0))
+    scheduler = task.build_scheduler(optimizer)
+    if scheduler is None or plateau_mode(task) is not None:
+        return None
+    last_step = 0  # with a positive rate. Two more are tried, because a cosine touches 0 and rises again.
+    # A scheduler warns that the optimizer has not stepped, and may refuse to go beyond its end.
+    with catch_warnings(action="ignore"), suppress(Exception):
+        for step in range(1, most_steps + 3):
+            if any(group["lr"] > 0 for group in optimizer.param_groups):
+                last_step = step
+            scheduler.step()
+    return last_step if 0 < last_step <= most_steps else None
 
 
 def _needs_one_batch(task: Task, model: nn.Module, options: RunOptions) -> bool:

@@ -69,7 +69,7 @@ def test_a_target_has_its_column_note_and_winner():
     text = " ".join(printed(comparison).split())
     assert "time to" in text and "target" in text and "at most 4 steps" in text
     rows = [line for line in printed(comparison).splitlines() if line.startswith("fake:time") and "  " in line]
-    assert " 1.5 s " in rows[0] and " not reached " in rows[1]
+    assert " 1.5 s " in rows[0] and " more than 8 s " in rows[1]
     assert "Evaluation time is not counted." in text
     assert comparison.verdicts[0].winner == "fake:time=1,nbytes=1000"
 
