@@ -62,7 +62,7 @@ def _hardware_figures(jobs: Sequence[JobEstimate], chosen: JobEstimate) -> Itera
         caption = "The lower left is best. Each point is a number of GPUs."
         yield FigureView("Cost by time", caption, chart=_time_and_cost_chart(priced, chosen))
     table = _table_view(summary.time_and_cost_table(jobs, chosen))
-    caption = "The best plan for each, cheapest first. Times leave out evaluation, checkpoints and failures."
+    caption = "The best plan for each, cheapest first. Times leave out periodic evaluations and failures."
     yield FigureView("GPU types and counts", caption, table=table, width="double")
 
 

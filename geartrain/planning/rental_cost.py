@@ -9,10 +9,16 @@ from typing import Any
 
 from geartrain.common.options import Option
 from geartrain.display.number_format import format_count
+from geartrain.distributed.parallel.cross_replica_cost import REPLICATE_AXES
 from geartrain.perf.cluster.gpu_prices import SECONDS_PER_HOUR, GpuPrice, PriceList
+from geartrain.perf.cluster.placement import Placement
+from geartrain.perf.comm.transfer_times import native_collective_cost
+from geartrain.perf.layout import ParallelLayout, exclude_axes
 from geartrain.planning.job_length import JobLength
 from geartrain.planning.types import Plan
 from geartrain.prediction.error_range import ErrorRange
+from geartrain.strategies.model_parallel.parallel import Parallel
+from geartrain.strategies.model_parallel.preset import ParallelPreset
 
 _DEFAULT_TOKENS = 1e9
 _DEFAULT_SAMPLES = 1e6
@@ -125,9 +131,19 @@ class JobEstimate:
         best = self.plan.best
         # Backward costs twice as much as forward, or as much if the weights need no gradients.
         forward_share = 1 / 2 if self.plan.request.workload.frozen_bytes else 1 / 3
-        # A split model is evaluated by all workers, with the transfers of a forward pass. A replica by one alone.
-        seconds_per_batch = best.step_time if self._is_model_split else best.analytical.compute * best.ranks
-        return self.length.eval_samples / best.batch * forward_share * seconds_per_batch
+        num_batches = self.length.eval_samples / best.batch
+        compute = num_batches * forward_share * best.analytical.compute
+        if len(self._replica_ranks) == 1:  # one worker evaluates alone
+            return compute * best.ranks
+        if self._gathers_once:
+            trained_bytes = self.plan.request.workload.gradient_bytes
+            gather, _ = native_collective_cost(self._placement, "all_gather", trained_bytes, ranks=self._replica_ranks)
+            return compute + gather
+        waits = best.step_time - best.analytical.compute
+        if self._remote_ranks and not self._is_sharded:
+            # A pipeline's activations travel at the same time as its gradients, so alone they take as long.
+            return compute + num_batches * min(waits, best.analytical.max_bytes_sent / self._remote_bandwidth)
+        return compute + num_batches * waits / 2  # those of the forward pass
 
     @property
     def saving_seconds(self) -> float:
@@ -135,19 +151,64 @@ class JobEstimate:
         if self.length is None:
             return 0.0
         best = self.plan.best
-        trained_bytes = self.plan.request.workload.gradient_bytes
-        num_writers = best.ranks if self._is_model_split else 1
-        seconds = trained_bytes * (1 + _CHECKPOINT_COPIES / num_writers) / _DISK_BYTES_PER_SECOND
-        if best.strategy.effect in ("local", "gossip"):  # the replicas are averaged once more
+        workload = self.plan.request.workload
+        ranks = self._replica_ranks
+        num_writers = best.ranks if len(ranks) > 1 else 1
+        seconds = workload.gradient_bytes * (1 + _CHECKPOINT_COPIES / num_writers) / _DISK_BYTES_PER_SECOND
+        if self._remote_ranks:  # they need a shared folder, which is taken to be on the first node
+            remote_bytes = (1 + _CHECKPOINT_COPIES) * workload.gradient_bytes * len(self._remote_ranks) / len(ranks)
+            seconds = max(seconds, remote_bytes / self._remote_bandwidth)
+        if best.strategy.effect in ("local", "gossip"):
+            # At most one more round, and the mean of the replicas for the checkpoint, in float64 and without a codec.
             step = best.analytical
             seconds += (step.exposed_communication + step.hidden_communication) * best.strategy.steps_per_period
+            seconds += native_collective_cost(self._placement, "all_reduce", 8 * workload.num_parameters, 8)[0]
         return seconds
 
-    @property
-    def _is_model_split(self) -> bool:
+    @cached_property
+    def _placement(self) -> Placement:
+        return self.plan.best.analytical.spec.placement()
+
+    @cached_property
+    def _layout(self) -> ParallelLayout | None:
         best = self.plan.best
+        strategy = best.strategy
+        if isinstance(strategy, ParallelPreset):
+            strategy = strategy.parallel(best.ranks)
+        return strategy.layout(best.ranks) if isinstance(strategy, Parallel) else None
+
+    @cached_property
+    def _replica_ranks(self) -> tuple[int, ...]:
+        """The workers that hold the first copy of the model between them."""
+        best = self.plan.best
+        layout = self._layout
+        if layout is not None and not layout.is_unsharded:
+            return layout.group(0, exclude_axes(layout.axes, REPLICATE_AXES))
         _, num_data_shards = best.strategy.data_shard(0, best.ranks)
-        return num_data_shards < best.ranks or (best.layout is not None and best.layout.dp_shard > 1)
+        return tuple(range(best.ranks)) if num_data_shards < best.ranks else (0,)
+
+    @cached_property
+    def _remote_ranks(self) -> list[int]:
+        """Those of `_replica_ranks` that are not on the first worker's node."""
+        return [rank for rank in self._replica_ranks if self._placement.node(rank) != self._placement.node(0)]
+
+    @property
+    def _remote_bandwidth(self) -> float:
+        return min(self._placement.bandwidth(rank, 0) for rank in self._remote_ranks)
+
+    @property
+    def _is_sharded(self) -> bool:
+        plans = () if self._layout is None else self._layout.plans
+        return any(plan.optim_shard or plan.tensor or plan.expert for plan in plans)
+
+    @property
+    def _gathers_once(self) -> bool:
+        """Whether an evaluation gathers only the trained weights, and keeps them; see `FullModelGatherer`."""
+        if not self._is_sharded or not self._remote_ranks:
+            return False
+        host = self._placement.host(0)
+        kept_bytes = self.plan.request.workload.gradient_bytes * max(self._placement.workers_per_node.values())
+        return host is None or host.memory is None or kept_bytes <= host.memory / 2
 
     def gpu_seconds(self, seconds: float) -> float:
         """Return the time that is paid for if the run takes so long, summed over the workers."""
