@@ -305,7 +305,7 @@ class _PlainLoop:
     distance: Tensor
 
     def weight_error(self, weights: Tensor) -> float:
-        return ((weights - self.weights).norm() / self.distance).item()
+        return float((weights - self.weights).norm() / self.distance)
 
 
 class _FamilyTester:

@@ -1,6 +1,6 @@
 """A script for `geartrain simulate` that trains strategies on the CPU and on simulated GPUs, and prints what it saw.
 
-Usage: simulated_gpu_script.py attach|train|counted|resume|staged WORKERS STRATEGY...
+Usage: simulated_gpu_script.py attach|train|counted|evaluated|resume|staged WORKERS STRATEGY...
 """
 
 import itertools
@@ -211,6 +211,21 @@ def run_counted(strategy, rank, workers, device):
     return [*result.losses.values(), *result.metrics.values()]
 
 
+def run_evaluated(strategy, rank, workers, device):
+    """Return the metrics of a model whose table and wide layer are evaluated in place, and whose head is gathered."""
+    tokens = torch.arange(BATCH * 4).view(BATCH, 4) * 7 % 4096
+    task = geartrain.Task(
+        model=lambda: nn.Sequential(nn.Embedding(4096, 256), nn.Linear(256, 512), nn.Linear(512, 8)),
+        train_data=TensorDataset(tokens),
+        eval_data=TensorDataset(tokens[:4]),
+        eval_batch_size=2,
+        loss=lambda model, batch: model(batch[0]).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.02),
+    )
+    result = geartrain.train(task, strategy=strategy, workers=workers, steps=1, batch=BATCH, device=device)
+    return list(result.metrics.values())
+
+
 def run_staged(strategy, rank, workers, device):
     """Train with the mistakes that the tests must notice: copies through the host, and no waits between streams."""
     events.Stream.wait_stream = lambda *_: None
@@ -255,6 +270,7 @@ def main(mode, workers, texts):
         "attach": run_attached,
         "train": run_train,
         "counted": run_counted,
+        "evaluated": run_evaluated,
         "resume": run_resumed,
         "staged": run_staged,
     }

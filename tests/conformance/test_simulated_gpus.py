@@ -131,6 +131,12 @@ def test_a_loss_that_counts_its_items_never_waits_for_the_gpu(tmp_path):
         assert [rank["synchronizations"] for rank in reports[text, "cuda"]] == [[], []], text
 
 
+@pytest.mark.slow
+def test_layers_are_evaluated_in_place_across_nodes(tmp_path):
+    assert all(group.devices_per_node == 1 for group in CLUSTER.nodes)
+    assert_gpu_matches_cpu(simulate(tmp_path, "evaluated", ["fsdp"]), ["fsdp"])
+
+
 @pytest.mark.extended
 def test_a_payload_staged_through_the_host_and_a_race_are_noticed(tmp_path):
     reports = simulate(tmp_path, "staged", ["ddp:exchange=ring"])

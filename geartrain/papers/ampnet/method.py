@@ -270,7 +270,9 @@ class AMPNetWorker(Worker):
     def gather_full_model(self) -> None:
         for unit in self._placement.units:
             for tensor in unit.parameters_and_buffers():
-                dist.broadcast(tensor.detach(), group=self._ctx.workers, group_src=unit.ranks[0])
+                is_frozen = isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
+                if not is_frozen:  # every rank has built those
+                    dist.broadcast(tensor.detach(), group=self._ctx.workers, group_src=unit.ranks[0])
 
     def model_state_dict(self) -> dict[str, Any]:
         # This rank's copies of the other ranks' submodules are out of date, so they are left out.

@@ -48,7 +48,7 @@ class TableWise(Strategy):
 
     Use it for recommendation models with more tables than workers; `parallel` with `ep` splits larger tables by rows.
     All workers must call the tables at the same points, and never read their weights directly. Lookups share an
-    all-to-all until a result is used. Evaluation gathers all tables on every worker.
+    all-to-all until a result is used. Evaluation fetches the rows that it needs, unless a table is smaller.
 
     Example:
         >>> TableWise().assign_tables_to_ranks([5, 9, 3, 1], num_workers=2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 
 from geartrain.distributed.gradient_exchange.grad_reduce import make_grad_reducer
 from geartrain.distributed.parallel.layout.deferred_init import DeferredInitModel
+from geartrain.distributed.parallel.layout.full_model import FullModelGatherer
 from geartrain.distributed.parallel.layout.lazy_storage import ParameterReplacer
 from geartrain.models.tasks.timing_only import TimingOnlyTask
 from geartrain.models.tracing.meta_device import build_meta_model
@@ -113,6 +115,8 @@ class TableWiseWorker(TaskWorker):
         self._tables = list(tables.values())
         self._owners = assign_tables_to_ranks([table.weight.numel() for table in self._tables])
         self._dtype = self._tables[0].weight.dtype
+        self._owners_by_name = {f"{name}.weight": owner for name, owner in zip(tables, self._owners, strict=True)}
+        self._meta_parameters = dict(model.named_parameters())
         self._remote_names = set()
         for name, owner in zip(tables, self._owners, strict=True):
             if owner != ctx.rank:
@@ -143,6 +147,10 @@ class TableWiseWorker(TaskWorker):
         super().__init__(ctx, task, make_hooks, model=model, optimizer=optimizer)
         self.parameter_access = ParameterAccess(freeze=True)  # each table is on one worker only
         self._nonfinite_flag_param = replicated[-1]
+        self.distributed_metrics: dict[str, float] | None = None
+        self._full_model = FullModelGatherer(
+            ctx, task, self._list_tensors, self._gather_tensor, ctx.workers, self._holds_tensor, None, self
+        )
 
     @property
     def nonfinite_flag_param(self) -> Tensor:
@@ -165,6 +173,28 @@ class TableWiseWorker(TaskWorker):
         for table in self._tables:
             weights.update(table.parameters())
         super()._clear_unused_gradients([parameter for parameter in parameters if parameter not in weights])
+
+    def _holds_tensor(self, name: str) -> bool:
+        return name not in self._remote_names
+
+    def _list_tensors(self) -> list[tuple[str, Tensor]]:
+        """Return all parameters and buffers, with meta tensors for the tables of other ranks."""
+        tensors: list[tuple[str, Tensor]] = []
+        for name, meta in self._meta_parameters.items():
+            tensors.append((name, self.model.get_parameter(name) if self._holds_tensor(name) else meta))
+        return [*tensors, *self.model.named_buffers()]
+
+    def _gather_tensor(self, name: str, tensor: Tensor) -> Tensor:
+        value = tensor.detach() if self._holds_tensor(name) else torch.empty_like(tensor, device=self._ctx.device)
+        if name in self._owners_by_name:
+            dist.broadcast(value, group=self._ctx.workers, group_src=self._owners_by_name[name])
+        return value
+
+    def prepare_evaluation(self) -> None:
+        self.distributed_metrics = self._full_model.evaluate({}, serves_rank_zero=True)
+
+    def evaluation_model(self) -> AbstractContextManager[nn.Module]:
+        return self._full_model.model_on_rank_zero()
 
     def gather_full_model(self) -> None:
         for table, owner in zip(self._tables, self._owners, strict=True):

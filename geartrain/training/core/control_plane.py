@@ -22,7 +22,7 @@ from geartrain.perf.trace.rank_log import RankLog
 
 _T = TypeVar("_T")
 
-LoopEvent = Literal["step begin", "step end", "pause", "resume", "finish"]
+LoopEvent = Literal["step begin", "step end", "pause", "resume", "finish", "gather"]
 """Why the training loop reads the clock."""
 
 PROGRESS_LOG_NAME = "progress"

@@ -8,23 +8,32 @@ Any other weight is gathered just before an operator needs it, and freed soon af
 may want different weights at different times: one has a batch fewer, or a metric generates text of another length. So
 the ranks proceed in rounds. Each names the weight that it needs, or none, and all gather all of those. This works for
 any layout, and for any code in the task's metrics.
+
+Unless the ranks are GPUs of one node, two things then save bytes. A gathered weight stays in host memory for the rest
+of the evaluation, if there is room. And a linear layer or an embedding whose inputs and outputs are smaller than its
+weight runs on the ranks that hold it; see `remote_layers.py`.
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from dataclasses import astuple
 from functools import partial
+from types import MethodType
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from geartrain.common.resource_limits import available_memory_bytes
 from geartrain.common.torch_compat import all_gather_single
 from geartrain.common.torch_compat.introspection import holds_no_data
+from geartrain.common.units import format_size, format_time
 from geartrain.distributed.parallel.layout.lazy_storage import MIN_PAGED_BYTES, WeightLoader, lazily_loaded_parameters
 from geartrain.distributed.parallel.layout.mesh_groups import MeshProcessGroups
 from geartrain.distributed.parallel.layout.model_analysis import ModelAnalysis, build_meta_model
@@ -34,22 +43,37 @@ from geartrain.distributed.parallel.layout.pipeline_evaluation import (
     measure_activations,
     only_parameters,
 )
+from geartrain.distributed.parallel.layout.remote_layers import (
+    Operation,
+    Piece,
+    RemoteCall,
+    RemoteLayers,
+    WeightRequest,
+    can_run_remotely,
+    own_piece,
+)
 from geartrain.perf.capture.compute_accounting import uncharged
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.context import Context
 from geartrain.training.core.local_shards import local_tensor
+from geartrain.training.core.worker import Worker
 from geartrain.training.task.definition import (
     BatchMetrics,
     Task,
     average_batch_metrics,
+    eval_batch_size,
     evaluate_batches,
     evaluates_by_batches,
     num_eval_samples,
 )
 from geartrain.training.task.evaluation import isolated_evaluation
 
-_NO_REQUEST = -1
+logger = logging.getLogger(__name__)
+
 _MIN_IN_PLACE_BYTES = 2**16  # Fewer trained weights are not worth a trial; chosen.
+# When gathers are worth a warning; both chosen.
+_MIN_REPORTED_SECONDS = 10.0
+_MIN_REPORTED_SHARE = 0.1
 
 
 def _num_bytes(tensor: Tensor) -> int:
@@ -100,6 +124,7 @@ class FullModelGatherer:
         group: The ranks that hold the same weights between them. All of them must make the same calls.
         holds_tensor: Whether this rank has a part of the named tensor, and not just a placeholder.
         pipeline: Where the chunks are, if the model is split into several.
+        worker: Its `notes` get the warning that gathers take long.
     """
 
     def __init__(
@@ -111,6 +136,7 @@ class FullModelGatherer:
         group: dist.ProcessGroup,
         holds_tensor: Callable[[str], bool],
         pipeline: PipelineRanks | None,
+        worker: Worker,
     ) -> None:
         self._ctx = ctx
         self._task = task
@@ -119,6 +145,7 @@ class FullModelGatherer:
         self._group = group
         self._holds_tensor = holds_tensor
         self._pipeline = pipeline
+        self._worker = worker
         self._activation_bytes: int | None = None  # of one sample; negative if the stages cannot evaluate in place
         self._meta_model: nn.Module | None = None
         self._initial_loaders: dict[str, WeightLoader] = {}  # during an evaluation
@@ -126,8 +153,15 @@ class FullModelGatherer:
         self._resident: dict[str, Tensor] = {}  # what is gathered only once, during an evaluation
         # The checksums of this rank's parts of the tensors that training has not changed so far.
         self._unchanged: dict[str, str] = {}
+        self._indices: dict[str, int] = {}  # into `_tensors`
+        self._remote: RemoteLayers | None = None
+        self._spare_bytes = 0  # of host memory, for more `_resident` weights
+        self._in_place_bytes: dict[str, int] = {}  # sent for each weight, during an evaluation
+        self._gather_seconds = 0.0
+        self._has_warned = False
         # Between the GPUs of one node, a gather is faster than a copy from the host.
-        if not ctx.uses_meta_tensors and group.size() > 1 and (ctx.device.type == "cpu" or len(set(ctx.nodes)) > 1):
+        self._saves_bytes = group.size() > 1 and (ctx.device.type == "cpu" or len(set(ctx.nodes)) > 1)
+        if self._saves_bytes and not ctx.uses_meta_tensors:
             with uncharged():
                 for name, tensor in list_tensors():
                     if not tensor.requires_grad and tensor.layout is torch.strided:
@@ -159,15 +193,21 @@ class FullModelGatherer:
                 average = averages[name].to(tensor.dtype)
                 tensor = nn.Parameter(average) if isinstance(tensor, nn.Parameter) else average
             self._tensors.append((name, tensor))
+        self._indices = {name: index for index, (name, _) in enumerate(self._tensors)}
         self._find_changed_tensors()
+        self._prepare_to_save_bytes()
         self._gather_small_tensors()
         metrics = self._evaluate_in_place()
         if metrics is None and self._gathers_once():
             for name, tensor in self._tensors:
                 if name not in self._unchanged and name not in self._resident:
-                    self._resident[name] = self._gather_tensor(name, tensor)
+                    self._resident[name] = self._timed_gather(name, tensor)
         if metrics is None and evaluates_by_batches(self._task):
-            with self._model_on_demand() as model, isolated_evaluation(model):
+            num_batches = math.ceil((num_eval_samples(self._task) or 1) / eval_batch_size(self._task))
+            with (
+                self._model_on_demand(math.ceil(num_batches / self._group.size())) as model,
+                isolated_evaluation(model),
+            ):
                 own_batches = evaluate_batches(self._task, model, self._group.rank(), self._group.size())
             metrics = average_batch_metrics(self._gather_batch_metrics(own_batches))
         if self._ctx.rank != 0:
@@ -183,8 +223,22 @@ class FullModelGatherer:
             yield model
         self._release()
 
+    def _prepare_to_save_bytes(self) -> None:
+        if not self._saves_bytes:
+            return
+        ctx = self._ctx
+        neighbors = ctx.num_workers if ctx.control_plane.has_virtual_clock else ctx.nodes.count(ctx.nodes[ctx.rank])
+        self._spare_bytes = (available_memory_bytes() or 0) // 2 // neighbors
+        if self._remote is None and not self._gathers_once():
+            pieces = []
+            for name, tensor in self._tensors:
+                pieces.append(own_piece(tensor) if tensor.dim() == 2 and self._holds_tensor(name) else Piece())
+            nodes = [ctx.nodes[rank] for rank in dist.get_process_group_ranks(self._group)]
+            self._remote = RemoteLayers(pieces, self._group, nodes, ctx.device)
+
     def _release(self) -> None:
         self._resident = {}
+        self._in_place_bytes = {}
         self._initial_loaders = {}  # they may keep a whole pretrained model in memory
 
     def _own_checksum(self, name: str, tensor: Tensor) -> str:
@@ -282,43 +336,125 @@ class FullModelGatherer:
         return self._meta_model
 
     @contextmanager
-    def _model_on_demand(self) -> Iterator[nn.Module]:
+    def _model_on_demand(self, num_batches: int = 1) -> Iterator[nn.Module]:
+        """Yield the unsplit model, on which this rank expects to run `num_batches` batches."""
         ctx = self._ctx
         has_frozen = any(name in self._unchanged and isinstance(tensor, nn.Parameter) for name, tensor in self._tensors)
         if has_frozen and not self._initial_loaders:
             self._meta_model = None
         model = self._unsplit_model()
-        loaders: dict[str, WeightLoader] = {}
-        for index, (name, _) in enumerate(self._tensors):
-            loaders[name] = partial(self._load, index)
-        with lazily_loaded_parameters(model, loaders, ctx.device, cache=False):
+        loaders: dict[str, WeightLoader] = {name: partial(self._load, index) for name, index in self._indices.items()}
+        layers = set() if self._remote is None else set(filter(can_run_remotely, model.modules()))
+        with ExitStack() as stack:
+            lazy_parameters = lazily_loaded_parameters(model, loaders, ctx.device, cache=False, may_not_load=layers)
+            name_if_absent = stack.enter_context(lazy_parameters)
+
+            # A function and not a method of this object, which would be copied along with the model.
+            def forward(layer: Any, *args: Any, **kwargs: Any) -> Any:
+                name = name_if_absent(layer.weight) if args else None
+                call = None if name is None else self._cheaper_call(name, num_batches, layer, args, kwargs)
+                if call is None:
+                    return type(layer).forward(layer, *args, **kwargs)
+                return call.finish(self._run_round(call.request, call.inputs) or {})
+
+            for layer in layers:
+                vars(layer)["forward"] = MethodType(forward, layer)
+                stack.callback(vars(layer).pop, "forward")
             yield model
         self._serve_until_all_are_done()
 
-    def _load(self, index: int) -> Tensor:
-        name, _ = self._tensors[index]
+    def _cheaper_call(self, name: str, num_batches: int, layer: nn.Module, args: Any, kwargs: Any) -> RemoteCall | None:
+        """Return a call of `layer` on the ranks that hold its weight `name`, if that sends less than a gather."""
+        assert self._remote is not None, "only then are layers replaced"
+        index = self._indices[name]
+        if self._local_loader(index) is not None:
+            return None
+        call = self._remote.divide(index, layer, *args, **kwargs)
+        if call is None:
+            return None
+        _, weight = self._tensors[index]
+        spent = self._in_place_bytes.get(name, 0) + call.num_bytes
+        cost = call.num_bytes
+        if _num_bytes(weight) <= self._spare_bytes:
+            # One gather would serve all calls. If there are more than expected, this at most doubles the bytes.
+            cost = max(spent, call.num_bytes * num_batches)
+        if cost >= self._missing_bytes(index):
+            return None
+        self._in_place_bytes[name] = spent
+        return call
+
+    def _missing_bytes(self, index: int) -> int:
+        name, tensor = self._tensors[index]
+        return _num_bytes(tensor) - (_num_bytes(local_tensor(tensor)) if self._holds_tensor(name) else 0)
+
+    def _local_loader(self, index: int) -> WeightLoader | None:
+        """Return how this rank gets a whole weight without communication, if it can."""
+        name, tensor = self._tensors[index]
         if name in self._resident:
-            return self._resident[name]
+            return lambda: self._resident[name]
         if name in self._unchanged:
-            return self._initial_loaders[name]()
-        return self._gather_requested(self._exchange_requests(index), index)
+            return self._initial_loaders[name]
+        if self._missing_bytes(index) == 0:
+            return local_tensor(tensor).detach
+        return None
+
+    def _load(self, index: int) -> Tensor:
+        load = self._local_loader(index)
+        if load is not None:
+            return load()
+        results = self._run_round(WeightRequest(Operation.GATHER, index), {})
+        assert results is not None, "this rank has asked"
+        (weight,) = results.values()
+        if weight.nbytes <= self._spare_bytes:
+            self._spare_bytes -= weight.nbytes
+            self._resident[self._tensors[index][0]] = weight.cpu()
+        return weight
 
     def _serve_until_all_are_done(self) -> None:
-        while requests := self._exchange_requests(_NO_REQUEST):
-            for index in requests:
-                self._gather_tensor(*self._tensors[index])
+        while self._run_round(WeightRequest(), {}) is not None:
+            pass
 
-    def _exchange_requests(self, index: int) -> list[int]:
-        """Return the positions of the tensors that any rank needs in this round."""
-        requests = self._all_gather(torch.tensor([index], device=self._ctx.device))
-        return sorted(set(requests.tolist()) - {_NO_REQUEST})
+    def _run_round(self, own: WeightRequest, inputs: Mapping[int, Tensor]) -> dict[int, Tensor] | None:
+        """Serve the requests of all ranks. Return the results of this one's by rank, or None if no rank had any."""
+        numbers = self._all_gather(torch.tensor(astuple(own), device=self._ctx.device))
+        requests = [WeightRequest(*row) for row in numbers.view(self._group.size(), -1).tolist()]
+        if all(request.operation == Operation.NOTHING for request in requests):
+            return None
+        results = {}
+        if any(request.runs_in_place for request in requests):
+            assert self._remote is not None, "all ranks have created it"
+            results = self._remote.serve(requests, inputs, [tensor for _, tensor in self._tensors])
+        for index in sorted({request.index for request in requests if request.operation == Operation.GATHER}):
+            weight = self._timed_gather(*self._tensors[index])
+            if own == WeightRequest(Operation.GATHER, index):
+                results = {self._group.rank(): weight}
+        return results
 
-    def _gather_requested(self, requests: Sequence[int], own_request: int) -> Tensor:
-        for index in requests:
-            full = self._gather_tensor(*self._tensors[index])
-            if index == own_request:
-                result = full
-        return result
+    def _timed_gather(self, name: str, tensor: Tensor) -> Tensor:
+        """Gather a weight, and on rank 0 warn once this has taken much of the run's time."""
+        ctx = self._ctx
+        if ctx.rank != 0 or self._has_warned:
+            return self._gather_tensor(name, tensor)
+        begin = ctx.control_plane.loop_time(ctx.clock.now, "gather")
+        weight = self._gather_tensor(name, tensor)
+        end = ctx.control_plane.loop_time(ctx.clock.now, "gather")
+        self._gather_seconds += end - begin
+        if self._gather_seconds > max(_MIN_REPORTED_SECONDS, _MIN_REPORTED_SHARE * end):
+            self._warn()
+        return weight
+
+    def _warn(self) -> None:
+        run_seconds = self._ctx.clock.now()  # not `loop_time`: a replay on another network must not repeat this note
+        advice = "evaluate less often"
+        if self._pipeline is not None:
+            advice += ". Unsharded stages send only activations, if the metrics run the model once on each batch"
+        note = (
+            f"each evaluation gathers up to {format_size(self._changed_bytes())} of trained weights, which took "
+            f"{format_time(self._gather_seconds)} of the run's first {format_time(run_seconds)}; {advice}"
+        )
+        logger.warning("%s", note)  # now, since the user is waiting
+        self._worker.notes += (note,)
+        self._has_warned = True
 
     def _gather_batch_metrics(self, own_batches: Sequence[BatchMetrics]) -> list[BatchMetrics]:
         """Return the metrics of all ranks in the order of the batches, so that they sum up as in one process."""

@@ -6,7 +6,7 @@ A model that does not fit on one device can thus be built, analyzed and evaluate
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -116,6 +116,14 @@ class EvictingStorageManager(DispatchMode):
         finally:
             self._busy = False
 
+    def paged_out_source(self, tensor: Tensor) -> Callable[[], UntypedStorage] | None:
+        """Return what would reload `tensor`, or None if it is in memory. This does not load it."""
+        was_busy = self._busy
+        self._busy = True
+        storage = tensor.untyped_storage()
+        self._busy = was_busy
+        return None if storage.nbytes() else self.sources.get(storage)
+
     def page_in(self, storages: Iterable[UntypedStorage]) -> None:
         """Reload those of `storages` that were paged out of memory, and mark all as recently used."""
         for storage in storages:
@@ -191,12 +199,17 @@ def lazily_loaded_parameters(
     dtypes: Mapping[str, torch.dtype] | None = None,
     *,
     cache: bool = True,
-) -> Iterator[None]:
+    may_not_load: Collection[nn.Module] = (),
+) -> Iterator[Callable[[Tensor], str | None]]:
     """Give a meta model real parameters on `device` inside the block, loading each one when it is used.
 
     Args:
         dtypes: Dtypes that differ from the model's, by parameter name.
         cache: On a GPU, keep loaded parameters in up to half of the free memory.
+        may_not_load: Modules whose parameters are loaded only by an operator, and not before their forward pass.
+
+    Yields:
+        A function that returns the name of a parameter if it is unchanged and not loaded, and otherwise None.
     """
     budget = 0
     if cache and device.type == "cuda":
@@ -210,6 +223,15 @@ def lazily_loaded_parameters(
         dtype = dtypes.get(name, meta.dtype)
         parameters[name] = _make_lazily_loaded_tensor(pager, loaders[name], meta.shape, dtype, device)
 
+    sources = {name: pager.paged_out_source(parameters[name]) for name in originals}
+    names = {source: name for name, source in sources.items() if source is not None}
+
+    def name_if_absent(tensor: Tensor) -> str | None:
+        source = pager.paged_out_source(tensor) if is_plain_tensor(tensor) else None
+        if source is None or tensor.shape != originals[names[source]].shape or not tensor.is_contiguous():
+            return None
+        return names[source]
+
     def page_in_own(module: nn.Module, args: Any) -> None:
         pager.before_raw_memory_access(list(module.parameters(recurse=False)))  # C++ extensions bypass the dispatcher
 
@@ -217,9 +239,10 @@ def lazily_loaded_parameters(
         if pager.sources:
             stack.enter_context(pager.active())
             for module in model.modules():
-                stack.enter_context(module.register_forward_pre_hook(page_in_own))
+                if module not in may_not_load:
+                    stack.enter_context(module.register_forward_pre_hook(page_in_own))
         try:
-            yield
+            yield name_if_absent
         finally:
             for name, meta in originals.items():
                 parameters[name] = meta

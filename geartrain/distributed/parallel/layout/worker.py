@@ -175,6 +175,7 @@ class ParallelWorker(HookedWorker):
             self._mesh.group(evaluation_axes),
             self._stage_holds_tensor,
             self._pipeline_ranks(evaluation_axes),
+            self,
         )
         self.distributed_metrics: dict[str, float] | None = None
         self._losses: list[BatchLoss] = []  # of the micro-batches of the current step

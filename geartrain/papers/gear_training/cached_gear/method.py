@@ -362,6 +362,8 @@ class CachedGearWorker(Worker):
         for tensor in self.model.state_dict(keep_vars=True).values():
             if not isinstance(tensor, Tensor):
                 continue
+            if isinstance(tensor, nn.Parameter) and not tensor.requires_grad:  # every rank has built it
+                continue
             owners = self._owners(tensor)
             message = tensor.detach().clone(memory_format=torch.contiguous_format)
             dist.broadcast(message, group=self._ctx.workers, group_src=owners[0])

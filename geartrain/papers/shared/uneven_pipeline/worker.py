@@ -77,6 +77,7 @@ class StageWorker(Worker):
                 ctx.workers,
                 self._stage.holds_tensor,
                 self._stage.pipeline_ranks,
+                self,
             )
         self.model = self._stage.model
         self._pipeline = PipelineRankResources(ctx, self._stage)
