@@ -53,6 +53,7 @@ nav:
   - Train:
       - train/own-loop.md
       - train/tasks.md
+      - train/auto.md
       - train/clusters.md
       - train/quorum.md
       - train/model-parallelism.md

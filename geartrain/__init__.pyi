@@ -105,6 +105,7 @@ from .run.run import Run as Run
 from .run.self_test import SelfTestReport as SelfTestReport
 from .run.self_test import self_test as self_test
 from .run.train import train as train
+from .strategies.auto.strategy import Auto as Auto
 from .strategies.compressed.demo import DeMo as DeMo
 from .strategies.compressed.gtop_k import GTopK as GTopK
 from .strategies.compressed.powersgd import PowerSGD as PowerSGD

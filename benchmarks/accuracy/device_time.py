@@ -30,11 +30,11 @@ import torch
 from benchmarks.common.results import Header, Outputs
 from benchmarks.common.tasks import GPT2Small, ResNet18
 from benchmarks.common.timing import format_ms
-from geartrain.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET
 from geartrain.calibration.cpu_load import IdleHostWaiter
 from geartrain.calibration.host_contention import ContentionBenchmark, fit_contention
 from geartrain.calibration.kernel_benchmark import measure_device_profile
 from geartrain.calibration.op_timing import measure_op_timing_table
+from geartrain.distributed.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
 from geartrain.engines.real.engine import RealEngine
 from geartrain.models.tasks.registry import get_task
 from geartrain.models.tracing.tracer import task_workload

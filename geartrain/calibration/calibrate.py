@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from geartrain.calibration.benchmark_runners import BenchmarkRunner, EngineBenchmarkRunner, LauncherBenchmarkRunner
-from geartrain.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET, VIRTUAL_CLOCK_BUDGET, MeasurementBudget
 from geartrain.calibration.measurement import measure_cluster
 from geartrain.calibration.result import Calibration
 from geartrain.calibration.stages import stage_progress
@@ -18,6 +17,12 @@ from geartrain.common.errors import ConfigurationError, PlacementError, UnitErro
 from geartrain.common.options import Option, Placeholder
 from geartrain.common.units import parse_size
 from geartrain.display.progress import ProgressOption
+from geartrain.distributed.measurement_budget import (
+    DEFAULT_BUDGET,
+    QUICK_BUDGET,
+    VIRTUAL_CLOCK_BUDGET,
+    MeasurementBudget,
+)
 from geartrain.engines.launch.launcher_env import detect_launcher
 from geartrain.engines.real.engine import RealEngine
 from geartrain.engines.real.script_context import script_context

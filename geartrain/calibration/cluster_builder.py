@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from geartrain.calibration.benchmark_runners import BenchmarkRunner
 from geartrain.calibration.device_benchmark import DeviceThroughput
 from geartrain.calibration.host_info import RankHostInfo
-from geartrain.calibration.p2p_benchmark import MeasuredLink, RankPair
 from geartrain.calibration.topology_fit import LinkFitTolerance, TopologyFit
+from geartrain.distributed.p2p_benchmark import MeasuredLink, RankPair
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.cluster.files import local_cluster
 from geartrain.perf.cluster.measurements import (

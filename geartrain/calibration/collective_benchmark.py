@@ -15,8 +15,8 @@ from typing import get_args
 import torch
 import torch.distributed as dist
 
-from geartrain.calibration.budget import MeasurementBudget, synchronize_rank_device
 from geartrain.common.torch_compat import all_gather_single, reduce_scatter_single
+from geartrain.distributed.measurement_budget import MeasurementBudget, synchronize_rank_device
 from geartrain.perf.cluster.measurements import CollectiveKind, CollectiveTime
 from geartrain.training.core.context import Context
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from geartrain.calibration.budget import MeasurementBudget, MiB, synchronize_rank_device
+from geartrain.distributed.measurement_budget import MeasurementBudget, MiB, synchronize_rank_device
 from geartrain.perf.cluster.fields import DataType
 from geartrain.training.core.context import Context
 

@@ -22,7 +22,6 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from geartrain.calibration.budget import KiB, MeasurementBudget, MiB
 from geartrain.calibration.collective_benchmark import (
     CollectiveKindAndBytes,
     CollectiveTimings,
@@ -31,6 +30,7 @@ from geartrain.calibration.collective_benchmark import (
 )
 from geartrain.calibration.cpu_load import IdleHostWaiter
 from geartrain.common.errors import ConfigurationError
+from geartrain.distributed.measurement_budget import KiB, MeasurementBudget, MiB
 from geartrain.perf.cluster.measurements import CollectiveTime, CollectiveTimeCurve, HostContention
 from geartrain.perf.comm.collective_fit import fit_collective_time_curve
 from geartrain.training.core.context import Context

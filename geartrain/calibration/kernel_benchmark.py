@@ -25,7 +25,6 @@ import psutil
 import torch
 from torch import Tensor, nn
 
-from geartrain.calibration.budget import MeasurementBudget
 from geartrain.calibration.kernel_fit import (
     HoldoutError,
     MatmulTiming,
@@ -35,6 +34,7 @@ from geartrain.calibration.kernel_fit import (
 )
 from geartrain.calibration.op_timing import use_num_threads
 from geartrain.calibration.stages import StageReporter
+from geartrain.distributed.measurement_budget import MeasurementBudget
 from geartrain.perf.capture.op_cost import estimate_op_cost, record_op_costs
 from geartrain.perf.cluster.device import Device
 from geartrain.perf.compute.device_profile import DeviceProfile, HostOverheads

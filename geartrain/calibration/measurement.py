@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from geartrain.calibration.benchmark_runners import BenchmarkRunner, BenchmarkSequence
-from geartrain.calibration.budget import VIRTUAL_CLOCK_BUDGET, MeasurementBudget
 from geartrain.calibration.cluster_builder import CalibrationData, build_cluster, round_for_cluster_file
 from geartrain.calibration.collective_benchmark import (
     CollectiveBenchmark,
@@ -23,15 +22,6 @@ from geartrain.calibration.collective_benchmark import (
 from geartrain.calibration.device_benchmark import MEASURED_DTYPES, DeviceBenchmark, DeviceThroughput
 from geartrain.calibration.host_contention import ContentionBenchmark, fit_contention
 from geartrain.calibration.host_info import RankHostInfo, collect_host_info
-from geartrain.calibration.p2p_benchmark import (
-    PingPongBenchmark,
-    RankPair,
-    RoundTripTimes,
-    SharedLinkBenchmark,
-    all_rank_pairs,
-    estimate_links,
-    initial_rank_pairs_to_benchmark,
-)
 from geartrain.calibration.result import Calibration, CollectivePrediction
 from geartrain.calibration.stages import StageReporter
 from geartrain.calibration.topology_fit import (
@@ -39,6 +29,16 @@ from geartrain.calibration.topology_fit import (
     fit_multi_device_nodes,
     fit_single_device_nodes,
     tolerance_from_noise,
+)
+from geartrain.distributed.measurement_budget import VIRTUAL_CLOCK_BUDGET, MeasurementBudget
+from geartrain.distributed.p2p_benchmark import (
+    PingPongBenchmark,
+    RankPair,
+    RoundTripTimes,
+    SharedLinkBenchmark,
+    all_rank_pairs,
+    estimate_links,
+    initial_rank_pairs_to_benchmark,
 )
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster.fields import DataType

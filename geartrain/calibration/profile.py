@@ -10,7 +10,6 @@ from typing import Any
 import torch
 from rich.table import Table
 
-from geartrain.calibration.budget import DEFAULT_BUDGET, QUICK_BUDGET
 from geartrain.calibration.kernel_benchmark import measure_device_profile
 from geartrain.calibration.stages import stage_progress
 from geartrain.calibration.trace_import import profile_from_trace
@@ -19,6 +18,7 @@ from geartrain.common.options import Option
 from geartrain.common.units import format_bandwidth, format_flops, format_time
 from geartrain.display.progress import ProgressOption
 from geartrain.display.result import DisplayItem, Paragraph, Result, render_result_page
+from geartrain.distributed.measurement_budget import DEFAULT_BUDGET, QUICK_BUDGET
 from geartrain.perf.cluster.device import load_device
 from geartrain.perf.compute.device_profile import DeviceProfile
 from geartrain.perf.trace.table_format import table_from_rows

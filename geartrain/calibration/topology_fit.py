@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from geartrain.calibration.p2p_benchmark import MeasuredLink, RankPair
+from geartrain.distributed.p2p_benchmark import MeasuredLink, RankPair
 from geartrain.perf.cluster.overrides import LinkOverride
 from geartrain.perf.cluster.spec import LinkSpec, Matrix, Star
 

@@ -80,7 +80,8 @@ class GeartrainStrategy(DDPStrategy):
                 "with a lighthouse, the epochs of hosts end in different steps, and so would their schedules\n"
                 '  give the scheduler "interval": "step"'
             )
-        self._loop.share_progress(trainer.global_step, [schedule.scheduler for schedule in schedules])
+        schedulers = [schedule.scheduler for schedule in schedules]
+        self._loop.share_progress(trainer.global_step, schedulers, trainer.estimated_stepping_batches)
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:

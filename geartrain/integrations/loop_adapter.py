@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -19,6 +20,7 @@ from geartrain.integrations.strategy_state import StrategyStateStore
 from geartrain.run import arguments
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.buckets import trainable_parameters
+from geartrain.training.core.protocols import ChoosesStrategy
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.user_loop.attach import attach, attached
 
@@ -82,12 +84,22 @@ class TrainingLoopAdapter:
         self.optimizer = self._attach_block.enter_context(attach_context)
         self._ctx = ctx
         self._model = model
-        sums_gradients = attached(self.optimizer).sums_gradients
-        self._replicas_can_differ = self.strategy.effect in ("local", "gossip") or not sums_gradients
+        self._step_hooks = attached(self.optimizer).step_hooks
 
-    def share_progress(self, step: int, schedulers: Sequence[Any]) -> None:
-        """Tell a quorum how many steps the library has taken, and which schedulers follow them."""
+    @property
+    def _replicas_can_differ(self) -> bool:
+        return self.strategy.effect in ("local", "gossip") or not self._step_hooks.sums_gradients
+
+    def share_progress(self, step: int, schedulers: Sequence[Any], total_steps: float) -> None:
+        """Tell a quorum how many steps the library has taken, and which schedulers follow them.
+
+        Args:
+            total_steps: The length of the training, on which a choice of strategy depends. Not finite, or not
+                positive, if the library does not know it.
+        """
         assert self.optimizer is not None, "the strategy is attached"
+        if isinstance(self._step_hooks, ChoosesStrategy) and 0 < total_steps < math.inf:
+            self._step_hooks.remaining_steps = int(total_steps) - step
         attached(self.optimizer).step = step
         attached(self.optimizer).share(*schedulers)
 

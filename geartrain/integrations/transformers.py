@@ -91,7 +91,7 @@ class GeartrainTrainer(Trainer):
         )
         if self._checkpoint is not None:
             self._loop.load_strategy_state(Path(self._checkpoint, STATE_FOLDER_SUFFIX))
-        self._loop.share_progress(self.state.global_step, [self.lr_scheduler])
+        self._loop.share_progress(self.state.global_step, [self.lr_scheduler], self.state.max_steps)
         # The Trainer steps Accelerate's wrapper, so replace the optimizer inside it. Unlike an assignment,
         # `__setstate__` also renews the `step` methods that it keeps for a gradient scaler.
         self._original_optimizer = self.optimizer.optimizer

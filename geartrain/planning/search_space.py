@@ -117,6 +117,8 @@ def unrankable_strategies() -> dict[str, str]:
     """Return the strategies that the planner cannot rank by step time, as a map from name to reason."""
     reasons = {}
     for name, entry in general_strategies().items():
+        if entry.kind().effect == "chosen":
+            reasons[name] = "it only chooses among the others"
         requirements = entry.kind().requirements
         for requirement, reason in _EXCLUSION_REASON_BY_REQUIREMENT.items():
             if getattr(requirements, requirement):

@@ -12,7 +12,7 @@ from geartrain.perf.rank_memory import RankMemory
 from geartrain.perf.step_cost import Cost
 from geartrain.prediction import metrics
 from geartrain.prediction.prediction import Prediction
-from geartrain.prediction.run_spec import RunSpec
+from geartrain.prediction.run_spec import ChoosesShares, RunSpec
 from geartrain.prediction.simulated_cost import simulate_step_cost
 from geartrain.strategies.cost_cache import CostCache, EvaluatedStrategy
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
@@ -92,8 +92,8 @@ def _evaluate(spec: RunSpec, placement: Placement, costs: CostCache | None) -> E
 
 
 def _framework_cost(spec: RunSpec, evaluated: EvaluatedStrategy[Strategy]) -> Cost:
-    """Return the cost at the speed of the run's framework, with a note on what a layout search chose."""
+    """Return the cost at the speed of the run's framework, with a note on what a search or `auto` chose."""
     cost = evaluated.cost
-    if isinstance(spec.strategy, LayoutSearch):
+    if isinstance(spec.strategy, LayoutSearch | ChoosesShares):
         cost = replace(cost, notes=(f"{spec.strategy.name} chose {evaluated.strategy}", *cost.notes))
     return cost.scale_times(spec.framework_profile.time_scale)

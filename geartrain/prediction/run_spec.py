@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import cast
+from typing import Protocol, cast, runtime_checkable
 
 from geartrain.common.cache import IdentityKey, LRUCache
 from geartrain.common.errors import StrategyError
@@ -31,6 +31,15 @@ from geartrain.training.core.strategy import Strategy, check_batch_size
 
 _placements: LRUCache[Placement] = LRUCache(8)
 """Recent placements, whose routes and collective times other predictions on the same cluster reuse."""
+
+
+@runtime_checkable
+class ChoosesShares(Protocol):
+    """A strategy that chooses another one, and the workers' shares of the batch."""
+
+    def place_with_shares(
+        self, workload: Workload, placement: Placement, batch: int, compute_model: ComputeModel
+    ) -> Placement: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,9 +146,12 @@ class RunSpec:
         if self.ranks >= 1:
             check_batch_size(self.strategy, self.ranks, self.batch)
         place = partial(Placement, self.cluster, self.ranks, self.service_placements)
-        if self.cluster.batch_split != "speed":
-            return _placements.get_or_compute((IdentityKey(self.cluster), self.ranks, self.service_placements), place)
-        return set_node_speeds(place(), self.workload, self.batch, self.framework_compute_model)
+        if self.cluster.batch_split == "speed":
+            return set_node_speeds(place(), self.workload, self.batch, self.framework_compute_model)
+        placement = _placements.get_or_compute((IdentityKey(self.cluster), self.ranks, self.service_placements), place)
+        if isinstance(self.strategy, ChoosesShares):
+            return self.strategy.place_with_shares(self.workload, placement, self.batch, self.framework_compute_model)
+        return placement
 
     @property
     def local_batch_text(self) -> str:

@@ -52,9 +52,10 @@ def simulate(spec: RunSpec, steps: int = 3) -> Prediction:
             Option("simulate", True),
         )
     placement = spec.placement()
-    warmup = WARMUP_STEPS + spec.strategy.profiling_steps
+    strategy = spec.resolve_strategy(placement, spec.framework_compute_model)
+    warmup = WARMUP_STEPS + strategy.profiling_steps
     # Only whole periods give the true mean of a strategy that communicates every few steps.
-    period = spec.strategy.steps_per_wait
+    period = strategy.steps_per_wait
     num_periods = max(1, math.ceil((steps - WARMUP_STEPS) / period))
     record = run_on_meta_tensors(spec, warmup + num_periods * period)
     breakdown = compute_run_time_breakdown(record)

@@ -200,6 +200,8 @@ class RunResult(RunSetup):
         time_to_target, steps_to_target: Seconds and steps from the start of training until the model met the targets,
             interpolated between the evaluation that met them and the one before.
         exact_as: The strategy with the options that it chose, if these make it exact although its `effect` is not.
+        chosen: The strategy that `auto` chose, whose `effect` and period the result then has.
+        choice: That strategy's predicted step time and the reasons for it, by label.
         timed_steps: The number of steps that the following means cover. These are whole periods after the warm-up, if
             the run is long enough. `train` leaves out the steps before a resume, as the hardware may have changed.
         measured_samples: Mean samples per step if time decides their number, as with `abs_sgd`; otherwise 0.
@@ -248,6 +250,8 @@ class RunResult(RunSetup):
     time_to_target: NonNegative | None = None
     steps_to_target: NonNegative | None = None
     exact_as: str | None = None
+    chosen: str | None = None
+    choice: dict[str, str] = Field(default_factory=dict)
 
     timed_steps: Count = 0
     measured_samples: NonNegative = 0.0
@@ -558,6 +562,8 @@ class RunResult(RunSetup):
             "best_model": to_jsonable(self.best_model_folder),
             "best_step": self.best_step,
             **self.record(),
+            "chosen": self.chosen,
+            "choice": self.choice,
             "metrics": self.metrics,
             "resumed_from": self.resumed_from,
             "lost_workers": self.lost_workers,
@@ -598,6 +604,7 @@ class RunResult(RunSetup):
             text = f"{self.best_model_folder}: {extreme} {self.best_metric}, {value} after step {self.best_step}"
             fields.append(("Best", text))
         fields.append(("Run", f"{self.label} on {self.workers} worker(s), global batch {self.batch}"))
+        fields += self.choice.items()
         if self.metrics.keys() - {TRAINING_SET_LOSS}:
             fields.append(("Metrics", f"{format_metrics(self.metrics)} on the evaluation data"))
         replicas = self.replica_metrics.get(self.steps, {}).get(self.metric_name)

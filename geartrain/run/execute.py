@@ -26,6 +26,7 @@ from geartrain.results.live_tracker import TENSORBOARD_DIR
 from geartrain.results.loader import REPORT_FILE
 from geartrain.results.run_result import RunResult, RunSetup
 from geartrain.results.training_progress import open_progress_display
+from geartrain.run.auto_choice import hint_notes
 from geartrain.run.callbacks import RunCallbacks
 from geartrain.run.config_file import CONFIG_FILE
 from geartrain.run.engines import EngineFactory, create_engines
@@ -43,11 +44,12 @@ from geartrain.run.measurements import (
 )
 from geartrain.run.options import RunOptions
 from geartrain.run.preflight import Preflight
-from geartrain.run.preparation import describe_run, engine_for, prepare_training, training_task
+from geartrain.run.preparation import PreparedRun, describe_run, engine_for, prepare_training, training_task
 from geartrain.run.rank_agreement import check_same
 from geartrain.run.resume import CHECKPOINT_DIR, describe_interruption, recover_history
 from geartrain.run.run import Run
 from geartrain.run.trained_model import SavedModel, UntrainedModel
+from geartrain.strategies.auto.strategy import format_choice
 from geartrain.training.checkpoint.disks import Disks
 from geartrain.training.checkpoint.files import checkpoint_path
 from geartrain.training.checkpoint.final_model import (
@@ -67,6 +69,9 @@ from geartrain.training.task.stream import uneven_epochs_notes
 from geartrain.training.trainer import Trainer, WorkerResult, check_finished
 
 logger = logging.getLogger(__name__)
+
+_HINT_AFTER_SECONDS = 60.0
+"""A run that has waited this long for gradients should not have to end before it hears of `auto`."""
 
 _HISTORY_NAMES = (CHECKPOINT_DIR, BEST_MODEL_DIR, RUN_FILE, STEPS_FILE, TRACE_FILE)
 
@@ -143,8 +148,10 @@ def _train(
     """Return the run's result and the contents of its log files. `folder` receives the weights, if they are kept."""
     prepared = prepare_training(run, options, preflight, engines)
     trainer = replace(prepared.trainer, max_trace_entries=MAX_TRACE_ENTRIES)
+    if prepared.choice is None:
+        trainer = replace(trainer, hint_after=_HINT_AFTER_SECONDS)
     engine = engine_for(run, engines)
-    result = initial_result(setup, run, options, preflight, prepared.notes)
+    result = initial_result(setup, run, options, preflight, prepared)
     with start_run(run, trainer, result, options, preflight, callbacks) as trainer:
         try:
             record = run_ranks(run, trainer, engine, options, folder if options.keep_model else None)
@@ -166,6 +173,7 @@ def _train(
         *map(str, record.restarts),
     ]
     result, logs = evaluate_record(result.replace(notes=(*result.notes, *notes)), record, run, options)
+    result = result.replace(notes=(*result.notes, *hint_notes(run, options, result)))
     if options.keep_model and folder is not None and not result.error:
         result = keep_model(result, trainer, options, folder)
     return result, logs
@@ -187,6 +195,8 @@ def start_run(
         open_progress_display(options.progress if launch.rank == 0 else False, result.notes) as display,
         callbacks.attach(trainer, result, display) as observed,
     ):
+        if display is not None and result.choice:
+            display.console.print(f"{format_choice(result.choice)}\n", markup=False, soft_wrap=True)
         yield observed
 
 
@@ -230,10 +240,18 @@ def evaluate_record(
 
 
 def initial_result(
-    setup: RunSetup, run: Run, options: RunOptions, preflight: Preflight, notes: tuple[str, ...]
+    setup: RunSetup, run: Run, options: RunOptions, preflight: Preflight, prepared: PreparedRun
 ) -> RunResult:
     """Return the result as it stands before the first step, with the history up to the checkpoint of a resumed run."""
-    result = RunResult.of(setup, notes=(*preflight.notes, *notes), versions=software_versions())
+    result = RunResult.of(setup, notes=(*preflight.notes, *prepared.notes), versions=software_versions())
+    if prepared.choice is not None:
+        strategy = prepared.trainer.strategy
+        result = result.replace(
+            chosen=str(strategy),
+            choice=prepared.choice.lines(),
+            effect=strategy.effect,
+            steps_per_period=strategy.steps_per_period,
+        )
     result = result.with_warnings(preflight.warnings)
     if preflight.start is None or options.out is None or not preflight.disks.is_leader(current_launch(run.engine).rank):
         return result

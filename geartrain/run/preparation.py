@@ -26,11 +26,14 @@ from geartrain.perf.trace.step_times import WARMUP_STEPS
 from geartrain.perf.workload.spec import Workload
 from geartrain.results.run_result import RunCommand, RunSetup
 from geartrain.run.arguments import format_task
+from geartrain.run.auto_choice import Chooser
 from geartrain.run.engines import EngineFactory
 from geartrain.run.options import RunOptions
 from geartrain.run.preflight import Preflight
 from geartrain.run.resume import CHECKPOINT_DIR
 from geartrain.run.run import Run
+from geartrain.strategies.auto.choice import Choice
+from geartrain.strategies.auto.strategy import Auto
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.strategies.model_parallel.pipeline import Pipeline
 from geartrain.training.checkpoint.files import CheckpointMetadata
@@ -53,11 +56,13 @@ class PreparedRun:
         trainer: What every rank runs. Its strategy has all automatic options resolved.
         placement: Where the ranks run, and how the batch is split among them.
         notes: What the user should know about the choices made.
+        choice: What `auto` has chosen and why, or None for any other strategy.
     """
 
     trainer: Trainer
     placement: Placement
     notes: tuple[str, ...]
+    choice: Choice | None = None
 
 
 def training_task(run: Run) -> Task:
@@ -114,7 +119,27 @@ def prepare(
         choice_compute = formula_compute
     else:
         choice_compute = _default_compute_model(run)
-    strategy = run.strategy.resolve_options(workload, placement, run.batch, choice_compute, task)
+    quorum = _quorum_config(options, preflight)
+    strategy = run.strategy
+    choice = None
+    if isinstance(strategy, Auto):
+        chooser = Chooser(
+            auto=strategy,
+            run=run,
+            options=options,
+            task=task,
+            workload=workload,
+            placement=placement,
+            compute_model=choice_compute,
+            engine=engine_for(run, engines),
+            quorum=quorum,
+        )
+        choice = chooser.choose(preflight.start)
+        strategy = choice.strategy
+        placement.speeds = choice.speeds or placement.speeds
+        if checkpoints is not None:
+            checkpoints = replace(checkpoints, worker_speeds=choice.speeds)
+    strategy = strategy.resolve_options(workload, placement, run.batch, choice_compute, task)
     if strategy.needs_dense_gradients:
         reject_sparse_gradients(build_meta_model(task), str(strategy))
 
@@ -141,9 +166,9 @@ def prepare(
         targets=options.targets,
         plateau_mode=mode,
         worker_speeds=placement.speeds,
-        measures_speeds=_measures_speeds(run),
+        measures_speeds=_measures_speeds(run) and not (choice and choice.speeds),
         num_clients=0 if preflight.start is None else _saved_clients(preflight.start, task),
-        quorum=_quorum_config(options, preflight),
+        quorum=quorum,
     )
     trainer.check(run.workers, options.seed)
     if trainer.checkpoints is not None:
@@ -161,7 +186,7 @@ def prepare(
         notes.append(f"{run.strategy.name} chose {strategy} for {target}")
     if isinstance(strategy, Pipeline) and strategy.pp == 1 and run.workers > 1:
         notes.append("the pipeline has one stage, so every worker holds the whole model; see Task(split_points=...)")
-    return PreparedRun(trainer, placement, tuple(notes))
+    return PreparedRun(trainer, placement, tuple(notes), choice)
 
 
 def _measures_speeds(run: Run) -> bool:

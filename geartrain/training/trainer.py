@@ -37,6 +37,7 @@ from geartrain.training.core.backward import first_element
 from geartrain.training.core.context import Context
 from geartrain.training.core.control_plane import LoopEvent
 from geartrain.training.core.deferred_read import DeferredRead
+from geartrain.training.core.hooks import hint_if_slow
 from geartrain.training.core.optimizer_step import collect_optimizers
 from geartrain.training.core.parameter_guard import ParameterGuard
 from geartrain.training.core.protocols import EndsEarly, EvaluatesAcrossWorkers, HasOptimizerStep, PreparesData
@@ -160,6 +161,7 @@ class Trainer:
         peak_samples_per_second: The throughput at an MFU of 1, if it is known.
         max_trace_entries: Bounds each rank's log; see `ControlPlane.limit_rank_log`. None keeps all of it in memory.
         averages_replicas: Whether to evaluate the mean of the replicas, or else the leader's own model.
+        hint_after: Seconds of waiting for gradients after which to log the strategy's hint; None: never.
         quorum: The job that these ranks join as one host, if any. `batch` is then that of this host.
 
     Calling it returns a `WorkerResult` on a worker, and None on a service.
@@ -193,6 +195,7 @@ class Trainer:
     peak_samples_per_second: float | None = None
     max_trace_entries: int | None = None
     averages_replicas: bool = True
+    hint_after: float | None = None
     quorum: QuorumConfig | None = None
 
     @property
@@ -471,6 +474,8 @@ class _WorkerLoop:
         self._targets = trainer.targets or StoppingTargets()
         self._reporter = StepReporter(trainer, ctx, worker)
         self._monitor = self._reporter.monitor
+        if trainer.hint_after is not None and isinstance(worker, HookedWorker):
+            hint_if_slow(trainer.strategy, worker.step_hooks, ctx, worker.model, trainer.hint_after, trainer.task)
         self._host: TaskHost | None = None
         if ctx.quorum is not None:
             if not (ctx.quorum.has_membership and isinstance(worker, HookedWorker)):

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from geartrain.calibration import kernel_benchmark
-from geartrain.calibration.budget import QUICK_BUDGET
+from geartrain.distributed.measurement_budget import QUICK_BUDGET
 from geartrain.perf.compute.device_profile import DeviceProfile
 
 

@@ -8,13 +8,13 @@ import pytest
 import torch
 
 from geartrain.calibration import kernel_benchmark
-from geartrain.calibration.budget import QUICK_BUDGET
 from geartrain.calibration.kernel_fit import (
     MatmulTiming,
     fit_matmul,
     fit_time_vs_bytes,
     holdout_error,
 )
+from geartrain.distributed.measurement_budget import QUICK_BUDGET
 
 
 def matmul_time(m, n, k, count, rate=5e10, halves=(8, 16, 0), overhead=4e-6):

@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 
 from geartrain.calibration.benchmark_runners import EngineBenchmarkRunner
-from geartrain.calibration.budget import QUICK_BUDGET
 from geartrain.calibration.measurement import measure_cluster
-from geartrain.calibration.p2p_benchmark import PingPongBenchmark, all_rank_pairs, estimate_links
 from geartrain.cli.cluster_description import iter_hardware_constants
+from geartrain.distributed.measurement_budget import QUICK_BUDGET
+from geartrain.distributed.p2p_benchmark import PingPongBenchmark, all_rank_pairs, estimate_links
 from geartrain.engines.emulated.engine import EmulatedEngine
 from geartrain.engines.real.engine import RealEngine
 from geartrain.perf.cluster import (

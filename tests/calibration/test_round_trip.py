@@ -5,9 +5,9 @@ from contextlib import nullcontext
 import pytest
 
 from geartrain.calibration.benchmark_runners import EngineBenchmarkRunner
-from geartrain.calibration.budget import VIRTUAL_CLOCK_BUDGET
 from geartrain.calibration.measurement import measure_cluster
 from geartrain.cli.cluster_description import iter_hardware_constants
+from geartrain.distributed.measurement_budget import VIRTUAL_CLOCK_BUDGET
 from geartrain.engines.simulated.engine import SimulatedEngine
 from geartrain.perf.cluster import (
     Cluster,

@@ -8,14 +8,6 @@ from geartrain.calibration.cluster_builder import CalibrationData
 from geartrain.calibration.collective_benchmark import collectives_to_benchmark
 from geartrain.calibration.device_benchmark import DeviceThroughput
 from geartrain.calibration.host_info import RankHostInfo
-from geartrain.calibration.p2p_benchmark import (
-    PING_BYTES,
-    MeasuredLink,
-    RoundTripTimes,
-    all_rank_pairs,
-    estimate_links,
-    initial_rank_pairs_to_benchmark,
-)
 from geartrain.calibration.topology_fit import (
     INFINITE_TOLERANCE,
     MAX_TOLERANCE,
@@ -24,6 +16,14 @@ from geartrain.calibration.topology_fit import (
     fit_multi_device_nodes,
     fit_single_device_nodes,
     tolerance_from_noise,
+)
+from geartrain.distributed.p2p_benchmark import (
+    PING_BYTES,
+    MeasuredLink,
+    RoundTripTimes,
+    all_rank_pairs,
+    estimate_links,
+    initial_rank_pairs_to_benchmark,
 )
 
 

@@ -123,6 +123,7 @@ SKIPPED_BY_EFFECT: Mapping[TrainingEffect, Set[str]] = {
     "local": {*_EXACTNESS_CHECKS, "not_finite"},
     "gossip": {*_EXACTNESS_CHECKS, "not_finite"},
     "asynchronous": {*_EXACTNESS_CHECKS, "not_finite"},
+    "chosen": {*_EXACTNESS_CHECKS, "not_finite"},
 }
 """Checks that do not apply to each effect: matching single-process weights, or stopping in the same step."""
 

@@ -12,6 +12,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.step_cost import Traffic
 from geartrain.perf.trace.rank_log import CommOp, RunRecord
 from geartrain.prediction.simulated_cost import traffic_per_step
+from geartrain.strategies.auto.strategy import Auto
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.training.core.context import Context
 from geartrain.training.core.strategy import Strategy
@@ -66,7 +67,7 @@ class StepRunner:
 
 def with_resolved_strategy(main: Any, cluster: Cluster, workers: int) -> Any:
     """Return `main` with its strategy's model- and cluster-dependent options resolved."""
-    if not (main.strategy.requirements.sequential_model or isinstance(main.strategy, LayoutSearch)):
+    if not (main.strategy.requirements.sequential_model or isinstance(main.strategy, LayoutSearch | Auto)):
         return main
     place = Placement(cluster, workers, main.strategy.roles(workers).services)
     return replace(main, strategy=main.strategy.resolve_options(task_workload(main.task), place, main.batch))

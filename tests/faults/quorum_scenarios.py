@@ -271,6 +271,16 @@ def attach(hosts, logs):
 
 
 @scenario
+def auto_is_chosen_together_and_taken_over(hosts, logs):
+    for host in hosts[:2]:  # the third has a fast link, on which it would choose something else
+        limit_link(host, 500e3)
+    second, third = kill_and_join(hosts, logs / "train", steps=40, width=200, strategy="auto")
+    assert second["chosen"] == third["chosen"] != "ddp"
+    assert "Measured" in second["choice"] and "Measured" not in third["choice"]
+    own_loop(hosts, logs / "attach", "plain", "auto")
+
+
+@scenario
 def attach_to_shards(hosts, logs):
     own_loop(hosts, logs / "ddp", "sharded", "ddp", workers=2)
     own_loop(hosts, logs / "diloco", "sharded", "diloco:period=4,warmup=14", workers=2)

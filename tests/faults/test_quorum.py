@@ -30,6 +30,7 @@ SLOW_SCENARIOS = [
     "a_host_that_hangs_is_given_up",
     "hosts_that_do_not_fit_are_refused",
     "attach",
+    "auto_is_chosen_together_and_taken_over",
     "attach_to_shards",
     "trainer",
     "lightning",

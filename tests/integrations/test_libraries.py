@@ -32,6 +32,7 @@ def test_a_library_trains_with_strategies(script, tmp_path):
     equal = [case.removeprefix("torch-") for case in own]
     methods = ["diloco:period=3", "powersgd", "diloco:period=3,delay=2,codec=int8,error_feedback=true"]
     resumed = [f"{method} resume=1" for method in methods]
+    automatic = ["auto:exact=true", "auto:exact=true resume=1"]
     command = [
         sys.executable,
         "-m",
@@ -42,13 +43,16 @@ def test_a_library_trains_with_strategies(script, tmp_path):
         str(HERE / f"{script}.py"),
     ]
     done = subprocess.run(
-        [*command, str(tmp_path), *own, *equal, *methods, *resumed], capture_output=True, text=True, timeout=1100
+        [*command, str(tmp_path), *own, *equal, *methods, *resumed, *automatic],
+        capture_output=True,
+        text=True,
+        timeout=1100,
     )
     assert done.returncode == 0, done.stdout + done.stderr
     # The ranks share stdout, so a record may follow an unfinished line of the other rank.
     records = map(json.loads, re.findall(r'\{"case".*', done.stdout))
     found = {(record["case"], record["rank"]): record for record in records}
-    assert len(found) == 2 * len([*own, *equal, *methods, *resumed])
+    assert len(found) == 2 * len([*own, *equal, *methods, *resumed, *automatic])
 
     def same(case, other):
         return all(
@@ -57,6 +61,7 @@ def test_a_library_trains_with_strategies(script, tmp_path):
 
     assert all(same(case, other) for case, other in zip(own, equal, strict=True))
     assert all(same(case, other) for case, other in zip(methods, resumed, strict=True))
+    assert all(same(case, own[0]) for case in automatic)
     for method in methods:
         losses = found[method, 0]["losses"]
         assert losses[-1] < 0.9 * losses[0] and not same(method, own[0])

@@ -50,7 +50,7 @@ def test_every_family_of_the_core_has_a_member():
 
     tested = {family(parse(text.format(degree=2))) for text in self_test.list_families().values()}
     core = [name for name, source in STRATEGY_REGISTRY.builtin.items() if source.startswith("geartrain.strategies.")]
-    assert tested >= {family(parse(name)) for name in core}
+    assert tested >= {family(parse(name)) for name in core if parse(name).effect != "chosen"}
 
 
 @pytest.mark.extended

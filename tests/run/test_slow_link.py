@@ -4,34 +4,17 @@ The model has the shape of distilgpt2, and random weights. SLOW_LINK_MODEL may n
 """
 
 import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
+from benchmarks.speed.slow_link import run_on_two_hosts
 from tests.docs.pages import PAGES, find_examples
-from tests.engines.launch.launching import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.emu]
 
 STEPS = 10
 ADAPTER_BYTES = 4 * 6 * 8 * (768 + 2304 + 768 + 768 + 2 * (768 + 3072))  # rank 8, on four matrices in six layers
 ACTIVATION_BYTES = 4 * 8 * 32 * 768
-
-# Each host is a network namespace with a folder of its own.
-TWO_HOSTS = """
-    unshare -n sleep 3600 & second=$!
-    trap "kill $second" EXIT
-    while [ "$(readlink /proc/$second/ns/net)" = "$(readlink /proc/self/ns/net)" ]; do sleep 0.1; done
-    ip link add wire type veth peer name wire netns $second
-    export UP='ip link set lo up; ip addr add 10.0.0.$((NODE + 1))/24 dev wire; ip link set wire up
-        tc qdisc add dev wire root tbf rate 20mbit burst 32kb latency 100ms; cd host-$NODE; bash ../job.sh'
-    NODE=1 nsenter -n -t $second bash -ec "$UP" & job=$!
-    NODE=0 bash -ec "$UP"
-    wait $job
-    awk '/wire:/ {print $2 + $10}' /proc/net/dev > bytes
-"""
 
 TRAINER = """
 import sys
@@ -79,13 +62,10 @@ def test_the_whole_run_sends_little_more_than_its_steps(variant, step_bytes, mod
     elif variant == "trainer":
         job = f"{job.partition('-m geartrain')[0]} ../trainer.py {model}"
         (tmp_path / "trainer.py").write_text(TRAINER)
-    (tmp_path / "job.sh").write_text(job)
     for node in range(2):
         (tmp_path / f"host-{node}").mkdir()
         (tmp_path / f"host-{node}" / "text.txt").write_text(" ".join(str(n * n % 97) for n in range(4000)))
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environ = {**os.environ, "PATH": path, "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1", "GLOO_SOCKET_IFNAME": "wire"}
-    subprocess.run(["unshare", "-rn", "bash", "-ec", TWO_HOSTS], cwd=tmp_path, env=environ, check=True, timeout=1500)
+    run_on_two_hosts(tmp_path, job)
     assert (tmp_path / "host-0/runs/lora/model/adapter_model.safetensors").exists()
     ratio = float((tmp_path / "bytes").read_text()) / (STEPS * step_bytes)
     print(f"{variant}: the whole run sent {ratio:.3f} times the payload of its steps")

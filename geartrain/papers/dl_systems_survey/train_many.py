@@ -257,7 +257,7 @@ def _prepare_model(
     setup = describe_run(run, options, engines, "train").model_copy(update={"subject": name})
     callbacks = stack.enter_context(closing(RunCallbacks(run, options, preflight)))
     return _Model(
-        options, preflight, trainer, folder, initial_result(setup, run, options, preflight, prepared.notes), callbacks
+        options, preflight, trainer, folder, initial_result(setup, run, options, preflight, prepared), callbacks
     )
 
 

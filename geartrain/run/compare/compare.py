@@ -42,6 +42,7 @@ from geartrain.run.preflight import Preflight
 from geartrain.run.preparation import training_task
 from geartrain.run.rank_agreement import agree_on_runs, check_same
 from geartrain.run.run import LOCAL_CLUSTER_NAME, Run, expand_run_grid, unchecked_copy
+from geartrain.strategies.auto.rule import LONGEST_PERIOD
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.task.dry_run import has_batch_norm, validate_task
@@ -342,6 +343,8 @@ def _with_single_on_one_worker(runs: Sequence[Run]) -> list[Run]:
 
 def _default_steps(runs: Sequence[Run], has_target: bool) -> int:
     periods = [run.strategy.steps_per_period for run in runs]
+    if runs[0].task is None and any(run.strategy.effect == "chosen" for run in runs):
+        periods.append(LONGEST_PERIOD)  # a workload's steps stand for a long run, so any period may be chosen
     longest = _longest_covered(periods)
     profiling_steps = _longest_covered(run.strategy.profiling_steps for run in runs)
     if has_target:

@@ -112,7 +112,11 @@ def _measure(
     if workload is not None and run.strategy.has_analytical_model:
         cost = trainer.strategy.cost(workload, prepared.placement, run.batch, formula_compute_model(run, engines))
     engine = engine_for(run, engines)
-    result = initial_result(setup, run, options, preflight, prepared.notes)
+    result = initial_result(setup, run, options, preflight, prepared)
+    if result.chosen is not None:
+        result = result.replace(notes=(*result.notes, f"{run.strategy} chose {result.chosen}"))
+        if not options.has_target:
+            result = result.replace(warmup_steps=result.warmup_steps + trainer.strategy.profiling_steps)
     if run.task is not None:  # lost overlap, for example, changes a ranking but no model
         result = result.with_warnings(run.strategy.warnings_for_task(run.task))
     if _is_exact_special_case(trainer, run.workers):

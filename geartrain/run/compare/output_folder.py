@@ -206,6 +206,8 @@ def comparable_values(setup: RunSetup) -> dict[str, Any]:
     values: dict[str, Any] = to_jsonable(dict(setup))
     for name in ("max_steps", "given_steps", "schedule_steps"):
         del values[name]
+    for name in ("effect", "steps_per_period", "warmup_steps"):  # these follow from the strategy, or from its choice
+        del values[name]
     return values
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import pkgutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -22,7 +23,10 @@ from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Requi
 from geartrain.training.core.strategy_options import Range, Size
 
 if TYPE_CHECKING:
+    from torch import nn
+
     from geartrain.training.core.buckets import BucketLayout
+    from geartrain.training.core.exchange_timer import StepSplit
     from geartrain.training.strategy_api import (
         BucketExchange,
         Context,
@@ -259,6 +263,17 @@ class DDP(ExchangeOptions, WholeModelStrategy):
             overlap=self.overlap,
             momentum_correction=False,
         )
+
+    def hint(
+        self, model: nn.Module, split: StepSplit, num_workers: int, task: Task | None = None, steps: int | None = None
+    ) -> str | None:
+        """See `GivesHint`. Whoever has chosen a codec, an aggregator or a delay needs none."""
+        if self.name != DDP.name or self.all_reduce_algorithm is None or self.delay:
+            return None
+        # `auto` imports this module, so it is looked up late.
+        describe_gain = pkgutil.resolve_name("geartrain.strategies.auto.hint:describe_gain")
+        text: str | None = describe_gain(model, split, num_workers, task, steps)
+        return text
 
     def equivalences(self) -> tuple[Equivalence, ...]:
         if self.effect != "exact":  # Special cases without the codec, aggregator or delay would say nothing about them.

@@ -24,7 +24,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Annotated, Any
 
-from pydantic import Field, NonNegativeFloat, NonNegativeInt
+from pydantic import Field, NonNegativeFloat, NonNegativeInt, PositiveFloat
 
 from geartrain.common.errors import ConfigurationError, OutputError
 from geartrain.common.input_files import validate_data
@@ -78,6 +78,7 @@ class CheckpointMetadata:
         loss_exploded: See `has_exploded`. The weights are finite, but probably beyond rescue.
         workers_on_all_disks, attempt: If hosts saved to their own disks, the workers of the whole run, and
             `Disks.attempt`. All other fields describe this disk's checkpoint.
+        worker_speeds: See `CheckpointConfig`.
     """
 
     path: Path
@@ -95,6 +96,7 @@ class CheckpointMetadata:
     loss_exploded: bool = False
     workers_on_all_disks: NonNegativeInt = 0
     attempt: str = ""
+    worker_speeds: Sequence[PositiveFloat] | None = None
 
     def state_folder(self, position: int) -> Path:
         """Return the folder holding the state of `ranks[position]`."""

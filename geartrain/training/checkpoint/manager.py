@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -85,6 +85,7 @@ class CheckpointConfig:
         retention: The checkpoints to keep.
         background: Write while training goes on. Has no effect in virtual time, in which writing is free.
         rebuilt: The frozen parameters to leave out; see `find_rebuilt_parameters`.
+        worker_speeds: Those that were chosen for the shares of the batch, if a resumed run is to keep them.
     """
 
     folder: Path
@@ -99,6 +100,7 @@ class CheckpointConfig:
     retention: Retention = field(default_factory=Retention)
     background: bool = False
     rebuilt: Mapping[str, str] = field(default_factory=dict)
+    worker_speeds: Sequence[float] | None = None
 
     def __post_init__(self) -> None:
         if self.every < 0:
@@ -526,6 +528,8 @@ class CheckpointManager:
             "metrics": {name: value for name, value in (metrics or {}).items() if math.isfinite(value)},
             "loss_exploded": loss_exploded,
         }
+        if self._config.worker_speeds is not None:
+            metadata["worker_speeds"] = list(self._config.worker_speeds)
         if self._disks.are_separate:
             metadata |= {"workers_on_all_disks": ctx.num_workers, "attempt": self._disks.attempt}
         ranks = [rank for rank in posted if self._disks.leader(rank) == self._disks.leader(ctx.rank)]

@@ -30,8 +30,10 @@ from torch.optim import Optimizer
 from geartrain.perf.capture.forward_trace import repeatable_hook
 from geartrain.training.core.buckets import Bucket, BucketLayout, GradientBuckets, bucket_layouts, trainable_parameters
 from geartrain.training.core.context import Context
+from geartrain.training.core.exchange_timer import ExchangeTimer, GivesHint
 from geartrain.training.core.pace import Pace
 from geartrain.training.core.stateful import Stateful
+from geartrain.training.task.definition import Task
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -295,6 +297,16 @@ def bucketed_hooks(
     return GradientSyncHooks(loop, layouts, exchange, ctx.workers, overlap=overlap)
 
 
+def hint_if_slow(
+    strategy: object, hooks: StepHooks, ctx: Context, model: nn.Module, patience: float, task: Task | None = None
+) -> None:
+    """Let the first of real workers log the strategy's hint, once it has waited `patience` seconds for gradients."""
+    if ctx.rank != 0 or ctx.num_workers == 1 or ctx.control_plane.has_virtual_clock:
+        return
+    if isinstance(strategy, GivesHint) and isinstance(hooks, GradientSyncHooks):
+        hooks.timer = ExchangeTimer(ctx, lambda split: strategy.hint(model, split, ctx.num_workers, task), patience)
+
+
 class GradientSyncHooks(StepHooks):
     """Synchronizes gradients bucket by bucket, during or after the last backward pass of a step.
 
@@ -306,9 +318,13 @@ class GradientSyncHooks(StepHooks):
         exchange: Reduces a bucket across workers. Also available as an attribute.
         workers: Process group used to agree on unused parameters.
         overlap: Start each bucket as soon as it is ready.
+
+    Attributes:
+        timer: If the loop sets one, it times the wait for the exchange.
     """
 
     sums_gradients = True
+    timer: ExchangeTimer | None = None
 
     def __init__(
         self,
@@ -369,7 +385,10 @@ class GradientSyncHooks(StepHooks):
 
     def wait_for_all(self) -> None:
         """Block until all gradients are synchronized."""
-        self.exchange.wait()
+        if self.timer is None:
+            self.exchange.wait()
+        else:
+            self.timer.time_wait(self.exchange.wait)
         self._sync_started = False
         if self._is_user_loop:  # a task removes overflows before the exchange
             self._clear_history_after_overflow()

@@ -15,8 +15,8 @@ the strategy; see `membership.py`. A loop runs like this:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -25,8 +25,10 @@ from torch.optim import Optimizer
 from geartrain.common.errors import StrategyError
 from geartrain.common.options import Option
 from geartrain.training.core.local_shards import local_tensor
-from geartrain.training.core.membership import Membership, SharedState
+from geartrain.training.core.membership import Members, Membership, SharedState
 from geartrain.training.task.fingerprint import fingerprint
+
+_Measured = TypeVar("_Measured")
 
 
 class QuorumHost(ABC):
@@ -114,6 +116,13 @@ class Quorum(ABC):
     has_left = False
     failure: str | None = None
     final_step: int | None = None
+
+    @abstractmethod
+    def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
+        """Return the strategy of the running job. If there is none, run `measure` on all hosts that start together.
+
+        Call this before `membership`. If a host is lost, `measure` is called again without it.
+        """
 
     @abstractmethod
     def membership(self, shared_state: SharedState, shard: int = 0) -> Membership:

@@ -86,7 +86,9 @@ class Requirements:
     aggregating_switch: bool = False
 
 
-TrainingEffect = Literal["exact", "rescaled", "late", "local", "lossy", "subgraph", "gossip", "asynchronous", "partial"]
+TrainingEffect = Literal[
+    "exact", "rescaled", "late", "local", "lossy", "subgraph", "gossip", "asynchronous", "partial", "chosen"
+]
 
 EFFECT_DESCRIPTIONS: Mapping[TrainingEffect, str] = {
     "exact": "same weights as one process with the whole batch, up to floating-point rounding",
@@ -98,6 +100,7 @@ EFFECT_DESCRIPTIONS: Mapping[TrainingEffect, str] = {
     "gossip": "each worker averages its model with a few others at a time",
     "asynchronous": "updates are applied as they arrive, from gradients computed on older weights",
     "partial": "an update changes only a part of the model, such as a slice of each layer or one resolution",
+    "chosen": "that of the strategy which it chooses: exact, unless communication would take much of the time",
 }
 """Describes how each class of strategy changes the result of training."""
 

@@ -16,8 +16,9 @@ from geartrain.training.core.backward import optimizer_parameters
 from geartrain.training.core.batch_weights import ValidatedBatchWeight
 from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
-from geartrain.training.core.hooks import TrainingLoop
+from geartrain.training.core.hooks import TrainingLoop, hint_if_slow
 from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
+from geartrain.training.core.protocols import ChoosesStrategy
 from geartrain.training.core.quorum import unsupported_strategy_error
 from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.core.strategy import Requirements, Strategy
@@ -28,6 +29,8 @@ from geartrain.training.user_loop.loop_host import LoopHost
 from geartrain.training.user_loop.optimizer_wrapper import innermost_optimizer, unwrap_optimizer
 from geartrain.training.user_loop.registry import ATTACHED_LOOPS
 from geartrain.training.user_loop.wrappers import check_model_not_distributed, check_optimizer_not_distributed
+
+_HINT_PATIENCE_SECONDS = 5.0
 
 
 def attach(
@@ -133,14 +136,19 @@ def attach(
         dispatcher = HookDispatcher(loop, ctx, last_backward)
         if replicas is None:
             step_hooks = prepared.attach(ctx, dispatcher.strategy_loop)
+            hint_if_slow(strategy, step_hooks, ctx, model, _HINT_PATIENCE_SECONDS)
         else:
             step_hooks = attach_to_shards(prepared, ctx, dispatcher.strategy_loop)
+
+        def get_strategy() -> Strategy | None:
+            return step_hooks.chosen if isinstance(step_hooks, ChoosesStrategy) else strategy
+
         host = None
         if ctx.quorum is not None:
-            host = LoopHost(ctx.quorum, model, loop.optimizer, str(strategy), ctx.num_workers)
+            host = LoopHost(ctx.quorum, model, loop.optimizer, get_strategy, ctx.num_workers)
         try:
             dispatcher.register_hooks(step_hooks, user_optimizer, host)
-            if ctx.quorum is not None and not ctx.quorum.has_membership:
+            if ctx.quorum is not None and get_strategy() and not ctx.quorum.has_membership:
                 raise unsupported_strategy_error(strategy)
             if step_hooks.owns_step and user_optimizer is not loop.optimizer:
                 raise StrategyError(

@@ -107,8 +107,8 @@ class HookDispatcher:
         self.loaded_weights = LoadedWeights(step_hooks, self._parameters)
         self.attached_strategy = AttachedStrategy(step_hooks, self.loaded_weights, host)
         self._host = host
-        if host is not None and step_hooks.sums_gradients:  # the gradients that hosts exchange are still scaled
-            host.get_scaler = lambda: self._scaler
+        if host is not None:  # the gradients that hosts exchange are still scaled
+            host.get_scaler = lambda: self._scaler if step_hooks.sums_gradients else None
         optimizer = self._loop.optimizer
         if step_hooks.pace is not None:
             self.skipper = StepSkipper(step_hooks.pace, self.attached_strategy, optimizer, self._sit_out)

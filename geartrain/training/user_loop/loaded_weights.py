@@ -35,7 +35,7 @@ class LoadedWeights:
     def __init__(self, step_hooks: StepHooks, parameters: Sequence[Tensor]) -> None:
         self._step_hooks = step_hooks
         self._parameters = parameters
-        self._is_enabled = step_hooks.needs_load_hook and not parameters[0].is_meta
+        self._is_enabled = False
         self._before_step = torch.empty(0)
         self._after_step: Tensor | None = None
         self._num_loads = 0
@@ -45,6 +45,8 @@ class LoadedWeights:
 
     def notify_strategy(self) -> None:
         """Call the hook if the weights were replaced since the last step. Call before each step, and at the end."""
+        # Asked each time, because the hooks may have chosen a strategy meanwhile.
+        self._is_enabled = self._step_hooks.needs_load_hook and not self._parameters[0].is_meta
         if self._is_enabled:
             with uncharged():
                 current = self._sample()

@@ -23,13 +23,24 @@ from geartrain.training.core.stateful import on_devices_of
 class LoopHost(QuorumHost):
     """Counts the job's steps, and stops the loop once the host has left the quorum.
 
+    Args:
+        get_strategy: Returns the strategy, or None while it is being chosen. Until then, the host trains alone.
+
     Attributes:
         shared: The objects, such as schedulers, whose state a host that joins gets, in the order of their sharing.
         get_scaler: Returns the loop's gradient scaler if it must be equal on all hosts.
     """
 
-    def __init__(self, quorum: Quorum, model: nn.Module, optimizer: Optimizer, strategy: str, num_workers: int) -> None:
-        super().__init__(model, optimizer, {"strategy": strategy, "optimizer": type(optimizer).__name__}, num_workers)
+    def __init__(
+        self,
+        quorum: Quorum,
+        model: nn.Module,
+        optimizer: Optimizer,
+        get_strategy: Callable[[], object | None],
+        num_workers: int,
+    ) -> None:
+        super().__init__(model, optimizer, {"optimizer": type(optimizer).__name__}, num_workers)
+        self._get_strategy = get_strategy
         self.quorum = quorum
         self.shared: list[Any] = []
         self.get_scaler: Callable[[], Any] = lambda: None
@@ -73,8 +84,10 @@ class LoopHost(QuorumHost):
         """Call before a step communicates or updates anything. Raises `RunError` if the host has left the job."""
         if self._had_left:
             raise self._left_error()
-        if self._has_begun:
+        strategy = self._get_strategy()
+        if self._has_begun or strategy is None:
             return
+        self.job["strategy"] = str(strategy)
         self._has_begun = True
         self._remove_input_hooks()
         if "initial_lr" in self.optimizer.param_groups[0] and not self.shared:
@@ -101,6 +114,8 @@ class LoopHost(QuorumHost):
         """End the job. Raises `RunError` if the quorum was lost."""
         if not self._has_begun:
             self.begin_step()
+        if not self._has_begun:
+            raise RunError("the loop has ended before a strategy was chosen, so this host has trained alone; give ddp")
         self.quorum.begin_finishing()
         finish_strategy()
         self.quorum.end()

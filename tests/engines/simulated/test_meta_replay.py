@@ -21,6 +21,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import Roofline
 from geartrain.perf.workload.spec import UNUSED_PARAMS_LAYER, Layer, ParameterSpec, Workload
 from geartrain.strategies import parse
+from geartrain.strategies.auto.strategy import Auto
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.model_parallel.layout_search.base import LayoutSearch
 from geartrain.training.core.strategy import Requirements
@@ -108,7 +109,7 @@ CELLS = [
     for name, counts in (("two_level", (1, 5)), ("uneven", (4,)))
     for cell in cases.variant_worker_cases("shapes_alone", *counts)
     if not parse(cell[0]).requirements.sequential_model and not parse(cell[0]).requirements.modules
-    if not isinstance(parse(cell[0]), LayoutSearch)  # these run as the parallel layout that they choose
+    if not isinstance(parse(cell[0]), LayoutSearch | Auto)  # these run as the strategy that they choose
 ]
 
 

@@ -160,8 +160,8 @@ ATTACHABLE = [name for name, entry in STRATEGY_REGISTRY.items() if entry.kind().
 @pytest.mark.parametrize("name", [*ATTACHABLE, "dpsgd:order=adapt_then_combine"])
 def test_attached_loop_matches_task_worker(name, messages):
     """Also checks NCCL's ordering rule: both peers post matching sends and receives in the same order or batch."""
-    # Without a fixed delay, staleness depends on timing.
-    strategy = parse("pc_asgd:delay=0" if name == "pc_asgd" else name)
+    # Without these options, the weights depend on timing.
+    strategy = parse({"pc_asgd": "pc_asgd:delay=0", "auto": "auto:exact=true"}.get(name, name))
     task, workers = CurveFitTask(), 1 if name == "single" else 2
 
     def main(ctx):

@@ -14,8 +14,11 @@ from typing import Literal
 
 from geartrain.engines.real.quorum.links import Endpoint
 
-Purpose = Literal["start", "repeat", "vote", "end"]
-"""To start a round, to repeat one that has failed, to say how the open one went, or to agree on the final model."""
+Purpose = Literal["start", "repeat", "vote", "end", "choose"]
+"""To start a round, to repeat one that has failed, to say how the open one went, or to agree on the final model.
+
+A host that has yet to choose its strategy is not part of the job, and only looks at the others.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)

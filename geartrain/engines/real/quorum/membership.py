@@ -14,11 +14,11 @@ import logging
 import secrets
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from pydantic import TypeAdapter
@@ -55,7 +55,9 @@ _POLL_SECONDS = 0.5
 _MAX_FAILURES = 5  # rounds that may fail in a row; chosen
 _MAX_SLOWDOWN = 4  # a host that takes this many times as long for a round is waited for, however long that is; chosen
 _HANG_MARGIN_SECONDS = 15.0  # for the lighthouse to give up a host that has hung for the timeout
+_PEER_SECONDS = 10.0  # that a host waits for another, to measure their link; chosen
 _REQUESTS = TypeAdapter(list[Request])
+_Measured = TypeVar("_Measured")
 
 
 class TorchftQuorum(Quorum):
@@ -91,11 +93,68 @@ class TorchftQuorum(Quorum):
 
     # --- the loop's side ----------------------------------------------------------------------------------------------
 
+    def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:
+        self._reset(shard=0)
+        self._listen()
+        self._heartbeats = WorkerHeartbeats(self._ctx, self._id)
+        if self._workers.rank == 0:
+            self._lighthouse = Lighthouse(self._lighthouse_address, self._id, self._are_workers_alive)
+        try:
+            while True:
+                requests = self._meet_to_choose()
+                running = [request for request in requests if request.purpose != "choose"]
+                if running:
+                    return find_job(running).get("strategy", "")
+                planned = Round(tuple(requests))
+                self._connect(planned)
+                assert self._group is not None
+                hosts = tuple(position for position, _ in self._members_of(planned))
+                results = []
+                try:
+                    results.append(measure(Members(group=self._group, nodes=hosts)))
+                except RuntimeError as error:
+                    self._group.links.abort(str(error))
+                if all(self._workers.share(bool(results))):
+                    return results[0]
+                self._num_failures += 1
+                if self._num_failures == _MAX_FAILURES:
+                    raise RunError(f"the links to the other hosts could not be measured: {self._group.links.error}")
+        finally:
+            self.close()
+
+    def _meet_to_choose(self) -> list[Request]:
+        """Return the requests of a quorum. A host that is alone in it asks again for a while."""
+        deadline = time.monotonic() + _PEER_SECONDS
+        while True:
+            own = Request(
+                host=self._id,
+                nonce=self._workers.share(secrets.token_hex(16))[0],
+                purpose="choose",
+                job={},
+                data="",
+                weight=0.0,
+                version=Version(name="", step=0),
+                step=0,
+                is_finishing=False,
+                workers=self._addresses,
+            )
+            requests = self._wait_for_quorum(own)
+            if not requests:
+                raise RunError(f"this host could not join the job: {self.failure or 'it was told to leave'}")
+            if len(requests) > 1 or self._workers.share(time.monotonic() > deadline)[0]:
+                return requests
+            time.sleep(_POLL_SECONDS)
+
     def membership(self, shared_state: SharedState, shard: int = 0) -> Membership:
         if self._shared_state is not None:
             raise StrategyError("a quorum serves one strategy at a time; attach one module that contains all models")
         self._shared_state = shared_state
+        self._reset(shard)
+        return _QuorumMembership(self)
+
+    def _reset(self, shard: int) -> None:
         self._shard = shard
+        self._last_round_end = time.monotonic()
         self.has_left = False
         self.failure = None
         self.final_step = None
@@ -109,7 +168,16 @@ class TorchftQuorum(Quorum):
         self._has_reported_data = False
         self._num_failures = 0
         self._final_model: dict[str, Tensor] | None = None
-        return _QuorumMembership(self)
+
+    def _listen(self) -> None:
+        """Open this worker's port, and learn those of the others on its host."""
+        if self._listener is None:
+            family = socket.AF_INET6 if ":" in self._address else socket.AF_INET
+            self._listener = socket.create_server((self._address, 0), family=family, backlog=socket.SOMAXCONN)
+        workers = self._workers.share([self._address, self._listener.getsockname()[1], self._shard])
+        self._addresses = tuple(
+            WorkerAddress(endpoint=Endpoint(address, port), shard=shard) for address, port, shard in workers
+        )
 
     @property
     def has_membership(self) -> bool:
@@ -117,25 +185,16 @@ class TorchftQuorum(Quorum):
 
     def begin(self, host: QuorumHost) -> None:
         self._host = host
-        if self._listener is None:
-            family = socket.AF_INET6 if ":" in self._address else socket.AF_INET
-            self._listener = socket.create_server((self._address, 0), family=family, backlog=socket.SOMAXCONN)
+        self._listen()
         shapes = [f"{name} {p.shape} {p.dtype} {p.requires_grad}" for name, p in host.model.named_parameters()]
         shapes += [f"{name} {tensor.shape}" for name, tensor in host.tensors().items()]
         tensors = host.tensors()
         weights = [tensor_checksum(tensors[name]) for name, _ in host.model.named_parameters() if name in tensors]
         own = {
-            "address": self._address,
-            "port": self._listener.getsockname()[1],
-            "shard": self._shard,
             "shapes": _digest([self._shard, shapes]),
             "start": _digest([self._shard, weights, host.step, repr(optimizer_options(host.optimizer))]),
         }
         workers = self._workers.share(own)
-        self._addresses = tuple(
-            WorkerAddress(endpoint=Endpoint(worker["address"], worker["port"]), shard=worker["shard"])
-            for worker in workers
-        )
         # Sets, because hosts may have different numbers of workers.
         self._job = {**host.job, "checksum of the model's shapes": _digest(sorted({w["shapes"] for w in workers}))[:8]}
         self._version = Version(name=_digest(sorted({worker["start"] for worker in workers})), step=host.step)
@@ -304,6 +363,7 @@ class TorchftQuorum(Quorum):
             requests = self._wait_for_quorum(own)
         if not requests:
             return own, []
+        requests = [request for request in requests if request.purpose != "choose"]
         job = find_job(requests)
         if job != own.job:
             differences = [

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from geartrain.calibration.budget import KiB, MeasurementBudget, synchronize_rank_device
+from geartrain.distributed.measurement_budget import QUICK_BUDGET, KiB, MeasurementBudget, MiB, synchronize_rank_device
 from geartrain.training.core.context import Context
 
 RankPair = tuple[int, int]
@@ -31,6 +31,12 @@ PING_BYTES = 4
 _PROBE_BYTES = 256 * KiB  # this message's time determines the size of the large ones; chosen
 _WARMUP_PINGS = 5  # pings whose times are thrown away; chosen
 _MAX_RANKS_FOR_ALL_PAIRS = 8  # ranks; with more, pairs are sampled at first; chosen
+
+# Of `measure_sustained_link`; all are chosen.
+_FIRST_MESSAGE_BYTES = 16 * KiB
+_LAST_MESSAGE_BYTES = 32 * MiB
+_MESSAGE_SECONDS = 0.1
+_PINGS_PER_MESSAGE = 8
 
 
 def all_rank_pairs(num_ranks: int) -> tuple[RankPair, ...]:
@@ -113,17 +119,31 @@ class PingPongBenchmark:
         for source, target in self.pairs:
             dist.barrier(group=ctx.workers)
             if ctx.rank == source:
-                times_by_pair[source, target] = _PingSender(ctx, target, self.measurement_budget).measure_round_trips()
+                sender = _PingSender(ctx, ctx.workers, target, self.measurement_budget)
+                times_by_pair[source, target] = sender.measure_round_trips()
             elif ctx.rank == target:
-                _reply_to_pings(ctx, source, self.measurement_budget)
+                _reply_to_pings(ctx, ctx.workers, source, self.measurement_budget)
         return times_by_pair
+
+
+def measure_sustained_link(ctx: Context, group: dist.ProcessGroup, pair: RankPair) -> MeasuredLink | None:
+    """Measure one direction of a link in about half a second, whatever its speed. Returns None on the receiver.
+
+    Both ranks of `pair`, which are ranks in `group`, call this at the same point.
+    """
+    source, target = pair
+    if group.rank() == source:
+        return _PingSender(ctx, group, target, QUICK_BUDGET).measure_sustained_link()
+    _reply_to_pings(ctx, group, source, QUICK_BUDGET)
+    return None
 
 
 class _PingSender:
     """Sends messages to one rank and times the round trips."""
 
-    def __init__(self, ctx: Context, target: int, budget: MeasurementBudget) -> None:
+    def __init__(self, ctx: Context, group: dist.ProcessGroup, target: int, budget: MeasurementBudget) -> None:
         self._ctx = ctx
+        self._group = group
         self._target = target
         self._budget = budget
         self._reply = _byte_buffer(ctx, PING_BYTES)
@@ -144,41 +164,63 @@ class _PingSender:
         self._send_header(0, 0)
         return RoundTripTimes(min(pings), statistics.median(pings), size, min(large), statistics.median(large))
 
+    def measure_sustained_link(self) -> MeasuredLink:
+        """A traffic shaper lets a burst through at full speed. So messages grow until one is slow, which shows that
+        the burst is used up, and only those after it count.
+        """
+        ping = min(self._time_round_trips(_WARMUP_PINGS, PING_BYTES))
+        # The shaper refills during each reply, and TCP takes several round trips to reach its speed.
+        duration = max(_MESSAGE_SECONDS, _PINGS_PER_MESSAGE * ping)
+        size = _FIRST_MESSAGE_BYTES
+        (seconds,) = self._time_round_trips(1, size)
+        while True:
+            if seconds >= duration or size == _LAST_MESSAGE_BYTES:
+                size = max(_FIRST_MESSAGE_BYTES, min(size, int(size * duration / seconds)))
+                seconds = min(self._time_round_trips(2, size))
+                # Otherwise the host was only busy.
+                if seconds >= duration / 2 or size == _LAST_MESSAGE_BYTES:
+                    break
+            size = min(2 * size, _LAST_MESSAGE_BYTES)
+            (seconds,) = self._time_round_trips(1, size)
+        self._send_header(0, 0)
+        return MeasuredLink(ping / 2, _estimate_bandwidth(RoundTripTimes(ping, ping, size, seconds, seconds)))
+
     def _send_header(self, count: int, size: int) -> None:
         if not self._budget.is_deterministic:
             header = torch.tensor([count, size], device=self._ctx.device)
-            dist.send(header, group=self._ctx.workers, group_dst=self._target)
+            dist.send(header, group=self._group, group_dst=self._target)
 
     def _time_round_trips(self, count: int, size: int) -> list[float]:
         ctx = self._ctx
         message = _byte_buffer(self._ctx, size)
         self._send_header(count, size)
         # Wait until the receiver has its buffer: filling it on a slow device would count as link time.
-        dist.recv(self._reply, group=ctx.workers, group_src=self._target)
+        dist.recv(self._reply, group=self._group, group_src=self._target)
         return [_time_call(ctx, lambda: self._round_trip(message)) for _ in range(count)]
 
     def _round_trip(self, message: torch.Tensor) -> None:
-        dist.send(message, group=self._ctx.workers, group_dst=self._target)
-        dist.recv(self._reply, group=self._ctx.workers, group_src=self._target)
+        dist.send(message, group=self._group, group_dst=self._target)
+        dist.recv(self._reply, group=self._group, group_src=self._target)
 
 
-def _reply_to_pings(ctx: Context, source: int, budget: MeasurementBudget) -> None:
+def _reply_to_pings(ctx: Context, group: dist.ProcessGroup, source: int, budget: MeasurementBudget) -> None:
     """Acknowledge each message from `source` with a short reply until it signals the end."""
     reply = _byte_buffer(ctx, PING_BYTES)
-    for count, size in (
-        ((1, PING_BYTES), (1, budget.max_message_bytes)) if budget.is_deterministic else _receive_headers(ctx, source)
-    ):
+    headers: Iterable[tuple[int, int]] = ((1, PING_BYTES), (1, budget.max_message_bytes))
+    if not budget.is_deterministic:
+        headers = _receive_headers(ctx, group, source)
+    for count, size in headers:
         message = _byte_buffer(ctx, size)
-        dist.send(reply, group=ctx.workers, group_dst=source)
+        dist.send(reply, group=group, group_dst=source)
         for _ in range(count):
-            dist.recv(message, group=ctx.workers, group_src=source)
-            dist.send(reply, group=ctx.workers, group_dst=source)
+            dist.recv(message, group=group, group_src=source)
+            dist.send(reply, group=group, group_dst=source)
 
 
-def _receive_headers(ctx: Context, source: int) -> Iterable[tuple[int, int]]:
+def _receive_headers(ctx: Context, group: dist.ProcessGroup, source: int) -> Iterable[tuple[int, int]]:
     header = torch.zeros(2, dtype=torch.int64, device=ctx.device)
     while True:
-        dist.recv(header, group=ctx.workers, group_src=source)
+        dist.recv(header, group=group, group_src=source)
         count, size = header.tolist()
         if count == 0:
             return

@@ -1,0 +1,1 @@
+"""The strategy `auto`, which chooses another one for the job and the machines."""
