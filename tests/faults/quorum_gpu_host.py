@@ -18,6 +18,7 @@ from torch.utils.data import TensorDataset
 
 import geartrain as gt
 from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
+from geartrain.engines.real.quorum import membership
 from geartrain.engines.real.quorum.lighthouse import Lighthouse
 from geartrain.engines.real.quorum.membership import TorchftQuorum
 from geartrain.perf.compute.models import ConstantCompute
@@ -56,6 +57,19 @@ class Host:
         if self.index == 1 and quorum._host.step > JOIN_STEP + 3 and not self.has_failed:
             self.has_failed = True
             quorum._group.links.abort("the test has cut the link")
+
+
+class NoHeartbeats:
+    """Simulated workers take turns, so the wall clock cannot tell whether one is frozen."""
+
+    def __init__(self, ctx, host_id):
+        pass
+
+    def are_all_alive(self):
+        return True
+
+    def close(self):
+        pass
 
 
 def wait_for(name):
@@ -145,6 +159,7 @@ def run_rank(host, jobs):
         ctx.quorum = host.quorum
 
     RankProcessContext.join_quorum = join_quorum
+    membership.WorkerHeartbeats = NoHeartbeats
     before(Lighthouse, "ask")(lambda *_: host.on_request())
     before(TorchftQuorum, "finish_round")(lambda quorum, succeeded: host.on_round_end(quorum))
     rng.Generator.run_random_kernel = draw_as_on_cpu
