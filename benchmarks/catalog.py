@@ -156,6 +156,13 @@ BENCHMARKS = (
         timed=True,
     ),
     Benchmark("speed-many-workers", "speed.many_workers:cost", 20, "simulated FedAvg on up to 10,000 clients"),
+    Benchmark(
+        "speed-federated",
+        "speed.federated.compare:cost",
+        4,
+        "FedAvg against pfl, Flower and EXO Gym",
+        needs="--input FOLDER; see federated/compare.py",
+    ),
     Benchmark("speed-memory-advice", "speed.memory_advice:advice_cost", 3, "all advice for Llama 3 8B"),
     Benchmark(
         "speed-simulate", "speed.simulate:against_meta_device", 2, "the README's Llama 3 8B against a plain loop"

@@ -1,0 +1,1 @@
+"""One FedAvg job, written for each tool that simulates federated learning."""
