@@ -2,7 +2,8 @@
 
     python -m benchmarks.faults.quorum_chaos LOGS [FAULTS [SEED]]
 
-One job of each strategy suffers its faults one after the other. After each, the victim comes back.
+One job of each strategy suffers its faults one after the other. After each, the victim comes back. The jobs run at
+the same time, each on hosts of its own.
 """
 
 from __future__ import annotations
@@ -11,16 +12,20 @@ import argparse
 import json
 import os
 import random
+import shutil
 import signal
+import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from itertools import groupby, pairwise
 from pathlib import Path
+from typing import Any
 
-from benchmarks.common.results import ROOT
+from benchmarks.common.results import ROOT, Header, Outputs
 from benchmarks.faults.chaos import find_unshare_command
 from benchmarks.faults.hosts import Host, create_hosts, preload_modules, send_signal
 from benchmarks.faults.quorum_job import QuorumJob, limit_link
@@ -37,7 +42,9 @@ MAX_PAUSE = 15.0
 TRANSFER_SECONDS = 3.0
 """An upper bound on the time of a repeated exchange and of the transfer of the state, which add to a pause."""
 
-_TRANSFER_BYTES = 20_000  # in a tenth of a second
+TRANSFER_BYTES = 20_000
+"""A host that receives this much in a tenth of a second is in an exchange."""
+
 _SPARE = 3  # the host that joins; the others are members between two faults
 
 
@@ -65,14 +72,22 @@ class Outcome:
 
     Attributes:
         pause: The longest time in seconds between two steps of one of them.
-        steps_skipped: The most steps that one of them has left out or taken twice.
+        join_pause: The same while a host joins, if nobody is struck meanwhile.
+        lost_rounds: The most rounds in which the work of one of them has not counted.
+        repeated_exchanges: The most exchanges that one of them has repeated.
         problems: What went wrong. A job's last fault includes those of its end.
     """
 
     fault: Fault
     pause: float = 0.0
-    steps_skipped: int = 0
+    join_pause: float = 0.0
+    lost_rounds: int = 0
+    repeated_exchanges: int = 0
     problems: list[str] = field(default_factory=list)
+
+    def __str__(self) -> str:
+        verdict = "; ".join(self.problems) or "ok"
+        return f"{self.fault}: {verdict}, pause {self.pause:.1f} s, {self.lost_rounds} rounds lost"
 
 
 def random_faults(count: int, seed: int) -> list[Fault]:
@@ -98,43 +113,87 @@ def _suffer(job: QuorumJob, fault: Fault, outcome: Outcome) -> None:
     victim = None if fault.kind == "join" else job.hosts[fault.host]
     survivors = [host for host in members if host is not victim]
     processes = [host.processes() for host in survivors]
-    round_steps = STEPS_PER_ROUND[fault.strategy]
+    lost_rounds = [job.lost_rounds(host) for host in survivors]
+    repeated_exchanges = [job.repeated_exchanges(host) for host in survivors]
+    two_rounds = 2 * STEPS_PER_ROUND[fault.strategy] + 2
     begin = time.monotonic()
 
     time.sleep(fault.delay)
     if fault.moment == "exchange":
-        job.wait_for_transfer(job.hosts[fault.host], _TRANSFER_BYTES)
+        job.wait_for_transfer(job.hosts[fault.host], TRANSFER_BYTES)
     has_spare = fault.kind == "join" or fault.moment == "recovery"
     if has_spare:
         job.erase_disk(spare)
         job.start(spare)
     if fault.moment == "recovery":
-        job.wait_for_transfer(spare, _TRANSFER_BYTES)
+        job.wait_for_transfer(spare, TRANSFER_BYTES)
+    join_begin = begin
     if victim is not None:
-        _strike(victim, fault.kind)
-    job.wait_for_steps(survivors, 2 * round_steps + 2)
-
-    if victim is not None:
-        outcome.problems += _bring_back(job, victim, fault.kind)
-    job.wait_for_steps([*members, spare] if has_spare else members, 2 * round_steps + 2)
+        strike(victim, fault.kind)
+        job.wait_for_steps(survivors, two_rounds)
+        if fault.kind == "pre-emption":
+            outcome.problems += _check_preempted(job, victim)
+        join_begin = time.monotonic()
+        bring_back(job, victim, fault.kind)
+    job.wait_for_steps([*members, spare] if has_spare else members, two_rounds)
+    outcome.join_pause = _longest_pause(job, survivors, join_begin)
     if has_spare:
         job.kill(spare)
-        job.wait_for_steps(members, 2 * round_steps + 2)
+        job.wait_for_steps(members, two_rounds)
 
+    outcome.pause = _longest_pause(job, survivors, begin)
+    for host, lost, repeated in zip(survivors, lost_rounds, repeated_exchanges, strict=True):
+        outcome.lost_rounds = max(outcome.lost_rounds, job.lost_rounds(host) - lost)
+        outcome.repeated_exchanges = max(outcome.repeated_exchanges, job.repeated_exchanges(host) - repeated)
     if [host.processes() for host in survivors] != processes:
         outcome.problems.append("a survivor has restarted")
-    for host in survivors:
-        for before, after in pairwise(job.steps(host)):
-            if after.time > begin:
-                outcome.pause = max(outcome.pause, after.time - before.time)
-                outcome.steps_skipped = max(outcome.steps_skipped, abs(after.number - before.number - 1))
     if outcome.pause > MAX_PAUSE + TRANSFER_SECONDS:
         outcome.problems.append(f"a survivor has paused for {outcome.pause:.0f} s")
-    if outcome.steps_skipped > round_steps:
-        outcome.problems.append(f"a survivor has lost {outcome.steps_skipped} steps")
+    if outcome.join_pause > TRANSFER_SECONDS:
+        outcome.problems.append(f"a survivor has paused for {outcome.join_pause:.0f} s while a host joined")
+    if outcome.lost_rounds > 1:
+        outcome.problems.append(f"a survivor has lost {outcome.lost_rounds} rounds")
+    if outcome.lost_rounds == 0:
+        outcome.problems += _compare_steps(job, survivors, fault.strategy, begin)
 
 
-def _strike(victim: Host, kind: str) -> None:
+def _longest_pause(job: QuorumJob, hosts: Sequence[Host], begin: float) -> float:
+    pauses = [0.0]
+    for host in hosts:
+        pauses += [after.time - before.time for before, after in pairwise(job.steps(host)) if after.time > begin]
+    return max(pauses)
+
+
+def _compare_steps(job: QuorumJob, hosts: Sequence[Host], strategy: str, begin: float) -> list[str]:
+    """Check that `hosts` have taken every step once, and had equal weights after each round."""
+    problems = []
+    checksums: dict[int, set[str]] = {}
+    for host in hosts:
+        for before, after in pairwise(job.steps(host)):
+            if after.time < begin:
+                continue
+            if after.number != before.number + 1:
+                problems.append(f"{host.name} has gone from step {before.number} to {after.number}")
+            if after.number % STEPS_PER_ROUND[strategy] == 0:
+                checksums.setdefault(after.number, set()).add(after.checksum)
+    differing = [number for number, values in checksums.items() if len(values) > 1]
+    if differing and "delay" not in strategy:  # with a delay, only the final weights are equal
+        problems.append(f"the survivors' weights differ after step {min(differing)}")
+    return problems
+
+
+def _check_preempted(job: QuorumJob, victim: Host) -> list[str]:
+    job.wait_for_exit([victim])
+    problems = []
+    if job.saved_step(victim) != job.last_step(victim):
+        problems.append("the pre-empted host has not saved its last step")
+    if victim.processes():
+        problems.append("a process of the pre-empted host is left")
+    return problems
+
+
+def strike(victim: Host, kind: str) -> None:
+    """Inject a fault of one of the `KINDS` other than "join"."""
     if kind == "link cut":
         victim.set_link("down")
     elif kind == "pre-emption":
@@ -143,19 +202,16 @@ def _strike(victim: Host, kind: str) -> None:
         send_signal(victim.processes(), signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
 
 
-def _bring_back(job: QuorumJob, victim: Host, kind: str) -> list[str]:
-    problems = []
+def bring_back(job: QuorumJob, victim: Host, kind: str) -> None:
+    """Undo `strike`."""
     if kind == "link cut":
         victim.set_link("up")
     elif kind == "freeze":
         send_signal(victim.processes(), signal.SIGCONT)
     else:
-        job.wait_for_exit([victim])
-        if kind == "pre-emption" and job.saved_step(victim) != job.last_step(victim):
-            problems.append("the pre-empted host has not saved its last step")
         job.kill(victim)
+        job.wait_for_exit([victim])
         job.start(victim)
-    return problems
 
 
 def _end(job: QuorumJob) -> list[str]:
@@ -197,15 +253,16 @@ def _run_job(hosts: Sequence[Host], faults: Sequence[Fault], logs: Path) -> Iter
                 yield outcome
 
 
-def _run_all(logs: Path, count: int, seed: int) -> None:
+def _run_all(logs: Path, count: int, seed: int, strategy: str) -> None:
     preload_modules()
-    (logs / "disks").mkdir()
-    hosts = create_hosts(_SPARE + 1, logs / "disks")
+    disks = logs / f"disks-{strategy.partition(':')[0]}"
+    disks.mkdir()
+    hosts = create_hosts(_SPARE + 1, disks)
     for host in hosts:
         limit_link(host, BITS_PER_SECOND)
-    for _, faults in groupby(random_faults(count, seed), key=lambda fault: fault.strategy):
-        for outcome in _run_job(hosts, list(faults), logs):
-            print(json.dumps(asdict(outcome)), flush=True)
+    faults = [fault for fault in random_faults(count, seed) if fault.strategy == strategy]
+    for outcome in _run_job(hosts, faults, logs):
+        print(json.dumps(asdict(outcome)), flush=True)
 
 
 # --- outside ---
@@ -230,21 +287,70 @@ def namespace_command(module: str, *args: object) -> list[str]:
     ]
 
 
-def run_faults(count: int, logs: Path, seed: int = 0) -> Iterator[Outcome]:
-    """Inject `count` random faults, and yield their outcomes as they are known. `logs` is a new folder."""
-    logs.mkdir(parents=True)
-    command = namespace_command("benchmarks.faults.quorum_chaos", "--inside", logs.absolute(), count, seed)
+def run_in_namespaces(module: str, arguments: Sequence[Sequence[object]]) -> Iterator[Any]:
+    """Run `module` once with each of `arguments`, all at the same time. Yield the JSON lines of one after the other."""
     environ = {name: value for name, value in os.environ.items() if not name.endswith("_SOCKET_IFNAME")}
-    with subprocess.Popen(command, cwd=ROOT, env=environ, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            for line in process.stdout:
-                fields = json.loads(line)
-                yield Outcome(**{**fields, "fault": Fault(**fields["fault"])})
-            process.wait()
-        finally:
-            process.kill()
-    if process.returncode:
-        raise subprocess.CalledProcessError(process.returncode, command)
+    with ExitStack() as stack:
+        processes = []
+        for args in arguments:
+            command = namespace_command(module, *args)
+            process = subprocess.Popen(command, cwd=ROOT, env=environ, stdout=subprocess.PIPE, text=True)
+            processes.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        for process in processes:
+            yield from map(json.loads, process.stdout)
+            if process.wait():
+                raise subprocess.CalledProcessError(process.returncode, process.args)
+
+
+def run_faults(count: int, logs: Path, seed: int = 0) -> Iterator[Outcome]:
+    """Inject `count` random faults, and yield their outcomes. `logs` is a new folder."""
+    logs.mkdir(parents=True)
+    strategies = dict.fromkeys(fault.strategy for fault in random_faults(count, seed))
+    arguments = [("--inside", strategy, logs.absolute(), count, seed) for strategy in strategies]
+    for fields in run_in_namespaces("benchmarks.faults.quorum_chaos", arguments):
+        yield Outcome(**{**fields, "fault": Fault(**fields["fault"])})
+
+
+def summarize(outcomes: Sequence[Outcome]) -> Outputs:
+    num_passed = sum(not outcome.problems for outcome in outcomes)
+    moments = [outcome.fault.moment for outcome in outcomes if outcome.fault.kind != "join"]
+    yield (
+        f"{num_passed} of {len(outcomes)} faults ended as they should. {moments.count('exchange')} struck during an "
+        f"exchange, and {moments.count('recovery')} during a recovery. Each pair is the median and the maximum."
+    )
+    yield Header(
+        "strategy", "fault", "faults", "exchanges repeated", "rounds lost", "seconds paused", "seconds paused by a join"
+    )
+    ordered = sorted(outcomes, key=lambda outcome: (outcome.fault.strategy, KINDS.index(outcome.fault.kind)))
+    for (strategy, kind), members in groupby(ordered, lambda outcome: (outcome.fault.strategy, outcome.fault.kind)):
+        group = list(members)
+        yield (
+            f"`{strategy}`",
+            kind,
+            len(group),
+            sum(outcome.repeated_exchanges for outcome in group),
+            sum(outcome.lost_rounds for outcome in group),
+            _median_and_maximum([outcome.pause for outcome in group]),
+            _median_and_maximum([outcome.join_pause for outcome in group]),
+        )
+    for outcome in outcomes:
+        if outcome.problems:
+            yield f"Failed: {outcome}"
+
+
+def _median_and_maximum(values: Sequence[float]) -> str:
+    return f"{statistics.median(values):.1f}, {max(values):.1f}"
+
+
+def survival(quick: bool) -> Outputs:
+    logs = ROOT / "build" / "quorum-chaos"
+    shutil.rmtree(logs, ignore_errors=True)
+    outcomes = []
+    for outcome in run_faults(1 if quick else 100, logs):
+        outcomes.append(outcome)
+        print(outcome, file=sys.stderr)
+    yield from summarize(outcomes)
 
 
 def main(args: Sequence[str]) -> int:
@@ -252,17 +358,14 @@ def main(args: Sequence[str]) -> int:
     parser.add_argument("logs", type=Path, help="a new folder for the hosts' output")
     parser.add_argument("faults", type=int, nargs="?", default=100)
     parser.add_argument("seed", type=int, nargs="?", default=0)
-    parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--inside", metavar="STRATEGY", help=argparse.SUPPRESS)
     options = parser.parse_args(args)
     if options.inside:
-        _run_all(options.logs, options.faults, options.seed)
+        _run_all(options.logs, options.faults, options.seed, options.inside)
         return 0
     failed = False
     for outcome in run_faults(options.faults, options.logs, options.seed):
-        verdict = "; ".join(outcome.problems) or "ok"
-        print(
-            f"{outcome.fault}: {verdict}, pause {outcome.pause:.1f} s, {outcome.steps_skipped} steps lost", flush=True
-        )
+        print(outcome, flush=True)
         failed = failed or bool(outcome.problems)
     return int(failed)
 
