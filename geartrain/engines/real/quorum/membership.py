@@ -42,7 +42,7 @@ from geartrain.engines.real.quorum.meeting import (
     must_go_alone,
     plan_round,
 )
-from geartrain.engines.real.quorum.state_transfer import receive_state, send_state
+from geartrain.engines.real.quorum.state_transfer import check_state, receive_state, send_state
 from geartrain.engines.real.quorum.workers import HostWorkers, WorkerHeartbeats
 from geartrain.training.checksum import tensor_checksum
 from geartrain.training.core.context import Context
@@ -185,6 +185,7 @@ class TorchftQuorum(Quorum):
 
     def begin(self, host: QuorumHost) -> None:
         self._host = host
+        check_state(self._state())  # or a host that joins would end this one, in the middle of the job
         self._listen()
         shapes = [f"{name} {p.shape} {p.dtype} {p.requires_grad}" for name, p in host.model.named_parameters()]
         shapes += [f"{name} {tensor.shape}" for name, tensor in host.tensors().items()]
@@ -474,6 +475,10 @@ class TorchftQuorum(Quorum):
 
     # --- state --------------------------------------------------------------------------------------------------------
 
+    def _state(self) -> dict[str, Any]:
+        assert self._shared_state is not None
+        return {"strategy": self._shared_state.shared_state_dict(), "host": self._host.state_dict()}
+
     def _share_state(self, planned: Round, own: Request) -> bool:
         """Bring the hosts that are behind up to date, and return whether this one is."""
         if not planned.behind:
@@ -482,7 +487,7 @@ class TorchftQuorum(Quorum):
         sources = self._find_sources(planned, planned.current)
         state = None
         if self._group.rank() not in sources and self._group.rank() in sources.values():
-            state = {"strategy": self._shared_state.shared_state_dict(), "host": self._host.state_dict()}
+            state = self._state()
         state = self._pass_on(state, sources)
         if own in planned.current:
             return True  # if the transfer has failed, so does the exchange, and all repeat it

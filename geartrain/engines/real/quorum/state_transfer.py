@@ -6,7 +6,7 @@ do not travel.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -23,6 +23,11 @@ from geartrain.training.core.local_shards import local_tensor
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 
 
+def check_state(state: Mapping[str, Any]) -> None:
+    """Raise `ConfigurationError` if `send_state` would."""
+    _dump_state(state, lambda tensor: {})
+
+
 def send_state(links: Links, peers: Sequence[int], state: Mapping[str, Any]) -> None:
     """Send `state` to each of `peers`. Of a DTensor, they get the local shard.
 
@@ -32,20 +37,13 @@ def send_state(links: Links, peers: Sequence[int], state: Mapping[str, Any]) -> 
     """
     tensors: dict[str, Tensor] = {}
 
-    def encode(value: Any) -> dict[str, Any]:
-        if isinstance(value, np.ndarray | np.generic):
-            return {"$array": torch.from_numpy(np.array(value))}
-        if not isinstance(value, Tensor):
-            raise ConfigurationError(
-                f"the state for a host that joins holds {value!r:.80}, which is not plain data\n"
-                "  let state_dict() return tensors, numbers, strings, and lists and dictionaries of them"
-            )
+    def describe(value: Tensor) -> dict[str, Any]:
         tensor = local_tensor(value)
         checksum = tensor_checksum(tensor)
         tensors[checksum] = tensor
         return {"$tensor": [checksum, str(tensor.dtype), list(tensor.shape)]}
 
-    structure = _text_message(dump_tagged_json(state, encode))
+    structure = _text_message(_dump_state(state, describe))
     for peer in peers:
         links.send(peer, STATE_TAG, structure)
     for peer in peers:
@@ -92,6 +90,20 @@ def receive_state(links: Links, peer: int, known: Iterable[Tensor]) -> dict[str,
         return dict(load_tagged_json(structure, {"$tensor": take, "$array": lambda tensor: tensor.numpy()[()]}))
     except (ValueError, TypeError) as error:
         raise RuntimeError(f"a peer has sent an invalid state: {error}") from error
+
+
+def _dump_state(state: Mapping[str, Any], describe: Callable[[Tensor], dict[str, Any]]) -> bytes:
+    def encode(value: Any) -> dict[str, Any]:
+        if isinstance(value, np.ndarray | np.generic):
+            return {"$array": torch.from_numpy(np.array(value))}
+        if not isinstance(value, Tensor):
+            raise ConfigurationError(
+                f"the state for a host that joins holds {value!r:.80}, which is not plain data\n"
+                "  let state_dict() return tensors, numbers, strings, and lists and dictionaries of them"
+            )
+        return describe(value)
+
+    return dump_tagged_json(state, encode)
 
 
 def _text_message(text: bytes) -> Tensor:

@@ -9,6 +9,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.torch_compat import all_gather_single, make_local_store
 from geartrain.common.torch_compat.process_group_registry import temporary_process_groups
 from geartrain.engines.launch.loopback import LOOPBACK_ENV
@@ -16,7 +17,7 @@ from geartrain.engines.launch.rank_log_recorder import RankLogRecorder
 from geartrain.engines.real.quorum import links as links_module
 from geartrain.engines.real.quorum.group import STATE_TAG, QuorumGroup
 from geartrain.engines.real.quorum.links import Endpoint, Links
-from geartrain.engines.real.quorum.state_transfer import receive_state, send_state
+from geartrain.engines.real.quorum.state_transfer import check_state, receive_state, send_state
 from geartrain.perf.trace.rank_log import RankLog
 
 pytestmark = pytest.mark.extended
@@ -110,6 +111,13 @@ def test_state_arrives_without_the_tensors_that_are_known(groups, monkeypatch):
     torch.testing.assert_close(received, state)
     assert received["steps"][0].data_ptr() != received["steps"][1].data_ptr()
     assert sum(sizes) < 1000
+
+
+def test_state_that_could_not_be_sent_is_refused():
+    state = {"steps": [torch.ones(2)], "milestones": {3: 1}}
+    check_state(state)
+    with pytest.raises(ConfigurationError, match="built-in function abs"):
+        check_state({**state, "scale": abs})
 
 
 def test_pickled_state_is_not_loaded(groups, tmp_path):
