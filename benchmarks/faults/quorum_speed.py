@@ -12,11 +12,10 @@ import sys
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from itertools import pairwise
 from pathlib import Path
 
 from benchmarks.common.results import ROOT, Header, Outputs
-from benchmarks.faults.hosts import RENDEZVOUS_ADDRESS, RENDEZVOUS_PORT, Host, create_hosts, preload_modules
+from benchmarks.faults.hosts import RENDEZVOUS_PORT, Host, create_hosts, preload_modules
 from benchmarks.faults.quorum_chaos import TRANSFER_BYTES, WIDTH, bring_back, run_in_namespaces, strike
 from benchmarks.faults.quorum_job import QuorumJob, limit_link
 
@@ -63,18 +62,19 @@ class _RivalJob(QuorumJob):
         elif self._rival == "torchft":
             super().start(host, script=_TORCHFT_WORKER, period=PERIOD)
         else:
-            args = ["--nnodes", str(NUM_HOSTS), "--rdzv-backend", "c10d", "--rdzv-conf", "is_host=false"]
-            args += ["--rdzv-endpoint", f"{RENDEZVOUS_ADDRESS}:{RENDEZVOUS_PORT}"]
+            args = ["--nnodes", str(NUM_HOSTS), "--node-rank", str(self.hosts.index(host))]
+            args += ["--master-addr", self.hosts[0].name, "--master-port", str(RENDEZVOUS_PORT)]
             options.update(lighthouse=None, batch=32 * NUM_HOSTS, out=str(self.logs / "run"))
-            super().start(host, launcher_args=args, **options)
+            # Logging a step would make all hosts communicate.
+            super().start(host, launcher_args=args, log_every=PERIOD, **options)
 
 
-def _time_rounds(job: QuorumJob, count: int) -> float:
-    job.wait_for_steps(job.hosts, 3 * PERIOD)
+def _time_rounds(job: QuorumJob, hosts: Sequence[Host], count: int) -> float:
+    job.wait_for_steps(hosts, 3 * PERIOD)
     begin = time.monotonic()
-    job.wait_for_steps(job.hosts, (count + 1) * PERIOD)
-    ends = [step.time for step in job.steps(job.hosts[0]) if step.time > begin and step.number % PERIOD == 0]
-    return statistics.mean(after - before for before, after in pairwise(ends))
+    job.wait_for_steps(hosts, (count + 1) * PERIOD)
+    ends = [step.time for step in job.steps(hosts[0]) if step.time > begin and step.number % PERIOD == 0]
+    return (ends[-1] - ends[0]) / (len(ends) - 1)
 
 
 def _suffer(job: QuorumJob, victim: Host, kind: str, moment: str) -> float:
@@ -105,7 +105,8 @@ def _measure(logs: Path, rival: str, num_rounds: int, num_faults: int) -> Result
     with _RivalJob(hosts, logs / "job", rival) as job:
         for host in hosts:
             job.start(host)
-        round_seconds = _time_rounds(job, num_rounds)
+        reporting = hosts[:1] if rival == "no quorum" else hosts  # in one launch, only rank 0 runs callbacks
+        round_seconds = _time_rounds(job, reporting, num_rounds)
         shares = []
         for index, (kind, moment) in enumerate(FAULTS[:num_faults]):
             shares.append(_suffer(job, hosts[1 + index // 2 % 2], kind, moment))

@@ -78,8 +78,9 @@ def on_log(metrics: gt.StepMetrics) -> gt.Action | None:
 if __name__ == "__main__":
     options = begin()
     task = build_task(options.pop("width", 16), options.pop("step_seconds", 0.05), **options.pop("task", {}))
+    options.setdefault("log_every", 1)
     try:
-        print(gt.train(task, resume=True, callbacks=on_log, log_every=1, **options), flush=True)
+        print(gt.train(task, resume=True, callbacks=on_log, **options), flush=True)
     except GeartrainError as error:
         print(f"{type(error).__name__}: {error}", flush=True)
         raise SystemExit(1) from None
