@@ -270,9 +270,14 @@ class ADPSGDWorker(Worker):
             self._step_limit = None
 
     def pause(self) -> None:
-        """Let background model averaging run without limit while training is paused, so that no peer is blocked."""
-        if self._averager is not None and self._step_limit is not None:
+        """Let background model averaging run without limit while training is paused, if a peer may wait for it."""
+        if self._averager is None:
+            return
+        if self._step_limit is not None:
             self._averager.set_max_model_exchanges(inf)
+        elif self._strategy.averages_per_step is None and not self._ctx.control_plane.has_virtual_clock:
+            # A watchdog would take endless exchanges for progress, while this worker waits for one that hangs.
+            self._averager.set_max_model_exchanges(0)
 
     def _pause_averaging_on_all_workers(self) -> tuple[int, ...]:
         """Wait until background model averaging has stopped on all ranks. Return the surviving replicas' indices."""
