@@ -195,7 +195,7 @@ BENCHMARKS = (
     Benchmark(
         "quorum-chaos",
         "faults.quorum_chaos:survival",
-        8,
+        5,
         "100 random faults of hosts in a quorum",
         timed=True,
         needs=f"{NAMESPACES}, and the extra `quorum`",
@@ -203,7 +203,7 @@ BENCHMARKS = (
     Benchmark(
         "quorum-speed",
         "faults.quorum_speed:training_shares",
-        3,
+        2.5,
         "DiLoCo in a quorum against torchft's, with and without faults",
         timed=True,
         needs=f"{NAMESPACES}, and the extra `quorum`",

@@ -3,12 +3,13 @@
 import importlib
 import inspect
 import re
+import sys
 from collections import Counter
 
 import pytest
 
 from benchmarks.__main__ import select_benchmarks
-from benchmarks.catalog import BENCHMARKS
+from benchmarks.catalog import BENCHMARKS, NAMESPACES
 from benchmarks.common.results import REGION, ROOT, File, Header, list_pages, publish
 
 PAGES = [path.read_text(encoding="utf-8") for path in (ROOT / "README.md", *list_pages())]
@@ -16,6 +17,8 @@ PAGES = [path.read_text(encoding="utf-8") for path in (ROOT / "README.md", *list
 
 def test_every_benchmark_imports():
     for benchmark in BENCHMARKS:
+        if NAMESPACES in benchmark.needs and sys.platform != "linux":
+            continue
         module, _, name = benchmark.target.partition(":")
         function = getattr(importlib.import_module(f"benchmarks.{module}"), name)
         inspect.signature(function).bind(*benchmark.arguments, *["input"] * benchmark.takes_input, quick=True)

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from pyroute2 import IPRoute
-from torchft.coordination import LighthouseServer
 
 from benchmarks.faults.hosts import RENDEZVOUS_ADDRESS, Host, append_output_to, reap, send_signal
+from geartrain.engines.real.quorum.lighthouse import import_torchft
 
 LIGHTHOUSE = f"{RENDEZVOUS_ADDRESS}:29510"
 WORKER = Path(__file__).with_name("quorum_worker.py")
@@ -66,11 +66,12 @@ class QuorumJob:
 
     def start_lighthouse(self) -> None:
         """Start it with the settings that the documentation gives."""
+        coordination = import_torchft()  # before any fork, so that the hosts inherit it too
         self._lighthouse = os.fork()
         if self._lighthouse == 0:
             try:
                 append_output_to(self.logs / "lighthouse")
-                _server = LighthouseServer(LIGHTHOUSE, self.min_hosts, join_timeout_ms=86_400_000)
+                _server = coordination.LighthouseServer(LIGHTHOUSE, self.min_hosts, join_timeout_ms=86_400_000)
                 signal.pause()
             finally:
                 os._exit(1)
