@@ -195,7 +195,7 @@ BENCHMARKS = (
     Benchmark(
         "quorum-chaos",
         "faults.quorum_chaos:survival",
-        5,
+        6,
         "100 random faults of hosts in a quorum",
         timed=True,
         needs=f"{NAMESPACES}, and the extra `quorum`",

@@ -56,7 +56,8 @@ class WorkerHeartbeats:
         self._thread = None
         if ctx.num_workers > 1:
             group = ctx.workers.inner if isinstance(ctx.workers, ForwardingGroup) else ctx.workers
-            store = group.get_group_store().clone()  # a connection serves one thread at a time
+            shared: Any = group.get_group_store()
+            store = shared.clone()  # a connection serves one thread at a time
             self._thread = threading.Thread(target=self._beat, args=(store,), name="worker heartbeats", daemon=True)
             self._thread.start()
 
