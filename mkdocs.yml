@@ -61,6 +61,7 @@ nav:
   - Research:
       - research/lesson.md
       - research/compare.md
+      - research/search.md
       - research/bandwidth.md
       - research/combine.md
       - research/write-a-strategy.md

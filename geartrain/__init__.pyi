@@ -102,6 +102,8 @@ from .run.compare.comparison import Comparison as Comparison
 from .run.conformance.check import check_strategies as check_strategies
 from .run.conformance.report import StrategyCheckReport as StrategyCheckReport
 from .run.run import Run as Run
+from .run.search.result import SearchResult as SearchResult
+from .run.search.search import search as search
 from .run.self_test import SelfTestReport as SelfTestReport
 from .run.self_test import self_test as self_test
 from .run.train import train as train

@@ -185,16 +185,21 @@ class SimulatedEngineFactory(EngineFactory):
     def __call__(self, cluster: Cluster) -> Engine:
         from geartrain.engines.simulated.engine import SimulatedEngine
 
+        model = self.compute_model(cluster)
+        self._device_notes |= dict.fromkeys(model.cluster_notes(cluster))
+        if model == ConstantCompute(0.0):
+            # No operator needs to be intercepted, which for small models takes longer than running it.
+            return SimulatedEngine(cores=self.cores, device=self._device, timeout=self._timeout)
+        compute = with_eager_timing(model, cluster)
+        return SimulatedEngine(compute, cores=self.cores, device=self._device, timeout=self._timeout)
+
+    def compute_model(self, cluster: Cluster) -> ComputeModel:
+        """Return the estimator of operator times on `cluster`, after measuring them if that is its kind."""
         model_name = self.compute_model_name(cluster)
         if model_name not in self._compute_models:
             measure = self._measure_op_timings if self._task else None
             self._compute_models[model_name] = resolve_compute_model(self._compute_by_cluster[cluster.name], measure)
-        self._device_notes |= dict.fromkeys(self._compute_models[model_name].cluster_notes(cluster))
-        if self._compute_models[model_name] == ConstantCompute(0.0):
-            # No operator needs to be intercepted, which for small models takes longer than running it.
-            return SimulatedEngine(cores=self.cores, device=self._device, timeout=self._timeout)
-        compute = with_eager_timing(self._compute_models[model_name], cluster)
-        return SimulatedEngine(compute, cores=self.cores, device=self._device, timeout=self._timeout)
+        return self._compute_models[model_name]
 
     def compute_model_name(self, cluster: Cluster) -> str:
         return str(self._compute_by_cluster[cluster.name])

@@ -87,6 +87,10 @@ STRATEGY_ALIASES = {
 """Familiar names, and the strategies that they stand for. Results show the strategy, not the alias."""
 
 
+_USER_CLASS_SOURCES: dict[type, str] = {}
+"""The "FILE.py:NAME" of each class that was loaded from a user's file."""
+
+
 def general_strategies() -> dict[str, StrategyEntry]:
     """Return the registered strategies that are not limited to one kind of task, such as graphs."""
     return {name: entry for name, entry in STRATEGY_REGISTRY.items() if entry.kind.task_kind is None}
@@ -126,6 +130,12 @@ def parse(text: str) -> Strategy:
     if name.endswith(".toml"):
         return _strategy_from_toml_file(Path(name), options)
     return _build_named_strategy(name, options)
+
+
+def parsable_text(strategy: Strategy) -> str:
+    """Return the text from which `parse` builds `strategy`. Unlike `str`, it names the file of a user's class."""
+    name, separator, options = str(strategy).partition(":")
+    return _USER_CLASS_SOURCES.get(type(strategy), name) + separator + options
 
 
 def parse_list(text: str) -> list[Strategy]:
@@ -198,6 +208,7 @@ def _load_user_strategy(path: Path, text: str) -> Strategy:
         )
     # Other processes have not imported the file, so unpickling must load the class from it again.
     copyreg.pickle(strategy_class, functools.partial(_pickle_strategy_as_string, f"{path.resolve()}:{class_name}"))
+    _USER_CLASS_SOURCES[strategy_class] = f"{path}:{class_name}"
     return build_strategy(strategy_class, options)
 
 

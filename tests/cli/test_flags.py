@@ -67,6 +67,7 @@ FLAGS = {
     "compare": [
         "--batch",
         "--batch-split",
+        "--budget",
         "--charge-evaluation",
         "--checkpoint-every",
         "--cluster",
@@ -87,6 +88,7 @@ FLAGS = {
         "--plot",
         "--ranks",
         "--resume",
+        "--search",
         "--seeds",
         "--steps",
         "--strategies",

@@ -26,6 +26,7 @@ CLI_ONLY = {
     "overwrite",
     "plot",
     "profile",
+    "search",
     "trace",
     "trust",
     "verbose",
@@ -35,7 +36,7 @@ CLI_ONLY = {
 
 FUNCTIONS = {
     "calibrate": ["calibrate", "profile_device"],
-    "compare": ["compare"],
+    "compare": ["compare", "search"],
     "doctor": ["doctor", "self_test"],
     "plan": ["plan", "plan_many", "sweep_plans"],
     "predict": ["predict", "sweep"],

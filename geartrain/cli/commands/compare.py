@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -25,6 +26,7 @@ from geartrain.cli.flags import (
 )
 from geartrain.cli.output import print_json, print_notes, stdout_console, try_write
 from geartrain.cli.resume_option import resolve_run_folder
+from geartrain.cli.search import search_from_flags, show_search
 from geartrain.cli.world_sizes import parse_batch_sizes, parse_worker_counts
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.usercode.trust_policy import allow_code_from_data_files
@@ -34,6 +36,7 @@ if TYPE_CHECKING:
 
 HELP_EPILOG = (
     "Examples:\n\n"
+    "geartrain compare --search --task digits --cluster ethernet-100m --workers 4 --target-metric 0.9\n\n"
     "geartrain compare ddp local_sgd:period=4 --task my_task.py:task --cluster ethernet-1g --workers 4 "
     "--target-metric 0.9 --seeds 3 --plot accuracy.pdf --keep-models --out runs/a\n\n"
     "geartrain compare ring powersgd --task digits --cluster ethernet-1g,ethernet-10g --workers 4 "
@@ -64,6 +67,19 @@ def compare(
             metavar="LIST",
             help="The strategies, comma-separated. (default: ps,p2p,ddp, or those of a specialized task)",
         ),
+    ] = None,
+    search: Annotated[
+        bool,
+        typer.Option(
+            "--search",
+            help="Race the strategies (default: all), their options, batch sizes and learning rates to the target "
+            "(default: what ddp reaches), and write a config for train. "
+            "It defaults to 4 workers, 3 seeds and --out runs/search.",
+        ),
+    ] = False,
+    budget: Annotated[
+        str | None,
+        typer.Option(metavar="N|TIME", help='Cost of that race, in trainings of ddp or like "30 min". (default: 25)'),
     ] = None,
     cluster: Annotated[
         str,
@@ -190,6 +206,7 @@ def compare(
     from geartrain.engines.launch.launch import current_launch
     from geartrain.results.loader import GRID_FILE
     from geartrain.run.compare.output_folder import restore_arguments
+    from geartrain.run.search.folder import is_search_folder
 
     given = given_parameters(context)
     if names:
@@ -198,31 +215,43 @@ def compare(
         strategies = ",".join(names)
         given |= {"strategies"}
     folder = resolve_run_folder(out, resume)
+    flags: dict[str, Any] = {
+        "task": task,
+        "workload": workload,
+        "strategies": strategies,
+        "cluster": cluster,
+        "workers": parse_worker_counts(workers),
+        "batch": None if batch is None else parse_batch_sizes(batch),
+        "engine": engine,
+        "compute": compute,
+        "batch_split": batch_split,
+        "steps": steps,
+        "seeds": seeds,
+        "lr_scales": lr_scales,
+        "target_loss": target_loss,
+        "target_metric": target_metric,
+        "evaluate_every": evaluate_every,
+        "charge_evaluation": charge_evaluation,
+        "checkpoint_every": checkpoint_every,
+        "keep_models": keep_models,
+        "device": device,
+        "log_to": log_to,
+        "log_every": log_every,
+    }
+    if search or (resume is not None and is_search_folder(resume)):
+        given_flags = {name: value for name, value in {**flags, "budget": budget}.items() if name in given}
+        if max_restarts:
+            given_flags["max_restarts"] = max_restarts
+        run_search = partial(search_from_flags, given_flags, folder, plot, resume is not None, overwrite, jobs, timeout)
+        with allow_code_from_data_files(trust):
+            raise typer.Exit(
+                run_and_report(run_search, lambda found: show_search(found, plot, as_json, details), as_json)
+            )
+    if budget is not None:
+        raise ConfigurationError("--budget limits a search; add --search")
 
     def command() -> Comparison:
-        arguments: dict[str, Any] = {
-            "task": task,
-            "workload": workload,
-            "strategies": strategies,
-            "cluster": cluster,
-            "workers": parse_worker_counts(workers),
-            "batch": None if batch is None else parse_batch_sizes(batch),
-            "engine": engine,
-            "compute": compute,
-            "batch_split": batch_split,
-            "steps": steps,
-            "seeds": seeds,
-            "lr_scales": lr_scales,
-            "target_loss": target_loss,
-            "target_metric": target_metric,
-            "evaluate_every": evaluate_every,
-            "charge_evaluation": charge_evaluation,
-            "checkpoint_every": checkpoint_every,
-            "keep_models": keep_models,
-            "device": device,
-            "log_to": log_to,
-            "log_every": log_every,
-        }
+        arguments = flags
         launch = current_launch()
         # `--out DIR --resume` starts a comparison if the folder has none.
         starts = launch.on_rank_zero(lambda: out is not None and not overwrite and not (out / GRID_FILE).exists())

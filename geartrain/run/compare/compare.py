@@ -159,10 +159,10 @@ def compare(
         >>> [round(result.step_time, 4) for result in found.results]
         [0.206, 0.1996]
     """
-    _check_executor(executor, engine, jobs)
+    check_executor(executor, engine, jobs)
     seed_list = parse_seeds(seeds)
-    scales = _parse_distinct_values("lr_scales", lr_scales, float, "numbers, like 0.3,1,3")
-    batches = _parse_batch_sizes(batch)
+    scales = parse_lr_scales(lr_scales)
+    batches = parse_batch_sizes(batch)
     worker_counts = sorted(resolve_worker_counts(workers))
     # These are read twice, which an iterator would not survive.
     if isinstance(strategies, Iterator):
@@ -215,7 +215,7 @@ def compare(
 
         named = {"task": task, "workload": workload, "strategies": strategies, "cluster": cluster, "compute": compute}
         arguments = {
-            **{name: _saved_name(value) for name, value in named.items()},
+            **{name: saved_name(value) for name, value in named.items()},
             "workers": worker_counts,
             "batch": batches[0] if len(batches) == 1 else batches or None,
             "engine": engine,
@@ -233,7 +233,7 @@ def compare(
             "log_to": log_to,
             "log_every": options.log_every,
         }
-        restorable = all(_is_named(value) for value in named.values())
+        restorable = all(is_named(value) for value in named.values())
         grid = replace(grid, arguments=arguments, restorable=restorable, files=files)
 
         with closing(grid.engines):
@@ -365,7 +365,8 @@ def _longest_covered(lengths: Iterable[int]) -> int:
 # --- arguments ---
 
 
-def _check_executor(executor: object, engine: str, jobs: int | None) -> None:
+def check_executor(executor: object, engine: str, jobs: int | None) -> None:
+    """Raise `ConfigurationError` if an executor is given and cannot be used with these arguments."""
     if executor is None:
         return
     if not callable(getattr(executor, "submit", None)) or isinstance(executor, type):
@@ -379,7 +380,7 @@ def _check_executor(executor: object, engine: str, jobs: int | None) -> None:
         raise ConfigurationError("the executor decides how many runs it executes at once; leave out {}", Option("jobs"))
 
 
-def _parse_batch_sizes(given: int | Iterable[int] | None) -> list[int]:
+def parse_batch_sizes(given: int | Iterable[int] | None) -> list[int]:
     """Return the distinct batch sizes in increasing order, or none for the default."""
     if given is None:
         return []
@@ -389,6 +390,11 @@ def _parse_batch_sizes(given: int | Iterable[int] | None) -> list[int]:
     if not sizes:
         raise ConfigurationError("{} is empty; give one or more batch sizes, like 64 or [64, 128]", Option("batch"))
     return sizes
+
+
+def parse_lr_scales(given: str | Iterable[float] | None) -> tuple[float, ...]:
+    """Return the multiples of the learning rate in a list or a comma-separated string."""
+    return _parse_distinct_values("lr_scales", given, float, "numbers, like 0.3,1,3")
 
 
 def parse_seeds(given: int | str | Iterable[int]) -> tuple[int, ...]:
@@ -430,19 +436,19 @@ def _parse_distinct_values(
     return values
 
 
-def _is_named(value: object) -> bool:
+def is_named(value: object) -> bool:
     """Return whether an argument consists of names and paths, which a file can hold, instead of objects."""
     if isinstance(value, list | tuple):
-        return all(_is_named(item) for item in value)
+        return all(is_named(item) for item in value)
     return value is None or isinstance(value, str | Path)
 
 
-def _saved_name(value: Any) -> str | None:
+def saved_name(value: Any) -> str | None:
     """Return an argument as the command line would give it, with objects replaced by their names."""
     if value is None:
         return None
     if isinstance(value, list | tuple):
-        return ",".join(str(_saved_name(item)) for item in value)
+        return ",".join(str(saved_name(item)) for item in value)
     if isinstance(value, str | Path | Strategy):
         return str(value)
     return str(getattr(value, "name", type(value).__name__))

@@ -94,7 +94,7 @@ def _complete(
             pending.append(index)
 
     try:
-        for index, result in _execute_jobs(grid, pending, progress, executor):
+        for index, result in execute_jobs(grid, pending, progress, executor):
             job = grid.jobs[index]
             comparison.interrupted |= result.interrupted
             if not job.is_baseline:
@@ -121,7 +121,7 @@ def _add_baseline(comparison: Comparison, folder: ComparisonFolder | None, name:
         folder.save_baseline(name, comparison.baselines[name])
 
 
-def _execute_jobs(
+def execute_jobs(
     grid: Grid, indices: Sequence[int], progress: ProgressReporter, executor: Executor | None
 ) -> Iterator[tuple[int, RunResult]]:
     """Yield the index and the result of each job as it finishes, and stop after an interrupted one."""

@@ -1,0 +1,192 @@
+"""Whole searches, on a regression that two workers learn in a few dozen steps."""
+
+import json
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+
+import geartrain as gt
+from geartrain.cli.main import main
+from geartrain.common.errors import ConfigurationError, RunError
+from geartrain.run.search.space import list_families
+from geartrain.strategies import parse
+
+JOB_FILE = """
+from dataclasses import dataclass
+
+import torch
+
+import geartrain as gt
+
+inputs = torch.randn(512, 64, generator=torch.Generator().manual_seed(0)) * torch.logspace(-1, 0, 64)
+targets = inputs.flip(1)
+task = gt.Task(
+    model=lambda: torch.nn.Linear(64, 64),
+    train_data=torch.utils.data.TensorDataset(inputs[64:], targets[64:]),
+    eval_data=torch.utils.data.TensorDataset(inputs[:64], targets[:64]),
+    loss=lambda model, batch: (model(batch[0]) - batch[1]).square().mean(),
+    optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=4.0),
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Mine(gt.LocalSGD):
+    name = "mine"
+    search_space = {"period": (2, 3)}
+"""
+CLUSTER_FILE = """
+name = "slow"
+source = "chosen"
+topology = { kind = "star", link = { bandwidth = "2 Mbit/s", latency = "50 us" } }
+
+[[nodes]]
+count = 2
+device = { name = "slow", flops = { fp32 = "5 MFLOP/s" }, memory = "1 GB", memory_bandwidth = "9 GB/s", source = "-" }
+"""
+TARGET = 0.004
+JOB = {"task": "job.py:task", "cluster": "slow.toml", "workers": 2, "batch": 64, "target_loss": TARGET, "jobs": 1}
+SMALL = {**JOB, "strategies": "job.py:Mine", "seeds": 1}
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    path = tmp_path_factory.mktemp("search")
+    (path / "job.py").write_text(JOB_FILE)
+    (path / "slow.toml").write_text(CLUSTER_FILE)
+    return path
+
+
+@pytest.fixture(autouse=True)
+def in_folder(folder, monkeypatch):
+    monkeypatch.chdir(folder)
+
+
+@pytest.fixture(scope="module")
+def found(folder):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        return gt.search(**SMALL, out="whole")
+
+
+def exit_code(*args):
+    with pytest.raises(SystemExit) as system_exit:
+        main(args)
+    return system_exit.value.code or 0
+
+
+def test_presets_race_without_the_values_that_they_inherit():
+    families = {family.start.name: family for family in list_families(gt.Run(task="digits", workers=1).task, None)}
+    assert set(families["local_sgd"].learning_options) == {"period", "codec", "delay"}
+    assert set(families["ddp"].timing_options) == {"bucket_size", "exchange"}
+    assert not families["fedavg"].learning_options
+    assert "single" not in families
+
+
+def test_an_option_that_the_user_sets_stays():
+    (family,) = list_families(gt.Run(task="digits", workers=1).task, [parse("local_sgd:codec=int8")])
+    assert {variant.codec for variant in family.variants().values()} == {"int8"}
+    assert {variant.period for variant in family.variants().values()} >= {2, 4, 8}
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"workers": 1}, "workers"),
+        ({"cluster": "ethernet-1g,ethernet-10g"}, "one cluster"),
+        ({"resume": True}, "folder"),
+        ({"budget": "soon"}, "budget"),
+        ({"target_loss": 100.0}, "untrained"),
+    ],
+)
+def test_invalid_arguments_are_refused_before_training(change, message):
+    with pytest.raises(ConfigurationError, match=message):
+        gt.search(**{**JOB, **change})
+
+
+@pytest.mark.extended
+def test_a_continued_candidate_learns_like_one_that_was_never_stopped(found, folder):
+    stretches = json.loads((folder / "whole/search.json").read_text())["stretches"]
+    continued = [each for each in found.curves if each.strategy.name == "mine" and len(stretches[str(each)]) > 1]
+    candidate = max(continued, key=lambda each: found.curves[each].steps)
+    last = found.curves[candidate].evaluations[-1]
+    (plain,) = gt.compare(
+        task=gt.Run(task=JOB["task"], workers=1).task.with_lr_scale(candidate.lr_scale),
+        strategies=[candidate.strategy],
+        cluster=JOB["cluster"],
+        workers=2,
+        batch=64,
+        steps=last.steps,
+        jobs=1,
+    ).results
+    assert last.value == pytest.approx(plain.metrics["loss"], rel=1e-5)
+    assert last.seconds == pytest.approx(plain.training_time, rel=0.02)
+
+
+@pytest.mark.extended
+def test_finalists_meet_tuned_rivals_on_a_new_seed(found, folder):
+    rows = {row["strategy"].partition(":")[0]: row for row in found.records()}
+    assert set(rows) == {"mine", "ddp", "single"}
+    assert {run.seed for run in found.comparison.results} == {1}
+    assert rows["mine"]["time_to_target_mean"] < rows["ddp"]["time_to_target_mean"]
+    assert rows["ddp"]["lr_scale"] > 1
+    assert not (folder / "whole/race").exists()
+
+
+@pytest.mark.extended
+def test_the_config_trains_the_winner_to_the_target(found):
+    config = tomllib.loads(found.config_file.read_text())
+    assert (config["batch"], config["lr_scale"]) == (found.winner.batch, found.winner.lr_scale)
+    model = gt.train(**config, engine="simulated", cluster="ethernet-10g", seed=1).model
+    inputs = torch.randn(256, 64) * torch.logspace(-1, 0, 64)
+    assert (model(inputs) - inputs.flip(1)).square().mean() < 1.5 * TARGET
+
+
+@pytest.mark.extended
+def test_an_interrupted_search_resumes_to_the_same_result_without_training_twice(found):
+    finished = []
+
+    def record(update):
+        if update.done > len(finished):
+            finished.append(update.text)
+
+    def interrupt(update):
+        record(update)
+        if len(finished) == 9:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt, match="resume"):
+        gt.search(**SMALL, out="broken", progress=interrupt)
+    before = set(finished)
+    finished.clear()
+    with ThreadPoolExecutor(1) as executor:
+        resumed = gt.search(**{**SMALL, "jobs": None}, out="broken", resume=True, executor=executor, progress=record)
+    assert resumed.records() == found.records()
+    assert list(map(str, resumed.curves)) == list(map(str, found.curves))
+    assert len(before & set(finished)) <= 1  # the one that was interrupted before it could be saved
+
+
+@pytest.mark.slow
+def test_the_command_resumes_from_the_folder_alone_and_refuses_another_job(found, capsys):
+    assert exit_code("compare", "--resume", "whole", "--trust", "--json") == 0
+    assert json.loads(capsys.readouterr().out)["winner"] == found.train_options()
+    assert (found.out / "race.svg").exists()
+    with pytest.raises(ConfigurationError, match="target_loss"):
+        gt.search(**{**SMALL, "target_loss": 0.003}, out="whole", resume=True)
+    assert exit_code("compare", "--resume", "whole", "--trust", "--keep-models") == 2
+
+
+@pytest.mark.slow
+def test_without_a_target_it_takes_what_ddp_reaches():
+    result = gt.search(**{**JOB, "target_loss": None, "batch": None}, steps=30, seeds=1, evaluate_every=5)
+    ddp = gt.train(JOB["task"], workers=2, steps=30, engine="simulated", cluster=JOB["cluster"])
+    assert ddp.metrics["loss"] <= result.target <= 1.02 * ddp.metrics["loss"]
+    assert result.winner is not None
+
+
+@pytest.mark.slow
+def test_a_target_out_of_reach_is_an_error_and_more_steps_continue():
+    with pytest.raises(RunError, match="did not reach"):
+        gt.search(**SMALL, steps=3, out="short")
+    assert gt.search(**SMALL, steps=100, out="short", resume=True).winner is not None
