@@ -273,8 +273,8 @@ def attach(hosts, logs):
 @scenario
 def auto_is_chosen_together_and_taken_over(hosts, logs):
     for host in hosts[:2]:  # the third has a fast link, on which it would choose something else
-        limit_link(host, 500e3)
-    second, third = kill_and_join(hosts, logs / "train", steps=40, width=200, strategy="auto")
+        limit_link(host, 4e6)
+    second, third = kill_and_join(hosts, logs / "train", steps=30, width=200, strategy="auto")
     assert second["chosen"] == third["chosen"] != "ddp"
     assert "Measured" in second["choice"] and "Measured" not in third["choice"]
     own_loop(hosts, logs / "attach", "plain", "auto")

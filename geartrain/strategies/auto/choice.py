@@ -34,9 +34,9 @@ _NUM_SMALL_BUCKETS = 8
 _MAX_LISTED_VALUES = 8
 
 _CHOICE_TOKEN = re.compile(
-    r"(replicate=)?(single|ddp|local_sgd|diloco|fsdp|hsdp|parallel)"
-    r"|codec=(bf16|int8|int4|low_rank|top_k)"
-    r"|(period|delay|rank|density|error_feedback|bucket_size|dp_shard|num_microbatches|activation_checkpoint)=[\w.]+"
+    r"(replicate=)?(single|ddp|local_sgd|fsdp|hsdp|parallel)"
+    r"|codec=(bf16|int8|int4|low_rank)"
+    r"|(period|rank|bucket_size|dp_shard|num_microbatches|activation_checkpoint)=[\w.]+"
 )
 
 
@@ -120,6 +120,8 @@ def choose(job: AutoJob) -> Choice:
             period=_exchange_strategy(strategy).steps_per_period,
         )
         estimates.append(estimate)
+        if strategy == base and estimate.step_time <= rule.TOLERANCE * evaluated.cost.compute:
+            break  # the rule would take no other, and predicting a codec takes seconds of imports
     index = rule.choose(estimates, job.steps)
     chosen = estimates[index]
 

@@ -11,20 +11,21 @@ STEP_FACTORS = {
     "ddp:codec=int8": 1.0,
     "ddp:codec=int4": 1.05,
     "ddp:codec=low_rank,rank=4": 1.25,
-    "local_sgd:period=2,codec=int8": 1.25,
-    "local_sgd:period=8,codec=int8": 1.4,
+    "local_sgd:period=4,codec=int4": 1.3,
     "local_sgd:period=8,codec=int4": 1.4,
-    "local_sgd:period=32,codec=int8": 1.95,
+    "local_sgd:period=16,codec=int4": 1.65,
+    "local_sgd:period=32,codec=int4": 1.95,
 }
 """The combinations, mildest first, and the steps that each needs to a target as a multiple of those of `ddp`.
 
-Source: the benchmark `auto-rule`, for the model that suffered more.
+Source: the benchmark `auto-rule`, for the model that suffered more, rounded up. Since four bits cost 2 %, eight and
+sixteen are taken to cost nothing.
 """
 
 LONGEST_PERIOD = 32
 
 MIN_ROUNDS = 8
-"""A run must have this many periods. Those that the factors come from had no fewer."""
+"""A run must have this many periods, as those had from which the factors come."""
 
 MIN_GAIN = 1.25
 """How many times as soon an inexact combination must be expected at the target. Other models may suffer more."""

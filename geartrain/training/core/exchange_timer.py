@@ -46,7 +46,7 @@ class ExchangeTimer:
     """Logs a hint once. It reads the clock, which waits for the GPU, only in the first few steps, and sends nothing.
 
     Args:
-        get_hint: Returns the text. That takes up to a second.
+        get_hint: Returns the text. That may take seconds.
         patience: The seconds of waiting after which the hint is worth that.
     """
 
@@ -67,7 +67,6 @@ class ExchangeTimer:
             wait()
             self._hint_if_due()
             return
-        # Only the stream that computes counts, or the time would include the exchange that overlaps with backward.
         begin = self._ctx.clock.now()
         wait()
         end = self._ctx.clock.now()
