@@ -93,6 +93,7 @@ class RunSetup(BaseModel):
         lower_is_better: The metrics that improve by falling.
         injects_faults: Whether the cluster has planned events.
         is_own_baseline: Whether one worker alone runs this strategy, because a plain loop would do other work.
+        has_clients: Whether the training data belongs to clients.
         config: Everything else that affects the run, such as all options of the strategy and the whole cluster.
     """
 
@@ -122,6 +123,7 @@ class RunSetup(BaseModel):
     lower_is_better: tuple[str, ...] = ()
     injects_faults: bool = False
     is_own_baseline: bool = False
+    has_clients: bool = False
     config: dict[str, Any] = Field(default_factory=dict)
 
     @property
@@ -605,6 +607,8 @@ class RunResult(RunSetup):
             fields.append(("Best", text))
         fields.append(("Run", f"{self.label} on {self.workers} worker(s), global batch {self.batch}"))
         fields += self.choice.items()
+        if self.has_clients and self.steps_per_period > 1:
+            fields.append(("Rounds", self._describe_rounds()))
         if self.metrics.keys() - {TRAINING_SET_LOSS}:
             fields.append(("Metrics", f"{format_metrics(self.metrics)} on the evaluation data"))
         replicas = self.replica_metrics.get(self.steps, {}).get(self.metric_name)
@@ -626,6 +630,14 @@ class RunResult(RunSetup):
         for rank, reason in self.lost_workers.items():
             fields.append(("Note", f"worker {rank} was lost: {reason}"))
         return [Paragraph(text, label=label) for label, text in fields]
+
+    def _describe_rounds(self) -> str:
+        fields = self.config.get("strategy_fields", {})
+        rounds, rest = divmod(max(0, self.steps - fields.get("warmup", 0)), self.steps_per_period)
+        text = f"{rounds} of {self.steps_per_period} steps"
+        if rest:
+            text += f", and one that ended after {rest} step(s)"
+        return text
 
     def learning_curve_figures(self) -> list[FigureView]:
         """Return a figure of the training loss, and one for each metric of the periodic evaluations."""

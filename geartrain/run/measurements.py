@@ -92,6 +92,14 @@ def global_losses(logs: Sequence[RankLog]) -> dict[int, float]:
     return losses
 
 
+def idle_steps(logs: Sequence[RankLog]) -> set[int]:
+    """Return the steps, counted from 1, that all workers sat out, as when a round's clients have made their epochs."""
+    entries = _worker_steps(logs)
+    sat_out = {entry.step + 1 for entry in entries if entry.values.get("samples") == 0}
+    trained = {entry.step + 1 for entry in entries if entry.values.get("samples") != 0}
+    return sat_out - trained
+
+
 def empty_step_warnings(logs: Sequence[RankLog]) -> list[str]:
     """Return a warning if in most steps the loss counted no items on any worker."""
     steps = set()

@@ -43,7 +43,7 @@ from geartrain.training.checkpoint.retention import Retention
 from geartrain.training.checkpoint.serialization import read_state
 from geartrain.training.core.sparse_gradients import reject_sparse_gradients
 from geartrain.training.core.strategy import Strategy, check_batch_size
-from geartrain.training.task.definition import Task, data_sources, plateau_mode
+from geartrain.training.task.definition import Task, data_sources, has_clients, plateau_mode
 from geartrain.training.task_host import QuorumConfig
 from geartrain.training.trainer import Trainer
 
@@ -351,5 +351,6 @@ def describe_run(run: Run, options: RunOptions, engines: EngineFactory, command:
         lower_is_better=tuple(sorted(task.lower_is_better)),
         injects_faults=bool(run.cluster.events),
         is_own_baseline=task.kind is not None and task.kind.exclusive,
+        has_clients=has_clients(task),
         config=to_jsonable(config),
     )

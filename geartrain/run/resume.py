@@ -13,7 +13,7 @@ from geartrain.common.options import Option
 from geartrain.common.output_files import make_folder, write_files_atomically
 from geartrain.perf.trace.run_files import MAX_RUN_FILE_BYTES, RUN_FILE, pretty_json
 from geartrain.results.run_result import Metric
-from geartrain.run.measurements import global_losses, mean_strategy_metrics
+from geartrain.run.measurements import global_losses, idle_steps, mean_strategy_metrics
 from geartrain.run.preflight import Preflight
 from geartrain.training.checkpoint.files import (
     CheckpointMetadata,
@@ -94,11 +94,13 @@ def recover_history(folder: Path, start: CheckpointMetadata) -> tuple[History, l
         for name, values in saved.strategy_metrics.items():
             earlier = {step: value for step, value in values.items() if step <= start.step}
             history.strategy_metrics.setdefault(name, {}).update(earlier)
+    idle: set[int] = set()
     for logs in read_saved_logs(start):
         with suppress(TypeError, KeyError):  # invalid logged values are reported as missing below
             history.losses.update(global_losses(logs or ()))
+            idle.update(idle_steps(logs or ()))
             history.strategy_metrics.update(mean_strategy_metrics(logs or (), history.strategy_metrics))
-    missing = start.step - len(history.losses)
+    missing = start.step - len(history.losses.keys() | idle)
     if missing > 0:
         notes.append(f"the logs in {str(start.path.parent)!r} have no valid loss for {missing} earlier step(s)")
     make_folder(history_path.parent)  # `start` may be in the folder of another run

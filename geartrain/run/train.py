@@ -39,6 +39,7 @@ from geartrain.training.checkpoint.disks import SHARED_DISK, Disks, shared_stora
 from geartrain.training.checkpoint.files import list_checkpoints
 from geartrain.training.checkpoint.final_model import MODEL_DIR, WEIGHTS_DIR
 from geartrain.training.compilation import check_can_compile
+from geartrain.training.rounds import short_round_warnings
 from geartrain.training.task.definition import Task
 from geartrain.training.task.dry_run import check_has_metric, is_builtin, validate_task
 
@@ -170,6 +171,7 @@ def open_training(run: Run, options: RunOptions, config: TrainConfig) -> Iterato
                 options = replace(options, steps=steps)
                 preflight = preflight.with_notes(*epoch_notes)
             warnings = (*warnings, *task.warnings_for_steps(options.steps))
+            warnings = (*warnings, *short_round_warnings(run.strategy, options.steps))
         preflight = replace(preflight, warnings=warnings, config_file=format_config(config, run))
         if not is_builtin(task) and not launch.is_simulated:  # a simulated process cannot start another simulation
             tried = launch.on_rank_zero(lambda: _with_trial_findings(given_task, run, options, preflight))

@@ -132,6 +132,18 @@ def with_period_of_epochs(strategy: Strategy, task: Task, num_workers: int, batc
     return fitted
 
 
+def short_round_warnings(strategy: Strategy, steps: int) -> list[str]:
+    """Return a warning if a run of `steps` ends within a round whose length `local_epochs` has set."""
+    period = strategy.steps_per_period
+    rest = steps % period
+    if strategy.local_epochs is None or not rest:
+        return []
+    return [
+        f"with local_epochs={strategy.local_epochs} a round has {period} steps, but the last one has only {rest}, so "
+        f"its clients may not finish their epochs; give a multiple of {period} steps, such as {steps - rest + period}"
+    ]
+
+
 class Rounds:
     """One worker's part in a `ClientPlan`. Create it before the strategy, which may ask for the members.
 

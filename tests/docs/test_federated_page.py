@@ -1,4 +1,4 @@
-"""Compares SCAFFOLD, FedBuff and Flower's clients, as docs/research/federated.md has them, with plain loops."""
+"""Compares the methods and the clients of docs/research/federated.md with plain loops."""
 
 import runpy
 import sys
@@ -38,6 +38,22 @@ def gradient(point, batch):
     model = build()
     nn.utils.vector_to_parameters(point.clone(), model.parameters())
     return nn.utils.parameters_to_vector(torch.autograd.grad(loss(model, batch), list(model.parameters())))
+
+
+@pytest.mark.parametrize(("clients", "workers", "options"), [(7, 2, ""), (5, 5, ",participation=0.4")])
+def test_fedprox_equals_a_plain_loop(clients, workers, options):
+    result = train(sgd_task(clients), f"fedprox.py:FedProx:mu=2,period=6,local_epochs=2{options}", 18, workers)
+    shared = weights(build())
+    for index in range(3):
+        datasets = [client_data(client) for client in draw(clients, 2, 0, index)]
+        total = torch.zeros_like(shared)
+        for data in datasets:
+            local = shared
+            for batch in 2 * list(DataLoader(data, LOCAL_BATCH)):
+                local = local - LR * (gradient(local, batch) + 2 * (local - shared))
+            total += len(data) * local
+        shared = total / sum(map(len, datasets))
+    torch.testing.assert_close(weights(result.model), shared, **CLOSE)
 
 
 def plain_scaffold(cohorts, num_clients, global_lr=1.0):

@@ -1,6 +1,7 @@
 """Tests of clients that own their data, are drawn for rounds, keep state, and come and go."""
 
 import copy
+import re
 from dataclasses import dataclass
 
 import pytest
@@ -212,6 +213,50 @@ def test_period_fits_the_epochs_of_the_largest_client():
     assert train(regression(), "fedavg:local_epochs=2", 6, workers=5).steps_per_period == 6
     with pytest.raises(gt.GeartrainError, match=r"client \d+ has"):
         train(regression(clients=50), "fedavg:period=1,local_epochs=2", 2)
+
+
+def test_result_counts_the_rounds_and_warns_of_unfinished_epochs():
+    whole = train(regression(), "fedavg:local_epochs=2", 12, workers=5)
+    short = train(regression(), "fedavg:local_epochs=2", 14, workers=5)
+    (warning,) = set(short.warnings) - set(whole.warnings)
+    assert "18" in warning
+    (rounds,) = [field.text for field in short.summary_fields() if field.label == "Rounds"]
+    assert re.findall(r"\d+", rounds) == ["2", "6", "2"]
+
+
+def test_local_batch_may_be_the_whole_data_of_the_largest_client():
+    data = client_data(4)
+    task = regression(train_data=data, partition=[[0, 1], [2, 3, 4, 5, 6, 7]])
+    result = train(task, "fedavg:period=1,local_epochs=1", 1, workers=2, batch=12)
+    model = build()
+    loss(model, data[:8]).backward()
+    build_optimizer(model).step()
+    torch.testing.assert_close(weights(result.model), weights(model), rtol=1e-6, atol=1e-7)
+
+
+def test_steps_that_all_clients_sat_out_are_not_missing_after_a_resume(tmp_path):
+    options = {"task": regression(), "strategy": "fedavg:period=4,local_epochs=1", "workers": 2, "out": tmp_path}
+    first = train(steps=4, **options)
+    assert sorted(first.losses) == [1, 2]
+    assert set(train(steps=8, resume=True, **options).notes) <= set(first.notes)
+
+
+def test_held_out_data_of_all_clients_stands_in_for_eval_data():
+    task = regression(clients=6, eval_partition=lambda client: client_data(client + 20))
+    result = train(task, "fedavg:period=2", 4, workers=2, evaluate_every=2)
+    together = ConcatDataset([client_data(client + 20) for client in range(6)])
+    expected = loss(result.model, next(iter(DataLoader(together, len(together))))).item()
+    assert result.metrics["loss"] == pytest.approx(expected)
+    assert result.evaluations[4]["loss"] == pytest.approx(expected)
+    assert result.evaluations[2]["loss"] != pytest.approx(expected)
+
+
+def test_comparison_does_not_advise_clients_to_pool_their_data():
+    task = regression(clients=4, eval_partition=client_data)
+    options = {"cluster": CLUSTER, "workers": 2, "batch": 8, "steps": 8, "jobs": 1, "progress": False}
+    (verdict,) = gt.compare(task=task, strategies=["fedavg", "local_sgd"], **options).verdicts
+    assert verdict.speedup < 1
+    assert verdict.pays is None
 
 
 def recording_task(seen, **changes):

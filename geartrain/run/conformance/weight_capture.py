@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook, register_module_forward_pre_hook
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import ConcatDataset
 
 from geartrain.perf.workload.spec import Block
 from geartrain.training.task.batch import Batch, Batches
@@ -159,9 +158,7 @@ class WeightCaptureTask(Task):
         if not isinstance(batches, ShardedBatches):
             return batches
         if batches.source.has_clients:  # no single process has the batches and the weights of clients
-            source = pooled_source(batches.source)
-            if source.size is not None and source.size < batch:
-                source = replace(source, data=ConcatDataset([source.dataset] * batch))
+            source = pooled_source(batches.source, batch)
             batches = ShardedBatches(source, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
         if self._load_global_batch:
             # Every worker loads the whole global batch and slices it, so that all draw the same random transforms.

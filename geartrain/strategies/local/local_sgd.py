@@ -6,7 +6,7 @@ This file has the options and the schedule of all methods with local steps. `fra
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, replace
 from typing import Annotated, Any, ClassVar, Literal
@@ -600,6 +600,11 @@ class LocalSGDHooks(StepHooks):
 
     # --- a subclass's own exchange ------------------------------------------------------------------------------------
 
+    def shared_parameters(self) -> Iterator[tuple[nn.Parameter, Tensor]]:
+        """Yield each trained parameter with its value in the shared model, from which the round began. Do not write."""
+        for fragment in self._fragments.values():
+            yield from fragment.theta.param_views()
+
     def round_message(self) -> Tensor | None:
         """Return a tensor to sum over the members of the round that starts, of the same shape on all workers.
 
@@ -610,6 +615,8 @@ class LocalSGDHooks(StepHooks):
 
     def after_round(self, own: Tensor, total: Tensor) -> None:
         """Receive the sum of the members' `round_message`, once the round has succeeded. Called on every worker.
+
+        The model still has this worker's own weights. The round's result is in `shared_parameters`.
 
         Args:
             own: This worker's part of `total`: its message, or zeros if its steps did not count.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import reprlib
 from collections.abc import Iterable, Iterator, Sized
 from dataclasses import dataclass, replace
@@ -10,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import Subset
+from torch.utils.data import ConcatDataset, Subset
 
 from geartrain.common.errors import GeartrainError, TaskError
 from geartrain.common.seeding import derive_seed
@@ -167,11 +168,24 @@ def _call_partition(source: DataSource, client: int) -> ClientData | None:
     return ClientData(own, np.arange(own.size))
 
 
-def pooled_source(source: DataSource) -> DataSource:
-    """Return data like that of all clients together, which belongs to nobody. Without `train_data`, it is one's."""
+def datasets_of_clients(source: DataSource, count: int) -> Iterator[DataSource]:
+    """Yield what the function `source.partition` gives each of `count` clients, unless that is empty."""
+    for client in range(count):
+        data = _call_partition(source, client)
+        if data is not None:
+            yield data.source
+
+
+def pooled_source(source: DataSource, batch: int) -> DataSource:
+    """Return data like that of all clients together, which belongs to nobody. Without `train_data`, it is one's.
+
+    It is repeated to fill a global `batch`, which exceeds it if the local batch is that of the largest client.
+    """
     if "_pooled" not in vars(source):
         vars(source)["_pooled"] = _pool(source)
     pooled: DataSource = vars(source)["_pooled"]
+    if pooled.size and pooled.size < batch:
+        return replace(pooled, data=ConcatDataset([pooled.dataset] * math.ceil(batch / pooled.size)))
     return pooled
 
 

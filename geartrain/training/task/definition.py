@@ -30,7 +30,7 @@ from geartrain.perf.cluster.batch_split import DEFAULT_BATCH_PER_WORKER
 from geartrain.perf.workload.spec import Block
 from geartrain.training.task.batch import Batch, Batches, SplitFn
 from geartrain.training.task.client_batches import ClientBatches
-from geartrain.training.task.clients import pooled_source
+from geartrain.training.task.clients import datasets_of_clients, pooled_source
 from geartrain.training.task.data_source import DataSource
 from geartrain.training.task.kind import TaskKind
 from geartrain.training.task.loss import BatchLoss
@@ -116,6 +116,7 @@ class Task(CloudpickleMixin):
             workers, each worker runs one that is drawn at random in each round.
         eval_partition: Each client's held-out data: a list of indices into `eval_data`, or a function as above.
             Default: `eval_data` is divided so that each client has its own mix of classes, if there are classes.
+            Without `eval_data`, metrics and targets use the held-out data of all `clients`, if their number is given.
         loader_workers: Processes per rank that load training batches ahead. They do not change the batches.
         eval_batch_size: Samples per evaluation batch.
         split_batch: Maps `(batch, start, stop)` to the batch of those samples. If given, every worker collates the
@@ -332,18 +333,23 @@ class Task(CloudpickleMixin):
         return torch.autocast(device.type, self.autocast, cache_enabled=False)
 
     def evaluate(self, model: nn.Module) -> dict[str, float]:
-        """Return the metrics on `eval_data`, the main one first. Empty without such data, or for a meta model.
+        """Return the metrics on `eval_batches`, the main one first. Empty without any, or for a meta model.
 
         Call this through `evaluate_metrics`, which sets eval mode and protects the training state.
         """
-        if self._parts.eval_data is None or next(model.parameters()).is_meta:
+        has_data = self._parts.eval_data is not None or self._parts.client_eval_data is not None
+        if not has_data or next(model.parameters()).is_meta:
             return {}
         return average_batch_metrics(evaluate_batches(self, model))
 
     def eval_batches(self) -> Iterator[Batch]:
-        """Yield the batches of `eval_data`, if any."""
-        if self._parts.eval_data is not None:
-            yield from self._parts.eval_data.unshuffled_batches(self._parts.eval_batch_size)
+        """Yield the batches of `eval_data`, or without it those of each client's held-out data, if any."""
+        parts = self._parts
+        if parts.eval_data is not None:
+            yield from parts.eval_data.unshuffled_batches(parts.eval_batch_size)
+        elif parts.client_eval_data is not None and parts.train_data is not None:
+            for source in datasets_of_clients(parts.client_eval_data, parts.train_data.num_clients or 0):
+                yield from source.unshuffled_batches(parts.eval_batch_size)
 
     def evaluate_batch(self, model: nn.Module, batch: Batch) -> dict[str, tuple[float, float]]:
         """Return each metric's mean over `batch` and the number of items that it averages."""
@@ -375,7 +381,7 @@ class Task(CloudpickleMixin):
         if source.has_clients and (num_workers > 1 or source.data is None):
             return ClientBatches(source, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
         if source.has_clients:  # a single worker is the baseline that has all the data
-            source = pooled_source(source)
+            source = pooled_source(source, batch)
         return ShardedBatches(source, rank=rank, num_workers=num_workers, batch=batch, seed=seed)
 
     def num_train_samples(self) -> int | None:
@@ -473,6 +479,12 @@ def data_sources(task: Task) -> dict[str, DataSource]:
     if evaluates_by_batches(task) and task._parts.eval_data is not None:
         sources["eval_data"] = task._parts.eval_data
     return sources
+
+
+def has_clients(task: Task) -> bool:
+    """Return whether the training data of `task` belongs to clients."""
+    source = data_sources(task).get("train_data")
+    return source is not None and source.has_clients
 
 
 def held_out_sources(task: Task) -> tuple[DataSource | None, DataSource | None]:
