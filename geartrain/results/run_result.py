@@ -634,7 +634,7 @@ class RunResult(RunSetup):
     def _describe_rounds(self) -> str:
         fields = self.config.get("strategy_fields", {})
         rounds, rest = divmod(max(0, self.steps - fields.get("warmup", 0)), self.steps_per_period)
-        text = f"{rounds} of {self.steps_per_period} steps"
+        text = f"{rounds}, each of {self.steps_per_period} steps"
         if rest:
             text += f", and one that ended after {rest} step(s)"
         return text

@@ -259,6 +259,30 @@ def test_comparison_does_not_advise_clients_to_pool_their_data():
     assert verdict.pays is None
 
 
+def build_with_batch_norm():
+    return nn.Sequential(nn.BatchNorm1d(3, dtype=torch.float64), build())
+
+
+def test_clients_with_batch_norm_equal_a_plain_loop_and_get_no_warning():
+    data = client_data(4)
+    parts = [[0, 1, 2], [3, 4, 5, 6]]
+    task = regression(model=build_with_batch_norm, train_data=data, partition=parts)
+    result = train(task, "fedavg:period=1,local_epochs=1,reset_optimizer=true", 3, workers=2)
+    shared = build_with_batch_norm()
+    for _ in range(3):
+        mean = dict.fromkeys(shared.state_dict(), 0)
+        for part in parts:
+            model = copy.deepcopy(shared)
+            loss(model, data[part]).backward()
+            build_optimizer(model).step()
+            for name, value in model.state_dict().items():
+                mean[name] = mean[name] + value.double() * len(part) / 7
+        mean["0.num_batches_tracked"] = model[0].num_batches_tracked
+        shared.load_state_dict(mean)
+    torch.testing.assert_close(result.model.state_dict(), shared.state_dict(), rtol=1e-6, atol=1e-7)
+    assert not result.warnings
+
+
 def recording_task(seen, **changes):
     """Appends the client of each training step of a simulated worker to `seen`."""
 

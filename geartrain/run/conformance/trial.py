@@ -28,7 +28,7 @@ from geartrain.run.arguments import resolve_cluster
 from geartrain.run.conformance.checks import BATCH_PER_WORKER, ConformanceSuite
 from geartrain.run.run import Run
 from geartrain.strategies import parse
-from geartrain.training.task.definition import Task
+from geartrain.training.task.definition import Task, has_clients
 
 _STEPS = 3
 _MAX_WORKERS = 8
@@ -196,6 +196,9 @@ class TaskTrial:
             return TrialFinding(NOT_CHECKED_NOTE.format(check, outcome.message.rpartition(": ")[2]))
         if check == "resume":
             return TrialFinding(RESUME_WARNING.format(outcome.parameter), is_warning=self.is_resumed)
+        trains_alone = has_clients(self.task) and run.strategy.effect != "exact"
+        if trains_alone and not run.strategy.may_use_microbatches(run.workers):
+            return None  # each client has a batch of its own, which nothing splits
         return TrialFinding(SPLIT_WARNING.format(outcome.parameter, suite.split_advice(strategy)), is_warning=True)
 
 
