@@ -20,9 +20,9 @@ from geartrain.integrations.strategy_state import StrategyStateStore
 from geartrain.run import arguments
 from geartrain.training.checkpoint.serialization import report_invalid_state
 from geartrain.training.core.buckets import trainable_parameters
-from geartrain.training.core.protocols import ChoosesStrategy
 from geartrain.training.core.strategy import Strategy
 from geartrain.training.user_loop.attach import attach, attached
+from geartrain.training.user_loop.choice import ChoosesStrategy
 
 STATE_FOLDER_SUFFIX = ".geartrain"
 """Suffix of the folder, next to or inside a library's checkpoint, that holds the strategy's state."""

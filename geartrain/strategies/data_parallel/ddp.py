@@ -7,7 +7,7 @@ import pkgutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from geartrain.common.errors import IncompatibleComponents, StrategyError
 from geartrain.distributed import cost_terms
@@ -19,7 +19,15 @@ from geartrain.perf.compute.models import ComputeTimeFn
 from geartrain.perf.gradient_buckets import DEFAULT_BUCKET_SIZE
 from geartrain.perf.graph.checkpointed_workload import checkpointed_workload
 from geartrain.strategies.checkpointing import CheckpointingStrategy
-from geartrain.training.core.strategy import Equivalence, OnResize, Paper, Requirements, Roles, TrainingEffect
+from geartrain.training.core.strategy import (
+    Equivalence,
+    OnResize,
+    Paper,
+    Requirements,
+    Roles,
+    SearchSpace,
+    TrainingEffect,
+)
 from geartrain.training.core.strategy_options import Range, Size
 
 if TYPE_CHECKING:
@@ -122,7 +130,7 @@ class DDP(ExchangeOptions, WholeModelStrategy):
         venue="arXiv 1909.02061",
         section="abstract; the analytical models are derived, the paper's own were not read",
     )
-    search_space = {
+    search_space: ClassVar[SearchSpace] = {
         "bucket_size": (5 * 2**20, 25 * 2**20, 50 * 2**20, 100 * 2**20, 200 * 2**20),
         "exchange": ("auto", "ring", "hierarchical", "halving_doubling", "tree"),
         "codec": ("none", "bf16", "int8", "int4"),

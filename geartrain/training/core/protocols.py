@@ -10,7 +10,6 @@ from typing import Protocol, runtime_checkable
 from torch import nn
 
 from geartrain.training.core.optimizer_step import OptimizerStep
-from geartrain.training.core.strategy import Strategy
 from geartrain.training.task.batch import Batches
 
 
@@ -44,19 +43,6 @@ class EndsEarly(Protocol):
 
     def has_completed_schedule(self, total_steps: int) -> bool:
         """Return whether the schedule has reached `total_steps`, which ends the training. All workers must agree."""
-
-
-@runtime_checkable
-class ChoosesStrategy(Protocol):
-    """`StepHooks` that choose a strategy after the first steps of a user's loop, and only then join a quorum.
-
-    Attributes:
-        chosen: That strategy, or None before the choice.
-        remaining_steps: How many steps the loop will take. A library that knows sets it before the first one.
-    """
-
-    chosen: Strategy | None
-    remaining_steps: int | None
 
 
 @runtime_checkable

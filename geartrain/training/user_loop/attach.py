@@ -18,11 +18,11 @@ from geartrain.training.core.buckets import trainable_parameters
 from geartrain.training.core.context import Context
 from geartrain.training.core.hooks import TrainingLoop, hint_if_slow
 from geartrain.training.core.initial_sync import broadcast_initial_state, check_same_configuration
-from geartrain.training.core.protocols import ChoosesStrategy
 from geartrain.training.core.quorum import unsupported_strategy_error
 from geartrain.training.core.shardability import reject_lbfgs
 from geartrain.training.core.strategy import Requirements, Strategy
 from geartrain.training.user_loop.attached_strategy import AttachedStrategy
+from geartrain.training.user_loop.choice import ChoosesStrategy
 from geartrain.training.user_loop.fsdp_replicas import attach_to_shards, sharded_replica_context
 from geartrain.training.user_loop.hook_dispatch import HookDispatcher
 from geartrain.training.user_loop.loop_host import LoopHost

@@ -1,0 +1,20 @@
+"""What a user's loop sees of hooks that choose their strategy."""
+
+from __future__ import annotations
+
+from typing import Protocol, runtime_checkable
+
+from geartrain.training.core.strategy import Strategy
+
+
+@runtime_checkable
+class ChoosesStrategy(Protocol):
+    """`StepHooks` that choose a strategy after the first steps of a user's loop, and only then join a quorum.
+
+    Attributes:
+        chosen: That strategy, or None before the choice.
+        remaining_steps: How many steps the loop will take. A library that knows sets it before the first one.
+    """
+
+    chosen: Strategy | None
+    remaining_steps: int | None
