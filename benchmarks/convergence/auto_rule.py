@@ -27,22 +27,18 @@ MAX_STEPS = 480
 EVALUATE_EVERY = 16
 COMBINATIONS = (
     "ddp",
-    "local_sgd:period=8,codec=int8",
-    "local_sgd:period=8,codec=int8,delay=8",
-    "local_sgd:period=32,codec=int8",
-    "local_sgd:period=2,codec=int8",
     "ddp:codec=int4",
     "ddp:codec=low_rank,rank=4",
     "ddp:codec=top_k",
-    "diloco:period=8,codec=int8",
-    "local_sgd:period=8,codec=int4",
-    "ddp:codec=int8",
-    "ddp:delay=1",
-    "local_sgd:period=16,codec=int4",
+    "local_sgd:period=2,codec=int8",
     "local_sgd:period=4,codec=int4",
-    "local_sgd:period=2,codec=int8,delay=2",
-    "local_sgd:period=32,codec=int8,delay=32",
-    "ddp:codec=bf16",
+    "local_sgd:period=8,codec=int8",
+    "local_sgd:period=8,codec=int4",
+    "local_sgd:period=16,codec=int4",
+    "local_sgd:period=32,codec=int8",
+    "local_sgd:period=32,codec=int4",
+    "local_sgd:period=8,codec=int8,delay=8",
+    "diloco:period=8,codec=int8",
 )
 
 
