@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
+from weakref import WeakMethod
 
 import torch
 from torch import Tensor
@@ -124,7 +125,7 @@ class PendingCollective:
         self.launched_before: dict[SimulatedGroupState, tuple[int, int]] = {}
         self.entrants: list[int] = []  # group ranks, in the order of `ops`
         self.load = group_state.collective_link_load(call_sig, size)
-        self.done = SimEvent(self._describe)
+        self.done = SimEvent(WeakMethod(self._describe))
 
     def entered_ranks(self) -> list[int]:
         """Return the global ranks that have entered the collective."""
@@ -156,7 +157,19 @@ class PendingMessage:
     already a copy.
     """
 
-    __slots__ = ("done", "group_rank", "group_state", "is_send", "matched", "on_receive", "op", "peer", "tag", "tensor")
+    __slots__ = (
+        "__weakref__",
+        "done",
+        "group_rank",
+        "group_state",
+        "is_send",
+        "matched",
+        "on_receive",
+        "op",
+        "peer",
+        "tag",
+        "tensor",
+    )
 
     def __init__(
         self,
@@ -178,7 +191,7 @@ class PendingMessage:
         self.tag = tag
         self.op = op
         self.matched = False
-        self.done = SimEvent(self._describe)
+        self.done = SimEvent(WeakMethod(self._describe))
 
     def _describe(self) -> str:
         action = "send to" if self.is_send else "recv from"
@@ -210,7 +223,7 @@ class SimulatedGroupState:
         self._transfer_queues: dict[tuple[int, int], deque[tuple[PendingMessage, PendingMessage]]] = {}
         self._joined: set[int] = set()
         self._lost_ranks: set[int] = set()
-        self.created = SimEvent(self._describe)
+        self.created = SimEvent(WeakMethod(self._describe))
 
     def is_member_simulated(self, group_rank: int) -> bool:
         """Return whether a member runs the program itself, rather than being represented by another rank."""

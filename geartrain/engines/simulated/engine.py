@@ -12,7 +12,6 @@ import torch
 import torch.distributed as dist
 
 from geartrain.common.errors import ConfigurationError, RankFailed, RunError
-from geartrain.common.garbage_collection import release_free_memory
 from geartrain.common.seeding import derive_seed
 from geartrain.common.torch_compat import add_group_to_world, set_default_group
 from geartrain.common.usercode.exit_guard import describe_exit_status, intercept_os_exit
@@ -72,9 +71,6 @@ from geartrain.training.core.datagrams import DatagramEndpoint
 from geartrain.training.requests import StepRequest, saves_on_preemption
 from geartrain.training.task.rng import including_generator_of
 from geartrain.training.trainer import Trainer
-
-_STEPS_PER_MEMORY_RELEASE = 250
-"""Steps of all ranks together. After a release, the pages that are used again cost a fault each."""
 
 
 class SimulatedEngine(Engine):
@@ -421,9 +417,6 @@ class SimulatedContext(Context):
             thread.host_time = now
             steps[-1].end = now
             steps[-1].values.update(values)
-            self._simulation.num_steps += 1
-            if self._simulation.num_steps % _STEPS_PER_MEMORY_RELEASE == 0:
-                release_free_memory()
 
 
 class _SimulatedClock:

@@ -290,7 +290,7 @@ def _current_step(thread: SimThread) -> int | None:
 
 def _awaited(thread: SimThread) -> object:
     """Return the collective, the message or the new process group that a thread waits for, if any."""
-    return getattr(thread.waits_for.describe, "__self__", None) if thread.waits_for else None
+    return thread.waits_for.operation if thread.waits_for else None
 
 
 def _awaited_ranks(thread: SimThread) -> list[int]:

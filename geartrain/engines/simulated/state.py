@@ -131,7 +131,6 @@ class SimulationState:
         # Replaces the default group state.
         self.make_group_state: Callable[[SimulationState, str, tuple[int, ...]], Any] | None = None
         self.num_messages = 0
-        self.num_steps = 0  # of all ranks together
         self.first_communication_time = inf  # when any rank first posted a collective, send or receive
         self.tapes: list[RankTape] | None = None  # by rank, if the run is recorded
         self.fault_schedule: FaultSchedule  # set once the seed is known

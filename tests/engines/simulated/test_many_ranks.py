@@ -1,9 +1,12 @@
 """What the simulator does for each rank must not grow with the number of ranks. These tests count, and time nothing."""
 
+import gc
+
 import pytest
 import torch
 
 import geartrain as gt
+from geartrain.engines.simulated.comm_matching import PendingCollective, PendingMessage
 from geartrain.engines.simulated.discrete_event.scheduler import Scheduler
 from geartrain.training.checkpoint import dcp
 from geartrain.training.core.gatherings import Gathering, Gatherings
@@ -67,3 +70,18 @@ def test_rank_takes_its_local_steps_without_giving_way(monkeypatch):
     with_short_period = len(switches)
     train("local_sgd:period=8", 4, steps=8)
     assert len(switches) == 2 * with_short_period
+
+
+@pytest.mark.parametrize("strategy", ["fedavg:period=1", "local_sgd:period=1"])
+def test_finished_transfers_free_their_tensors_without_the_garbage_collector(strategy):
+    alive = []
+
+    def count(metrics):
+        alive.append(sum(type(item) in (PendingMessage, PendingCollective) for item in gc.get_objects()))
+
+    gc.disable()
+    try:
+        train(strategy, 2, steps=20, callbacks=count, log_every=10)
+    finally:
+        gc.enable()
+    assert alive[-1] < alive[0] + 10

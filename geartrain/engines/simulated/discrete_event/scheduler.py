@@ -18,6 +18,7 @@ import threading
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import TYPE_CHECKING, Any, Protocol
+from weakref import WeakMethod
 
 from geartrain.common.errors import GeartrainError
 from geartrain.common.progress import note_progress, progress_count
@@ -75,11 +76,14 @@ class SimEvent:
     """A one-shot event in virtual time. `describe` names it in deadlock reports.
 
     If `error` is set, the awaited operation will never complete and the waiter must report the error.
+
+    An operation that describes its own event does so by a weak reference. A cycle would keep its tensors until the next
+    full garbage collection, which in a large run may be hundreds of steps away.
     """
 
     __slots__ = ("callbacks", "describe", "done", "error", "time", "waiters")
 
-    def __init__(self, describe: Callable[[], str] | str = "an event") -> None:
+    def __init__(self, describe: WeakMethod[Callable[[], str]] | str = "an event") -> None:
         self.done = False
         self.time = 0.0
         self.waiters: list[tuple[SimThread, int]] = []
@@ -88,7 +92,15 @@ class SimEvent:
         self.describe = describe
 
     def __str__(self) -> str:
-        return self.describe if isinstance(self.describe, str) else self.describe()
+        if isinstance(self.describe, str):
+            return self.describe
+        describe = self.describe()
+        return "a completed operation" if describe is None else describe()
+
+    @property
+    def operation(self) -> object:
+        """The object that describes this event, or None."""
+        return None if isinstance(self.describe, str) else getattr(self.describe(), "__self__", None)
 
 
 class SimThread:
