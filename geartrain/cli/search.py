@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import typer
+
 from geartrain.cli.output import print_json, print_notes, stdout_console, try_write
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
@@ -49,9 +51,15 @@ def search_from_flags(
         raise ConfigurationError("--search trains the candidates, so it needs a task; give one, like --task digits")
     if plot:
         check_figure_path(plot, overwrite or resume)
-    return search(
-        **arguments, out=folder, resume=resume, overwrite=overwrite, jobs=jobs, timeout=timeout, progress=True
-    )
+    try:
+        return search(
+            **arguments, out=folder, resume=resume, overwrite=overwrite, jobs=jobs, timeout=timeout, progress=True
+        )
+    except KeyboardInterrupt as interruption:
+        if not interruption.args:  # nothing has been saved yet
+            raise
+        print_notes(f"Interrupted. To continue, run it again with --resume {folder}")
+        raise typer.Exit(130) from None
 
 
 def show_search(result: SearchResult, plot: Path | None, as_json: bool, details: bool) -> int:

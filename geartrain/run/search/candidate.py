@@ -126,6 +126,11 @@ class Curve:
         """Whether it has reached the target or failed."""
         return self.time_to_target is not None or self.error is not None
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether it could not run. Diverging is an outcome of its training instead."""
+        return self.error is not None and not self.diverged
+
     def best_value(self, quality: Quality, deadline: float = math.inf) -> float:
         """Return the best quality that it had by `deadline` seconds, interpolated between evaluations."""
         previous = Evaluation(0, 0.0, quality.untrained)

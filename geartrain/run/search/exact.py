@@ -55,6 +55,7 @@ class ExactTraining:
 
     Attributes:
         tuned: For each batch size that reaches the target, the `learner` with its best learning rate.
+        skipped_batches: The batch sizes that were next to be tried when the budget did not suffice.
     """
 
     def __init__(self, trainings: Trainings, learner: Candidate, worker_counts: Sequence[int]) -> None:
@@ -62,6 +63,7 @@ class ExactTraining:
         self._learner = learner
         self.worker_counts = worker_counts
         self.tuned: dict[int, Candidate] = {}
+        self.skipped_batches: list[int] = []
 
     def steps(self, batch: int) -> float:
         """Return the steps to the target with one of the `tuned` batch sizes."""
@@ -107,6 +109,7 @@ class ExactTraining:
             self._trainings.expect_steps(batch, 0.75 * limit)
             start = replace(self._learner, batch=batch, lr_scale=scale)
             if not affordable(self._trainings, {start: 1.0}, 3 * limit, _BUDGET_SHARE):
+                self.skipped_batches.append(batch)
                 return
             self._tune_rate(batch, (scale,), (factor,), limit)
             if batch not in self.tuned:

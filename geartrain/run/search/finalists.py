@@ -32,15 +32,19 @@ class Finalists:
     Attributes:
         raced: The fastest of the race.
         ddp, one_worker: Each with its best batch size and learning rate.
-        layout: The fastest exact strategy, or None if that is `ddp`.
-        num_skipped: Shortlisted candidates for which the budget did not suffice.
+        layout: The fastest exact strategy, or None unless it is clearly faster than both of these.
+        num_shortlisted: The inexact candidates whose steps promised a gain.
+        num_skipped: Those of them for which the budget did not suffice.
+        skipped_batches: See `ExactTraining`.
     """
 
     raced: Sequence[Estimate]
     ddp: Estimate
     layout: Estimate | None
     one_worker: Estimate
+    num_shortlisted: int
     num_skipped: int
+    skipped_batches: Sequence[int]
 
     @property
     def all(self) -> list[Estimate]:
@@ -71,7 +75,8 @@ def find_finalists(
             for batch in dict.fromkeys(batches):
                 layouts += predict.registered_layouts(workers, batch)
     layout = exact.best_layout(layouts, predict, batches)
-    if layout is not None and not MIN_GAIN * layout.seconds < ddp.seconds:
+    # A planner may leave all workers but one idle, and would then tie with one worker under another name.
+    if layout is not None and not MIN_GAIN * layout.seconds < min(ddp.seconds, one_worker.seconds):
         layout = None
 
     rival = min(filter(None, [one_worker, ddp, layout]), key=lambda estimate: estimate.seconds)
@@ -80,7 +85,15 @@ def find_finalists(
     listed = shortlist(families, exact, predict, rival)
     listed = [estimate for estimate in listed if estimate.candidate not in trainings.curves]
     raced, num_entries = _race_shortlist(trainings, exact, families, predict, listed, _MARGIN * rival.seconds)
-    return Finalists(raced=raced, ddp=ddp, layout=layout, one_worker=one_worker, num_skipped=len(listed) - num_entries)
+    return Finalists(
+        raced=raced,
+        ddp=ddp,
+        layout=layout,
+        one_worker=one_worker,
+        num_shortlisted=len(listed),
+        num_skipped=len(listed) - num_entries,
+        skipped_batches=sorted(exact.skipped_batches),
+    )
 
 
 def _longest_step(trainings: Trainings) -> float:
@@ -101,9 +114,9 @@ def _race_shortlist(
         return [], 0
     horizon = min(limit, *(estimate.seconds for estimate in listed))
     entries: Entries = {estimate.candidate: estimate.step_time for estimate in listed}
-    entries = affordable(trainings, entries, horizon, _FIRST_RACE_SHARE)
-    if not entries:
-        return [], 0
+    # Tuning exact training may have used up the budget, and a search in which nothing races has no answer.
+    num_entries = max(_NUM_FINALISTS, len(affordable(trainings, entries, horizon, _FIRST_RACE_SHARE)))
+    entries = dict(list(entries.items())[:num_entries])
     earlier = set(trainings.curves)
     race(trainings, entries, horizon / 3, limit, _MARGIN)
 

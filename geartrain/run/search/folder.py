@@ -4,8 +4,10 @@ search.json     the arguments, and the outcome of every stretch of training in t
 race/           the checkpoints of the candidates, until the race ends
 confirmation/   the comparison of the finalists
 winner.toml     the config file for `geartrain train`
+trained/        what that command writes; a search never deletes it
 
 A resumed search makes all its decisions again, and reads the stretches that it finds instead of training them.
+Only failures are tried again, since their cause may be gone, such as a full disk or a killed process.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ WINNER_FILE = "winner.toml"
 FIGURE_FILE = "race.svg"
 RACE_DIR = "race"
 CONFIRMATION_DIR = "confirmation"
+TRAINED_DIR = "trained"
 
 
 @dataclass(frozen=True)
@@ -122,6 +125,8 @@ def open_search_folder(path: Path, new: SavedSearch, *, resume: bool, overwrite:
                 Option("overwrite", True),
             )
         saved.arguments = new.arguments
+        for stretches in saved.stretches.values():
+            stretches[:] = [stretch for stretch in stretches if not stretch.curve.has_failed]
         yield SearchFolder(path, saved)
 
 

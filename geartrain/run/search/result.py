@@ -24,11 +24,11 @@ from geartrain.run.compare.comparison import Comparison
 from geartrain.run.preparation import prepare
 from geartrain.run.search.candidate import Candidate, Curve, Quality
 from geartrain.run.search.finalists import Finalists
-from geartrain.run.search.folder import FIGURE_FILE, WINNER_FILE
+from geartrain.run.search.folder import FIGURE_FILE, TRAINED_DIR, WINNER_FILE
 from geartrain.strategies.registry import parsable_text
 
 _STEPS_MARGIN = 1.2
-"""The config trains for this multiple of the steps that the slowest seed needed."""
+"""The config trains for this multiple of the steps that the slowest seed needed, including that of the race."""
 
 
 @dataclass(repr=False, kw_only=True)
@@ -99,7 +99,11 @@ class SearchResult(Result):
         grid = self.comparison.grid
         job = next(job for job in grid.jobs if not job.is_baseline and job.setup == winner.runs[0].setup)
         prepared = prepare(job.run, job.options, grid.preflight, grid.engines, grid.preflight.traced, None)
-        steps = math.ceil(_STEPS_MARGIN * max(run.steps_to_target or 0 for run in winner.runs))
+        needed = [run.steps_to_target or 0 for run in winner.runs]
+        needed += [estimate.steps for estimate in self.finalists.all if _is_trial_of(winner, estimate.candidate)]
+        # Within a period, the model lacks the updates that have not been exchanged.
+        period = prepared.trainer.strategy.steps_per_period
+        steps = period * math.ceil(_STEPS_MARGIN * max(needed) / period)
         options = {
             "strategy": parsable_text(prepared.trainer.strategy),
             "workers": winner.workers,
@@ -115,12 +119,14 @@ class SearchResult(Result):
         """Return `train_options` and the task as a file for `geartrain train --config`."""
         document = tomlkit.document()
         document.add(tomlkit.comment("Use it with `geartrain train --config FILE`, where the search was started."))
-        document.add(tomlkit.comment(f"The steps suffice for {self._target_text()}."))
+        document.add(tomlkit.comment(f"The steps sufficed for {self._target_text()} with every seed of the search."))
         if self.task_name is None:
             document.add(tomlkit.comment("task: given as a Python object"))
         else:
             document["task"] = self.task_name
         document.update(self.train_options())
+        if self.out is not None:
+            document["out"] = (self.out / TRAINED_DIR).as_posix()
         return tomlkit.dumps(document)
 
     # --- text ---------------------------------------------------------------------------------------------------------
@@ -158,10 +164,12 @@ class SearchResult(Result):
         if self.target_is_chosen:
             yield Paragraph("The target is the quality that ddp reached with the task's own settings.", "dim")
         if self.finalists.layout is None:
-            yield Paragraph("No exact layout is clearly faster than ddp.", "dim")
+            yield Paragraph("No exact layout is clearly faster than both ddp and one worker.", "dim")
+        if not self.finalists.num_shortlisted:
+            yield Paragraph("No inexact strategy raced, because none promised to be faster.", "dim")
         num_seeds = len(self.comparison.grid.seeds)
         yield Paragraph(
-            f"Raced {len(self._raced())} candidates, and confirmed these on {num_seeds} new seed(s).", "dim"
+            f"Raced {len(self._raced())} candidates, and confirmed the finalists on {num_seeds} new seed(s).", "dim"
         )
         if self.config_file is not None:
             task = "" if self.task_name else " --task FILE.py:NAME"
@@ -183,10 +191,19 @@ class SearchResult(Result):
                     warnings.append(f"{_name(trial)} ran out of steps before the winner's time, and might be faster.")
             if winner.meets_target_at_once:
                 warnings.append("The winner meets the target at its first evaluation; set a harder one.")
+        failed = {each: curve for each, curve in self._raced().items() if each.is_timed and curve.has_failed}
+        if failed:
+            candidate, curve = next(iter(failed.items()))
+            reason = str(curve.error).splitlines()[0]
+            warnings.append(f"{len(failed)} candidate(s) could not run. The first was {candidate.strategy}: {reason}")
+        skipped = []
         if self.finalists.num_skipped:
+            skipped.append(f"{self.finalists.num_skipped} of {self.finalists.num_shortlisted} shortlisted candidates")
+        if self.finalists.skipped_batches:
+            skipped.append(f"a batch of {' or '.join(map(str, self.finalists.skipped_batches))}")
+        if skipped:
             warnings.append(
-                f"The budget left out the {self.finalists.num_skipped} least promising candidate(s); to try them, "
-                f"resume with a larger {Option('budget')}."
+                f"The budget left out {', and '.join(skipped)}; to try them, resume with a larger {Option('budget')}."
             )
         if not self.can_predict:
             warnings.append("The task cannot be traced, so no layout and only a few other strategies were tried.")
@@ -237,7 +254,10 @@ class SearchResult(Result):
 
     def _race_table(self) -> Table:
         names = []
-        columns: dict[str, list[str]] = {"batch": [], "lr scale": [], "steps": [], self.quality.name: [], "outcome": []}
+        columns: dict[str, list[str]] = {}
+        if len({candidate.workers for candidate in self._raced() if candidate.is_timed}) > 1:
+            columns["workers"] = [str(each.workers) if each.is_timed else "-" for each in self._raced()]
+        columns |= {"batch": [], "lr scale": [], "steps": [], self.quality.name: [], "outcome": []}
         for candidate, curve in self._raced().items():
             names.append(str(candidate.strategy) if candidate.is_timed else "exact training")
             value = curve.best_value(self.quality)
@@ -317,13 +337,25 @@ class SearchResult(Result):
                 points = [(point.steps * estimate.step_time, point.value) for point in curve.evaluations]
             else:
                 points = [(point.seconds, point.value) for point in self.curves[candidate].evaluations]
-            name = "one worker" if candidate.workers == 1 else str(candidate.strategy)
-            series.append(LineSeries(name=name, points=points, color=color, markers=False))
-        x = ChartAxis(title="simulated training time", quantity="time", log=True)
+            series.append(LineSeries(name=self._legend_label(candidate), points=points, color=color))
+        x = ChartAxis(title="simulated time on the race's seed", quantity="time", log=True)
         y = ChartAxis(title=f"evaluation {self.quality.name}", include_zero=False)
         chart = line_chart(series, x, y, target=self.target)
         chart.width = FIGURE_WIDTH_PIXELS
         return Figure(chart)
+
+    def _legend_label(self, candidate: Candidate) -> str:
+        label = "one worker" if candidate.workers == 1 else str(candidate.strategy)
+        alike = [each.candidate for each in self.finalists.all if each.candidate.strategy == candidate.strategy]
+        if len({other.workers for other in alike}) > 1:
+            label += f", {candidate.workers} workers"
+        if len({other.batch for other in alike}) > 1:
+            label += f", batch {candidate.batch}"
+        if len({other.lr_scale for other in alike}) > 1:
+            label += f", lr scale {candidate.lr_scale:g}"
+        if self.winner is not None and _is_trial_of(self.winner, candidate):
+            label += " (best on new seeds)"
+        return label
 
     def _exact_curve(self, candidate: Candidate) -> Curve:
         for other, curve in self.curves.items():
@@ -335,6 +367,11 @@ class SearchResult(Result):
 def _time(trial: Trial) -> float:
     statistics = trial.statistics("time_to_target")
     return math.inf if statistics is None else statistics.mean
+
+
+def _is_trial_of(trial: Trial, candidate: Candidate) -> bool:
+    setting = (str(candidate.strategy), candidate.workers, candidate.batch, candidate.lr_scale)
+    return (trial.strategy, trial.workers, trial.batch, trial.lr_scale) == setting
 
 
 def _name(trial: Trial) -> str:

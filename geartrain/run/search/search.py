@@ -71,6 +71,9 @@ _UNREACHABLE = 1e30
 _TARGET_WINDOW = 0.1
 """The default target is the worst quality in this last part of that training, so that other seeds reach it too."""
 
+_CHOSEN_TARGET_STEPS_FACTOR = 2
+"""That target takes nearly all steps, so another rate or another split of the batch may need a few more."""
+
 _CONFIRMATION_STEPS_FACTOR = 3
 """A finalist's step limit, in multiples of the steps that the race expects of the slowest learner among them."""
 
@@ -119,7 +122,7 @@ def search(
         steps: The most steps that exact training may need. Default: `Task.schedule_steps()`, or else 500.
         seeds: The number of new seeds on which the finalists are compared, or a list of them.
         budget: The cost of the race, without that comparison: a number of trainings of tuned `ddp` to the target, or a
-            duration like "30 min". Both are approximate, and one learning rate is tuned in any case.
+            duration like "30 min". Both are approximate: one rate is tuned, and three candidates race, in any case.
         evaluate_every: Steps between evaluations. Default: about eight in a training.
         out: Folder for the state of the search, the finalists' runs, and `winner.toml` for `geartrain train --config`.
         resume: Continue the search in `out`. `budget` and `seeds` may change, and `steps` if a target is given.
@@ -191,10 +194,14 @@ def search(
             replace(grid, runs=[healthy], engines=engines), quality, race_budget, folder, reporter, executor
         )
         try:
+            learner = _learner(grid)
+            max_steps = grid.options.steps
             if not has_target:
-                _choose_target(trainings, Candidate(strategy=DDP(), workers=run.workers, batch=run.batch))
-            exact = ExactTraining(trainings, _learner(grid), worker_counts)
-            exact.tune(batches, scales, grid.options.steps)
+                # The learner's timed twin draws the same dropout masks, so the learner can reach what it reaches.
+                _choose_target(trainings, replace(learner, is_timed=True))
+                max_steps = min(_CHOSEN_TARGET_STEPS_FACTOR * max_steps, grid.most_steps)
+            exact = ExactTraining(trainings, learner, worker_counts)
+            exact.tune(batches, scales, max_steps)
             spec = None
             if grid.preflight.traced is not None:
                 spec = unchecked_copy(healthy, compute=engines.compute_model(run.cluster)).to_spec()
@@ -329,21 +336,21 @@ def _learner(grid: Grid) -> Candidate:
     return Candidate(strategy=Single(), workers=1, batch=run.batch, is_timed=False)
 
 
-def _choose_target(trainings: Trainings, ddp: Candidate) -> None:
-    """Train `ddp` for all steps, and make the quality that it keeps at the end the target of all later trainings."""
+def _choose_target(trainings: Trainings, exact: Candidate) -> None:
+    """Train `exact` for all steps, and make the quality that it keeps at the end the target of all later trainings."""
     steps = trainings.options.steps
     quality = trainings.quality
-    trainings.train({ddp: steps})
-    curve = trainings.curves[ddp]
+    trainings.train({exact: steps})
+    curve = trainings.curves[exact]
     if curve.diverged or not curve.evaluations:
-        raise RunError(f"ddp, whose quality is the target if none is given, failed: {curve.error}")
+        raise RunError(f"exact training, whose quality is the target if none is given, failed: {curve.error}")
     first_step = (1 - _TARGET_WINDOW) * curve.evaluations[-1].steps
     worst = min(quality.sign * point.value for point in curve.evaluations if point.steps >= first_step)
     unit = 10.0 ** (math.floor(math.log10(abs(worst) or 1.0)) - 2)
     target = float(f"{quality.sign * math.floor(worst / unit) * unit:.3g}")  # rounded towards the easier side
     if quality.sign * target <= quality.sign * quality.untrained:
         raise RunError(
-            "ddp did not learn in {} steps: its {} went from {} to {}\n  give more {}, or a target",
+            "the task did not learn in {} steps: its {} went from {} to {}\n  give more {}, or a target",
             steps,
             quality.name,
             format_metric(quality.untrained),

@@ -9,11 +9,14 @@ import torch
 
 import geartrain as gt
 from geartrain.cli.main import main
+from geartrain.cli.search import DEFAULT_FOLDER
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.run.search.space import list_families
+from geartrain.run.search.trainings import Trainings
 from geartrain.strategies import parse
 
 JOB_FILE = """
+import os
 from dataclasses import dataclass
 
 import torch
@@ -35,6 +38,16 @@ task = gt.Task(
 class Mine(gt.LocalSGD):
     name = "mine"
     search_space = {"period": (2, 3)}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fragile(Mine):
+    name = "fragile"
+
+    def bind(self, ctx, task):
+        if not os.path.exists("repaired"):
+            raise OSError("the disk is full")
+        return super().bind(ctx, task)
 """
 CLUSTER_FILE = """
 name = "slow"
@@ -138,6 +151,8 @@ def test_finalists_meet_tuned_rivals_on_a_new_seed(found, folder):
 def test_the_config_trains_the_winner_to_the_target(found):
     config = tomllib.loads(found.config_file.read_text())
     assert (config["batch"], config["lr_scale"]) == (found.winner.batch, found.winner.lr_scale)
+    assert config["steps"] % int(config["strategy"].rpartition("period=")[2]) == 0
+    assert config["out"] == "whole/trained"  # without which the command refuses to train
     model = gt.train(**config, engine="simulated", cluster="ethernet-10g", seed=1).model
     inputs = torch.randn(256, 64) * torch.logspace(-1, 0, 64)
     assert (model(inputs) - inputs.flip(1)).square().mean() < 1.5 * TARGET
@@ -165,6 +180,46 @@ def test_an_interrupted_search_resumes_to_the_same_result_without_training_twice
     assert resumed.records() == found.records()
     assert list(map(str, resumed.curves)) == list(map(str, found.curves))
     assert len(before & set(finished)) <= 1  # the one that was interrupted before it could be saved
+
+
+def test_after_ctrl_c_the_command_says_how_to_resume(monkeypatch, capsys):
+    def interrupt(*args):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Trainings, "train", interrupt)
+    command = ["compare", "--search", "--task", "job.py:task", "--cluster", "slow.toml", "--workers", "2"]
+    for extra in ([], ["--resume", "runs/search"]):
+        assert exit_code(*command, *extra) == 130
+        assert f"--resume {DEFAULT_FOLDER}" in capsys.readouterr().err
+
+
+@pytest.mark.extended
+def test_a_tiny_budget_still_races_and_a_failure_is_reported_and_tried_again(folder):
+    arguments = {**SMALL, "strategies": "job.py:Fragile", "batch": None, "budget": 0.1, "out": "fragile"}
+    failed = gt.search(**arguments)
+    assert failed.finalists.skipped_batches == [32, 128]
+    assert any("disk is full" in warning for warning in failed.warnings())
+    (folder / "repaired").touch()
+    resumed = gt.search(**arguments, resume=True)
+    errors = [curve.error for each, curve in resumed.curves.items() if each.strategy.name == "fragile"]
+    assert set(errors) == {None}
+
+
+@pytest.mark.slow
+def test_the_target_that_it_chooses_can_be_reached_with_dropout_and_no_further_steps():
+    inputs = torch.randn(512, 64, generator=torch.Generator().manual_seed(0))
+    noisy = gt.Task(
+        model=lambda: torch.nn.Sequential(torch.nn.Dropout(0.5), torch.nn.Linear(64, 64)),
+        train_data=torch.utils.data.TensorDataset(inputs[64:]),
+        eval_data=torch.utils.data.TensorDataset(inputs[:64]),
+        loss=lambda model, batch: (model(batch[0]) - batch[0]).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=4.0),
+        lr_scheduler=lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float(step < 20)),
+    )
+    result = gt.search(**{**SMALL, "task": noisy, "target_loss": None, "strategies": "ddp"}, steps=20, lr_scales=[1])
+    chooser, learner = list(result.curves.values())[:2]
+    assert learner.evaluations[0].value == chooser.evaluations[0].value
+    assert learner.steps_to_target <= 20
 
 
 @pytest.mark.slow
