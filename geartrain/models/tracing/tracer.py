@@ -382,6 +382,8 @@ def _with_optimizer_cost(
     """Add the optimizer's cost to a workload, traced on the second step, when its state exists."""
     parameters = [p for p in module.parameters() if p.requires_grad]
     update = optimizer(parameters)
+    if isinstance(update, torch.optim.SparseAdam):  # sparse gradients are traced as dense ones, which it refuses
+        update = torch.optim.Adam(parameters)
 
     def step() -> tuple[_OpCostTotals, AllocationTracker]:
         for p in parameters:

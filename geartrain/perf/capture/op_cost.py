@@ -92,6 +92,8 @@ _NESTED_MATMULS = {
 """Positions of the two operands for each matmul operator that accepts nested tensors."""
 # position of the argument with one multiply-add per element
 _VECTOR_PRODUCTS = {"mv": 0, "dot": 0, "vdot": 0, "addmv": 1}
+_FUSED_LSTM_PASSES = {"mkldnn_rnn_layer": 1, "mkldnn_rnn_layer_backward": 2}
+"""A CPU runs one layer and direction of `nn.LSTM` as one operator. Backward has two matmuls for each one of forward."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +144,8 @@ _MEMORY_BOUND_OPS = re.compile(
 def has_cost_formula(func: Any) -> bool:
     """Return whether an operator has a FLOP formula or is known to be limited by memory bandwidth."""
     op = _get_op_info(func)
+    if op.base_name in _FUSED_LSTM_PASSES:
+        return True
     if op.is_zero_cost or op.flop_formula or any(tag.name in ("pointwise", "reduction") for tag in func.tags):
         return True
     listed = (_DATA_MOVEMENT_OPS, _OVERWRITING_OPS, _GATHER_OPS, _VECTOR_PRODUCTS, _NESTED_MATMULS, {"_grouped_mm"})
@@ -246,6 +250,10 @@ def _count_flop(
     if op.base_name == "_grouped_mm":  # each row or column is multiplied with the matrix of one group
         left, right = args[:2]
         return 2.0 * int(left.shape[-2:].numel() if right.dim() == 2 else left.numel()) * int(right.shape[-1])
+    if op.base_name in _FUSED_LSTM_PASSES:
+        sequences, input_weight, hidden_weight = args[:3]
+        multiply_adds: int = sequences.shape[:-1].numel() * (input_weight.numel() + hidden_weight.numel())
+        return 2.0 * multiply_adds * _FUSED_LSTM_PASSES[op.base_name]
     if op.base_name in _VECTOR_PRODUCTS:
         return 2.0 * int(args[_VECTOR_PRODUCTS[op.base_name]].numel())
     if op.base_name == "embedding_dense_backward":

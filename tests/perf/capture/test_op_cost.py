@@ -157,3 +157,12 @@ def test_each_gradient_of_a_convolution_takes_as_many_flops_as_forward(convoluti
         layer(images).sum().backward()
     forward, backward = (work.flop for work in recorder.works if "convolution" in work.name)
     assert backward == (1 + input_gradient) * forward
+
+
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+def test_an_lstm_costs_its_matmuls_whether_or_not_it_is_fused(device):
+    lstm = nn.LSTM(48, 64, batch_first=True, device=device)
+    costs = op_costs_of(lambda x: lstm(x.requires_grad_())[0].sum().backward(), (2, 16, 48), device=device)
+    forward = 2 * (2 * 16) * (4 * 64) * (48 + 64)
+    counted = sum(cost.flop for cost in costs if "mm" in cost.name or "rnn" in cost.name)
+    assert counted == pytest.approx(3 * forward, rel=0.02)  # unfused, the initial state gets no gradient
