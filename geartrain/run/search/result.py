@@ -203,7 +203,7 @@ class SearchResult(Result):
             skipped.append(f"a batch of {' or '.join(map(str, self.finalists.skipped_batches))}")
         if skipped:
             warnings.append(
-                f"The budget left out {', and '.join(skipped)}; to try them, resume with a larger {Option('budget')}."
+                f"The budget left out {', and '.join(skipped)}; to try more, resume with a larger {Option('budget')}."
             )
         if not self.can_predict:
             warnings.append("The task cannot be traced, so no layout and only a few other strategies were tried.")

@@ -135,6 +135,8 @@ class StepTimes:
     def _predict(self, strategy: Strategy, workers: int, batch: int) -> float:
         if self._spec is None or not strategy.has_analytical_model:
             return math.inf
+        if strategy.needs_dense_gradients and self._spec.workload.sparse_gradient_modules:
+            return math.inf
         try:
             prediction = predict(replace(self._spec, strategy=strategy, ranks=workers, batch=batch))
         except ConfigurationError:

@@ -1,6 +1,7 @@
 """Whole searches, on a regression that two workers learn in a few dozen steps."""
 
 import json
+import math
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,7 +12,7 @@ import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.cli.search import DEFAULT_FOLDER
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.run.search.space import list_families
+from geartrain.run.search.space import StepTimes, list_families
 from geartrain.run.search.trainings import Trainings
 from geartrain.strategies import parse
 
@@ -245,3 +246,15 @@ def test_a_target_out_of_reach_is_an_error_and_more_steps_continue():
     with pytest.raises(RunError, match="did not reach"):
         gt.search(**SMALL, steps=3, out="short")
     assert gt.search(**SMALL, steps=100, out="short", resume=True).winner is not None
+
+
+def test_the_steps_of_a_task_with_sparse_adam_can_be_predicted():
+    task = gt.Task(
+        model=lambda: torch.nn.Embedding(10, 4, sparse=True),
+        train_data=torch.utils.data.TensorDataset(torch.arange(256) % 10),
+        loss=lambda model, batch: model(batch[0]).square().mean(),
+        optimizer=lambda model: torch.optim.SparseAdam(list(model.parameters())),
+    )
+    predict = StepTimes(gt.Run(task=task, cluster="slow.toml", workers=2).to_spec())
+    assert math.isfinite(predict(parse("ddp"), 2, 64))
+    assert math.isinf(predict(parse("top_k"), 2, 64))  # it would be refused, and must not take a place in the race
