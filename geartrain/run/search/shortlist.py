@@ -41,6 +41,11 @@ def shortlist(families: Sequence[Family], exact: ExactTraining, predict: StepTim
     Args:
         rival: The fastest exact way to train, which may be one worker.
     """
+    # Predictions are compared with a prediction, so that an error which all of them share drops no candidate.
+    predicted = predict(rival.candidate.strategy, rival.candidate.workers, rival.candidate.batch)
+    if math.isfinite(predicted):
+        rival = replace(rival, step_time=predicted)
+
     priorities: list[tuple[float, Estimate]] = []
     for family in families:
         variants = sorted(_variants_that_may_win(family, exact, predict, rival), key=lambda each: each.seconds)

@@ -141,7 +141,7 @@ class StepTimes:
             prediction = predict(replace(self._spec, strategy=strategy, ranks=workers, batch=batch))
         except ConfigurationError:
             return math.inf
-        if not prediction.max_bytes_sent:  # a planner has left all but one worker idle, which is `single`
+        if workers > 1 and not prediction.max_bytes_sent:  # all but one worker are idle, which is `single`
             return math.inf
         return prediction.step_time if prediction.fits else math.inf
 
