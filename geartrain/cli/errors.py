@@ -170,15 +170,15 @@ def run_and_report(
 ) -> int:
     """Call `command`, and return the exit code with which `show` prints its result.
 
-    Under a launcher, all processes call `command`, but only the first prints. All return its code, because a launcher
-    restarts a host only if its own processes fail.
+    Under a launcher, all processes call `command`, but only the first prints the result. An error appears once in each
+    output. All return the first one's code, because a launcher restarts a host only if its own processes fail.
     """
     from geartrain.engines.launch.launch import join_launch  # imports PyTorch
 
     if as_json:  # what the task or a library prints must not corrupt the JSON
         command = output_to_stderr()(command)
     with join_launch(timeout) as launch:
-        if not launch.is_launched:
+        if launch.topology is None:
             return show(command())
         if launch.rank == 0:
             print_notes(f"geartrain: {launch.topology}")
@@ -190,7 +190,7 @@ def run_and_report(
                 code = show(result)
                 flush_stdout()
         except Exception as error:
-            if launch.rank == 0 or launch.is_broken:
+            if launch.topology.env.is_first_in_its_output or launch.is_broken:
                 code = report_error(error)
         # Only now may the others exit: once one of them has failed, the launcher ends this one.
         return code if launch.is_broken else launch.on_rank_zero(lambda: code)

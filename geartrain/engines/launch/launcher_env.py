@@ -84,6 +84,13 @@ class LaunchEnv:
         """Whether the processes are meant as ranks. A single one may be a shell, unless its launcher is elastic."""
         return self.size > 1 or self.launcher in ("torchrun", "Ray Train")
 
+    @property
+    def is_first_in_its_output(self) -> bool:
+        """Whether no lower rank prints to the same place. Each host has its own torchrun, whereas srun merges all."""
+        if self.launcher == "torchrun":
+            return self.local_rank == 0
+        return self.rank == 0
+
     def torchrun_env(self) -> dict[str, str]:
         """Return the equivalent torchrun environment variables."""
         values = {

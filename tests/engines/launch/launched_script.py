@@ -145,6 +145,8 @@ def fails_on_rank_one():
 
 SCENARIOS = {
     "steps": lambda: train(steps=4 + RANK),
+    "out": lambda: train(out=f"out-{RANK}"),
+    "auto": lambda: {"reasons": list(train(strategy="auto", steps=10).choice)},
     "strategy": lambda: train(strategy="fsdp" if RANK == 2 else "ddp"),
     "lr": lambda: train(make_task(lr=0.1 + RANK)),
     "model": lambda: train(make_task(model=lambda: torch.nn.Linear(4, 4, bias=RANK > 0))),

@@ -43,6 +43,10 @@ def test_every_process_trains_and_the_first_calls_the_callbacks(ranks):
     assert values(ranks, "in_this_process", "logged") == [[1, 2, 4], [], []]
 
 
+def test_auto_measures_a_launch_on_one_machine_instead_of_predicting_a_short_run(ranks):
+    assert all("Measured" in reasons for reasons in values(ranks, "auto", "reasons"))
+
+
 def test_a_server_takes_a_process(ranks):
     assert values(ranks, "in_this_process", "workers") == [3] * 3
     assert values(ranks, "server", "workers") == [2] * 3
@@ -76,6 +80,7 @@ def test_a_value_may_exceed_the_limit_of_the_store(ranks):
     ("scenario", "named"),
     [
         ("steps", "steps: 4 on rank 0, 5 on rank 1"),
+        ("out", "same path"),
         ("strategy", "fsdp on rank 2"),
         ("lr", "0.1 on rank 0, 1.1 on rank 1"),
         ("model", "bias"),

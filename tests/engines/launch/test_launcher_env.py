@@ -121,3 +121,16 @@ def test_torchrun_env_round_trips():
 )
 def test_first_host_parses_slurm_node_list(hosts, first):
     assert first_slurm_host(hosts) == first
+
+
+@pytest.mark.parametrize(
+    ("environ", "expected"),
+    [
+        (TORCHRUN | {"RANK": "4", "LOCAL_RANK": "0"}, True),
+        (TORCHRUN, False),
+        (SLURM, False),  # the first process of the third node
+        (SLURM | {"SLURM_PROCID": "0", "SLURM_NODEID": "0"}, True),
+    ],
+)
+def test_each_torchrun_has_an_output_of_its_own_and_srun_has_one(environ, expected):
+    assert detect_launcher(environ).is_first_in_its_output == expected
