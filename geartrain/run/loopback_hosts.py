@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import multiprocessing
 import os
 import traceback
@@ -56,6 +57,7 @@ def _gpu_of_host(index: int) -> dict[str, str]:
 
 def _run_host(function: Callable[[], object], sender: Connection) -> None:
     replace_launcher(lambda timeout: nullcontext(LaunchedJob()))  # the inherited variables describe the parent
+    logging.getLogger("geartrain.engines.real.quorum").setLevel(logging.ERROR)  # these hosts are not the user's
     try:
         sender.send((function(), None, None))
     except Exception as error:

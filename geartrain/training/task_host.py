@@ -54,6 +54,15 @@ def check_can_join_quorum(strategy: Strategy, task: Task, num_workers: int) -> N
         )
 
 
+def describe_rounds(rounds_by_num_hosts: Mapping[int, int]) -> str:
+    """Return how many hosts have trained together, as in "this host took part in 14 exchange(s) among 2 hosts"."""
+    parts = []
+    for num_hosts, num_rounds in sorted(rounds_by_num_hosts.items(), reverse=True):
+        company = "alone" if num_hosts == 1 else f"among {num_hosts} hosts"
+        parts.append(f"{num_rounds} exchange(s) {company}")
+    return f"this host took part in {', '.join(parts) or 'no exchange'}"
+
+
 class TaskHost(QuorumHost):
     """Adds the schedule, the moving average and what `after_step` has set to the state of a `QuorumHost`."""
 

@@ -74,7 +74,7 @@ from geartrain.training.task.loss_group import loss_group, without_collectives
 from geartrain.training.task.rng import seed_rng
 from geartrain.training.task.sharded_batches import ShardedBatches
 from geartrain.training.task.stream import check_shards_can_be_shared
-from geartrain.training.task_host import QuorumConfig, TaskHost
+from geartrain.training.task_host import QuorumConfig, TaskHost, describe_rounds
 
 logger = logging.getLogger(__name__)
 
@@ -581,6 +581,8 @@ class _WorkerLoop:
             notes += self._compiled_blocks.notes()
         if self._checkpoint_manager:
             notes += self._checkpoint_manager.resume_notes()
+        if self._host is not None:
+            notes.append(describe_rounds(self._host.quorum.rounds_by_num_hosts))
         return notes
 
     def _warnings(self) -> list[str]:

@@ -55,6 +55,8 @@ def kill_and_join(hosts, logs, workers=(1, 1, 1), steps=150, **options):
 def a_host_dies_and_another_joins(hosts, logs):
     runs = kill_and_join(hosts, logs, steps=42, strategy="diloco:period=4,codec=int8,delay=2")
     assert [run["steps"] for run in runs] == [42, 42]
+    for run in runs:  # the lighthouse has made the survivor wait
+        assert re.findall(r"exchange\(s\) (alone|among \d+)", " ".join(run["notes"])) == ["among 2"]
 
 
 @scenario

@@ -15,6 +15,7 @@ the strategy; see `membership.py`. A loop runs like this:
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
@@ -110,12 +111,14 @@ class Quorum(ABC):
             the loop gets to the end of its step, where it must save and stop.
         failure: Why it has left, unless it was told to.
         final_step: If other hosts have ended the job, the number of its steps. The loop should then finish.
+        rounds_by_num_hosts: How many of the job's rounds this host has completed, by the number of hosts in them.
     """
 
     seed: int
     has_left = False
     failure: str | None = None
     final_step: int | None = None
+    rounds_by_num_hosts: Counter[int]
 
     @abstractmethod
     def find_strategy_or_measure(self, measure: Callable[[Members], _Measured]) -> str | _Measured:

@@ -14,6 +14,7 @@ import logging
 import secrets
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -158,11 +159,13 @@ class TorchftQuorum(Quorum):
         self.has_left = False
         self.failure = None
         self.final_step = None
+        self.rounds_by_num_hosts = Counter()
         self._wants_to_leave = False
         self._is_finishing = False
         self._round: Round | None = None
         self._group_name = ""
         self._group_hosts: list[str] = []
+        self._reported_hosts: list[str] = []
         self._is_alone = False
         self._has_rejoined = False
         self._has_reported_data = False
@@ -262,6 +265,7 @@ class TorchftQuorum(Quorum):
             self._version = Version(name=finished.name, step=self._version.step)
             return True
         self._version = Version(name=finished.name, step=self._host.step, rounds=self._version.rounds + 1)
+        self.rounds_by_num_hosts[len(finished.hosts)] += 1
         self._compare_data(finished)
         return True
 
@@ -275,10 +279,12 @@ class TorchftQuorum(Quorum):
             planned = Round((own,)) if self._is_alone else plan_round(requests)
             if planned is None or own not in planned.hosts:
                 continue
+            if not self._is_alone:
+                self._report_hosts(planned)
             self._connect(planned)
             if self._is_alone:
                 if requests and self._workers.rank == 0:
-                    logger.info("Missed the exchange of step %d, which the other hosts have completed", own.step + 1)
+                    logger.warning("Missed the exchange of step %d, which the other hosts have completed", own.step + 1)
                 return planned
             if planned.ends_job:
                 self._agree_on_final_model(planned, own)
@@ -286,6 +292,14 @@ class TorchftQuorum(Quorum):
                     return planned
             elif self._share_state(planned, own):
                 return planned
+
+    def _report_hosts(self, planned: Round) -> None:
+        """Log a change of the hosts. As a warning, because nothing else shows that a host trains without the others."""
+        hosts = sorted(request.host for request in planned.hosts)
+        if hosts != self._reported_hosts and self._workers.rank == 0:
+            addresses = ", ".join(request.workers[0].endpoint.address for request in planned.hosts)
+            logger.warning("Step %d has %d host(s): %s", planned.current[0].step + 1, len(hosts), addresses)
+        self._reported_hosts = hosts
 
     def _vote(self, finished: Round, succeeded: bool) -> bool:
         assert self._group is not None
@@ -452,9 +466,6 @@ class TorchftQuorum(Quorum):
         hosts = [request.host for request in planned.hosts]
         if hosts == self._group_hosts and all(request.group == self._group_name for request in planned.hosts):
             return
-        if self._workers.rank == 0 and not self._is_alone:
-            addresses = ", ".join(request.workers[0].endpoint.address for request in planned.hosts)
-            logger.info("Step %d has %d host(s): %s", planned.current[0].step + 1, len(hosts), addresses)
         self._close_group()
         assert self._listener is not None, "`begin` comes first"
         endpoints = [endpoint for _, endpoint in self._members_of(planned)]
@@ -500,7 +511,7 @@ class TorchftQuorum(Quorum):
         self._version = planned.current[0].version
         self._has_rejoined = True
         if self._workers.rank == 0:
-            logger.info("Joined the other hosts in step %d", self._host.step + 1)
+            logger.warning("Joined the other hosts in step %d", self._host.step + 1)
         return True
 
     def _find_sources(
