@@ -156,8 +156,11 @@ def test_training_keeps_other_folders_and_writes_ordinary_files():
 
 
 def test_folder_deleted_while_saving_is_an_output_error():
+    writer = DistributedCheckpointWriter(Path("deleted"), 1, 2, {"model": {"weight": torch.zeros(1)}})
+    writer.publish_shard_metadata()
+    shutil.rmtree("deleted")
     with pytest.raises(OutputError, match="during a run"):
-        DistributedCheckpointWriter(Path("deleted"), 1, 2, {"model": {"weight": torch.zeros(1)}}).write([0, 1])
+        writer.write([0, 1])
 
 
 @pytest.mark.extended

@@ -83,6 +83,7 @@ class Curve:
     Attributes:
         steps: The steps that it was given. It took fewer if it reached the target or failed.
         step_time: Mean seconds per step, or None if it has finished none.
+        compute: The seconds of a step that are not communication or waiting.
         steps_to_target, time_to_target: None unless it has reached the target.
         error: Why it failed, or why it would not fit in memory.
         diverged: Whether the error is that the loss became NaN or infinite.
@@ -90,6 +91,7 @@ class Curve:
 
     steps: int = 0
     step_time: float | None = None
+    compute: float = 0.0
     evaluations: tuple[Evaluation, ...] = ()
     steps_to_target: float | None = None
     time_to_target: float | None = None
@@ -116,6 +118,7 @@ class Curve:
         return Curve(
             steps=result.max_steps,
             step_time=step_time if is_timed else 1.0,
+            compute=result.compute,
             evaluations=tuple(evaluations),
             steps_to_target=result.steps_to_target,
             time_to_target=result.time_to_target if is_timed else result.steps_to_target,

@@ -15,7 +15,7 @@ from geartrain.common.options import Option
 from geartrain.display.number_format import format_metric
 from geartrain.run.search.candidate import Candidate
 from geartrain.run.search.race import Entries, affordable, best_of, climb, race
-from geartrain.run.search.space import Family, StepTimes
+from geartrain.run.search.space import Family, StepPredictor
 from geartrain.run.search.trainings import Trainings
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
@@ -33,7 +33,7 @@ _NUM_LAYOUTS_TO_TIME = 2
 
 
 @dataclass(frozen=True)
-class Estimate:
+class TimeEstimate:
     """A candidate, with the steps to the target and the seconds of one step that are expected of it."""
 
     candidate: Candidate
@@ -176,14 +176,16 @@ class ExactTraining:
 
     # --- exact strategies ---------------------------------------------------------------------------------------------
 
-    def best_estimate(self, strategy: Strategy, worker_counts: Sequence[int]) -> Estimate:
+    def best_estimate(self, strategy: Strategy, worker_counts: Sequence[int]) -> TimeEstimate:
         """Return an exact strategy with its best batch size and number of workers, by measured step times."""
         estimates = []
         for workers in worker_counts:
             estimates += self._measure(strategy, workers, sorted(self.tuned))
         return min(estimates, key=lambda estimate: estimate.seconds)
 
-    def best_layout(self, families: Sequence[Family], predict: StepTimes, batches: Sequence[int]) -> Estimate | None:
+    def best_layout(
+        self, families: Sequence[Family], predict: StepPredictor, batches: Sequence[int]
+    ) -> TimeEstimate | None:
         """Return the fastest exact strategy among `families`, or None if none can run.
 
         Options are tuned for `batches`, by prediction. The best few are then timed, which also shows that they run.
@@ -198,9 +200,9 @@ class ExactTraining:
             for strategy in dict.fromkeys(strategies):
                 for batch in sorted(self.tuned):
                     candidate = self.candidate(strategy, workers, batch)
-                    predicted.append(Estimate(candidate, self.steps(batch), predict(strategy, workers, batch)))
+                    predicted.append(TimeEstimate(candidate, self.steps(batch), predict(strategy, workers, batch)))
 
-        timed: dict[str, Estimate] = {}
+        timed: dict[str, TimeEstimate] = {}
         for estimate in sorted(predicted, key=lambda estimate: estimate.seconds):
             strategy = estimate.candidate.strategy
             if math.isinf(estimate.seconds) or len(timed) == _NUM_LAYOUTS_TO_TIME:
@@ -211,11 +213,11 @@ class ExactTraining:
                     timed[strategy.name] = measured
         return min(timed.values(), key=lambda estimate: estimate.seconds, default=None)
 
-    def _measure(self, strategy: Strategy, workers: int, batches: Sequence[int]) -> list[Estimate]:
+    def _measure(self, strategy: Strategy, workers: int, batches: Sequence[int]) -> list[TimeEstimate]:
         candidates = [self.candidate(strategy, workers, batch) for batch in batches]
         estimates = []
         for candidate, step_time in zip(candidates, self._trainings.step_times(candidates), strict=True):
-            estimates.append(Estimate(candidate, self.steps(candidate.batch), step_time))
+            estimates.append(TimeEstimate(candidate, self.steps(candidate.batch), step_time))
         return estimates
 
 

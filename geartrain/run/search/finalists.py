@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from geartrain.run.search.candidate import Candidate
-from geartrain.run.search.exact import MIN_GAIN, Estimate, ExactTraining, other_rates
+from geartrain.run.search.exact import MIN_GAIN, ExactTraining, TimeEstimate, other_rates
 from geartrain.run.search.race import Entries, affordable, best_of, climb, race, rank
 from geartrain.run.search.shortlist import shortlist, suits_length
-from geartrain.run.search.space import Family, StepTimes
+from geartrain.run.search.space import Family, StepPredictor
 from geartrain.run.search.trainings import Trainings
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
@@ -38,16 +38,16 @@ class Finalists:
         skipped_batches: See `ExactTraining`.
     """
 
-    raced: Sequence[Estimate]
-    ddp: Estimate
-    layout: Estimate | None
-    one_worker: Estimate
+    raced: Sequence[TimeEstimate]
+    ddp: TimeEstimate
+    layout: TimeEstimate | None
+    one_worker: TimeEstimate
     num_shortlisted: int
     num_skipped: int
     skipped_batches: Sequence[int]
 
     @property
-    def all(self) -> list[Estimate]:
+    def all(self) -> list[TimeEstimate]:
         """The finalists and their exact rivals."""
         estimates = filter(None, [self.one_worker, self.ddp, self.layout, *self.raced])
         return list({estimate.candidate: estimate for estimate in estimates}.values())
@@ -59,12 +59,20 @@ class Finalists:
 
 
 def find_finalists(
-    trainings: Trainings, exact: ExactTraining, families: Sequence[Family], predict: StepTimes, *, adds_layouts: bool
+    trainings: Trainings,
+    exact: ExactTraining,
+    families: Sequence[Family],
+    predict: StepPredictor,
+    *,
+    adds_layouts: bool,
 ) -> Finalists:
     """Race the `families` against tuned exact training. With `adds_layouts`, registered layouts take part too."""
     ddp = exact.best_estimate(DDP(), exact.worker_counts)
     one_worker = exact.best_estimate(Single(), [1])
     trainings.budget.training = trainings.work(ddp.candidate, ddp.steps)
+    for candidate, curve in trainings.curves.items():
+        if candidate.is_timed and candidate.strategy == DDP() and not curve.error:
+            predict.calibrate(candidate, curve.compute)
 
     batches = [ddp.candidate.batch, one_worker.candidate.batch]
     # Searches for per-layer plans take seconds for each prediction, and are for models that do not fit otherwise.
@@ -105,10 +113,10 @@ def _race_shortlist(
     trainings: Trainings,
     exact: ExactTraining,
     families: Sequence[Family],
-    predict: StepTimes,
-    listed: Sequence[Estimate],
+    predict: StepPredictor,
+    listed: Sequence[TimeEstimate],
     limit: float,
-) -> tuple[list[Estimate], int]:
+) -> tuple[list[TimeEstimate], int]:
     """Return the fastest few that reach the target within `limit` seconds, and the number that the budget let start."""
     if not listed:
         return [], 0
@@ -140,7 +148,7 @@ def _race_shortlist(
 
 
 def _neighbors(
-    leader: Candidate, trainings: Trainings, exact: ExactTraining, families: Sequence[Family], predict: StepTimes
+    leader: Candidate, trainings: Trainings, exact: ExactTraining, families: Sequence[Family], predict: StepPredictor
 ) -> Entries:
     """Return the leader with the next rates, batch sizes and values of its options, if they might be faster."""
     curve = trainings.curves[leader]
@@ -164,7 +172,7 @@ def _neighbors(
             predicted = predict(other.strategy, other.workers, other.batch)
             step_time *= predicted / predict(leader.strategy, leader.workers, leader.batch)
         steps = exact.steps(other.batch)
-        estimate = Estimate(other, learning * steps, step_time)
+        estimate = TimeEstimate(other, learning * steps, step_time)
         if estimate.seconds <= curve.time_to_target and suits_length(other.strategy, steps):
             estimates.append(estimate)
     entries = dict(other_rates(leader, (2, 0.5), curve.step_time))
@@ -174,12 +182,14 @@ def _neighbors(
     return entries
 
 
-def _fastest(trainings: Trainings, candidates: Sequence[Candidate]) -> list[Estimate]:
+def _fastest(trainings: Trainings, candidates: Sequence[Candidate]) -> list[TimeEstimate]:
     """Return the best few that have reached the target, unless they are far behind."""
     finished = []
     for candidate in candidates:
         curve = trainings.curves[candidate]
         if curve.steps_to_target and curve.time_to_target:
-            finished.append(Estimate(candidate, curve.steps_to_target, curve.time_to_target / curve.steps_to_target))
+            finished.append(
+                TimeEstimate(candidate, curve.steps_to_target, curve.time_to_target / curve.steps_to_target)
+            )
     finished.sort(key=lambda estimate: estimate.seconds)
     return [estimate for estimate in finished[:_NUM_FINALISTS] if estimate.seconds <= _MARGIN * finished[0].seconds]

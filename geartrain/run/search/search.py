@@ -54,7 +54,7 @@ from geartrain.run.search.exact import MAX_BATCH_DOUBLINGS, ExactTraining
 from geartrain.run.search.finalists import Finalists, find_finalists
 from geartrain.run.search.folder import CONFIRMATION_DIR, SavedSearch, SearchFolder, open_search_folder
 from geartrain.run.search.result import SearchResult
-from geartrain.run.search.space import StepTimes, list_families
+from geartrain.run.search.space import StepPredictor, list_families
 from geartrain.run.search.trainings import Trainings, untimed_copy
 from geartrain.strategies.data_parallel.ddp import DDP
 from geartrain.strategies.data_parallel.single import Single
@@ -206,7 +206,7 @@ def search(
             if grid.preflight.traced is not None:
                 spec = unchecked_copy(healthy, compute=engines.compute_model(run.cluster)).to_spec()
             families = list_families(_task_of(grid), named)
-            finalists = find_finalists(trainings, exact, families, StepTimes(spec), adds_layouts=named is None)
+            finalists = find_finalists(trainings, exact, families, StepPredictor(spec), adds_layouts=named is None)
         except KeyboardInterrupt:
             raise KeyboardInterrupt(_describe_interruption(path)) from None
         folder.remove_checkpoints()

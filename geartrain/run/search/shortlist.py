@@ -7,8 +7,8 @@ import operator
 from collections.abc import Sequence
 from dataclasses import replace
 
-from geartrain.run.search.exact import MIN_GAIN, Estimate, ExactTraining
-from geartrain.run.search.space import Family, StepTimes
+from geartrain.run.search.exact import MIN_GAIN, ExactTraining, TimeEstimate
+from geartrain.run.search.space import Family, StepPredictor
 from geartrain.training.core.strategy import Strategy
 
 MAX_ENTRIES = 24
@@ -35,18 +35,15 @@ _EFFECTS_THAT_MAY_SAVE_STEPS = ("asynchronous", "rescaled")
 """These update more often, or further. All others approximate exact training, and so need shorter steps to win."""
 
 
-def shortlist(families: Sequence[Family], exact: ExactTraining, predict: StepTimes, rival: Estimate) -> list[Estimate]:
+def shortlist(
+    families: Sequence[Family], exact: ExactTraining, predict: StepPredictor, rival: TimeEstimate
+) -> list[TimeEstimate]:
     """Return the entries of the race, the most promising first.
 
     Args:
         rival: The fastest exact way to train, which may be one worker.
     """
-    # Predictions are compared with a prediction, so that an error which all of them share drops no candidate.
-    predicted = predict(rival.candidate.strategy, rival.candidate.workers, rival.candidate.batch)
-    if math.isfinite(predicted):
-        rival = replace(rival, step_time=predicted)
-
-    priorities: list[tuple[float, Estimate]] = []
+    priorities: list[tuple[float, TimeEstimate]] = []
     for family in families:
         variants = sorted(_variants_that_may_win(family, exact, predict, rival), key=lambda each: each.seconds)
         priorities += [(variant.seconds * _VARIETY_FACTOR**place, variant) for place, variant in enumerate(variants)]
@@ -58,7 +55,9 @@ def shortlist(families: Sequence[Family], exact: ExactTraining, predict: StepTim
     return [estimate for priority, estimate in priorities[:MAX_ENTRIES] if priority <= _MAX_SLOWDOWN * best.seconds]
 
 
-def _variants_that_may_win(family: Family, exact: ExactTraining, predict: StepTimes, rival: Estimate) -> list[Estimate]:
+def _variants_that_may_win(
+    family: Family, exact: ExactTraining, predict: StepPredictor, rival: TimeEstimate
+) -> list[TimeEstimate]:
     """Return the inexact variants that are faster than all milder ones, with the steps that are expected of them."""
     optimistic = {}
     for positions, variant in family.variants().items():
@@ -87,7 +86,7 @@ def _step_factor(family: Family, positions: Sequence[int]) -> float:
     return math.pow(_HARSHEST_VALUE_FACTOR, harshness)
 
 
-def best_setting(strategy: Strategy, exact: ExactTraining, predict: StepTimes) -> Estimate | None:
+def best_setting(strategy: Strategy, exact: ExactTraining, predict: StepPredictor) -> TimeEstimate | None:
     """Return `strategy` with the workers and the batch size that promise a short time, or None if none suits.
 
     Of about equal ones it takes the largest batch, with which the workers' gradients and models differ least.
@@ -99,7 +98,7 @@ def best_setting(strategy: Strategy, exact: ExactTraining, predict: StepTimes) -
                 continue
             step_time = predict(strategy, workers, batch)
             if math.isfinite(step_time):
-                estimates.append(Estimate(exact.candidate(strategy, workers, batch), exact.steps(batch), step_time))
+                estimates.append(TimeEstimate(exact.candidate(strategy, workers, batch), exact.steps(batch), step_time))
     shortest = min((estimate.seconds for estimate in estimates), default=0.0)
     near = [estimate for estimate in estimates if estimate.seconds <= _NEAR * shortest]
     return max(near, key=lambda estimate: (estimate.candidate.batch, -estimate.seconds), default=None)
@@ -110,7 +109,7 @@ def suits_length(strategy: Strategy, steps: float) -> bool:
     return strategy.steps_per_period == 1 or _MIN_PERIODS * strategy.steps_per_period <= steps
 
 
-def _unpredicted_entries(family: Family, exact: ExactTraining, best: Estimate) -> list[Estimate]:
+def _unpredicted_entries(family: Family, exact: ExactTraining, best: TimeEstimate) -> list[TimeEstimate]:
     """Return the strategy's defaults and the middle of its search space. Their first stretch measures their steps."""
     middle = family.variant([len(values) // 2 for values in family.learning_options.values()])
     batch = best.candidate.batch
@@ -118,5 +117,5 @@ def _unpredicted_entries(family: Family, exact: ExactTraining, best: Estimate) -
     for strategy in dict.fromkeys(filter(None, [family.start, middle])):
         if suits_length(strategy, exact.steps(batch)):
             candidate = exact.candidate(strategy, max(exact.worker_counts), batch)
-            entries.append(Estimate(candidate, exact.steps(batch), best.step_time))
+            entries.append(TimeEstimate(candidate, exact.steps(batch), best.step_time))
     return entries

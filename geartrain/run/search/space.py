@@ -11,7 +11,9 @@ from dataclasses import dataclass, replace
 from geartrain.common.errors import ConfigurationError
 from geartrain.common.parts import part_entry_points
 from geartrain.prediction.analytical import predict
+from geartrain.prediction.prediction import Prediction
 from geartrain.prediction.run_spec import RunSpec
+from geartrain.run.search.candidate import Candidate
 from geartrain.strategies import STRATEGY_REGISTRY
 from geartrain.strategies.data_parallel.single import Single
 from geartrain.training.core.strategy import SearchSpace, Strategy
@@ -110,7 +112,7 @@ def list_families(task: Task, named: Sequence[Strategy] | None) -> list[Family]:
     return families
 
 
-class StepTimes:
+class StepPredictor:
     """Predicts step times for one task and cluster.
 
     Args:
@@ -120,6 +122,16 @@ class StepTimes:
     def __init__(self, spec: RunSpec | None) -> None:
         self._spec = spec
         self._seconds: dict[tuple[str, int, int], float] = {}
+        self._corrections: dict[tuple[int, int], float] = {}
+
+    def calibrate(self, measured: Candidate, compute: float) -> None:
+        """Correct the predictions for the workers and the batch of a candidate by its measured seconds of compute.
+
+        A trace has the shapes of one batch, and may be far off for a model whose work depends on its data.
+        """
+        prediction = self._prediction(measured.strategy, measured.workers, measured.batch)
+        if prediction is not None:
+            self._corrections[measured.workers, measured.batch] = compute - prediction.compute
 
     def can_predict(self, strategy: Strategy) -> bool:
         """Return whether there is a formula for `strategy`. Simulating all others would cost more than racing some."""
@@ -129,21 +141,23 @@ class StepTimes:
         """Return the seconds of a step, or infinity if the run is invalid or does not fit in memory."""
         key = (str(strategy), workers, batch)
         if key not in self._seconds:
-            self._seconds[key] = self._predict(strategy, workers, batch)
-        return self._seconds[key]
+            prediction = self._prediction(strategy, workers, batch)
+            self._seconds[key] = math.inf if prediction is None else prediction.step_time
+        # A strategy that computes less than the measured one must not lose all of its time to the correction.
+        return max(self._seconds[key] + self._corrections.get((workers, batch), 0.0), self._seconds[key] / 10)
 
-    def _predict(self, strategy: Strategy, workers: int, batch: int) -> float:
+    def _prediction(self, strategy: Strategy, workers: int, batch: int) -> Prediction | None:
         if self._spec is None or not strategy.has_analytical_model:
-            return math.inf
+            return None
         if strategy.needs_dense_gradients and self._spec.workload.sparse_gradient_modules:
-            return math.inf
+            return None
         try:
             prediction = predict(replace(self._spec, strategy=strategy, ranks=workers, batch=batch))
         except ConfigurationError:
-            return math.inf
-        if workers > 1 and not prediction.max_bytes_sent:  # all but one worker are idle, which is `single`
-            return math.inf
-        return prediction.step_time if prediction.fits else math.inf
+            return None
+        if not prediction.max_bytes_sent:  # a planner has left all but one worker idle, which is `single`
+            return None
+        return prediction if prediction.fits else None
 
     def fastest_variant(self, family: Family, workers: int, batch: int, min_gain: float) -> Strategy:
         """Tune the `timing_options` one at a time. A value replaces the default only if it gains `min_gain` times."""

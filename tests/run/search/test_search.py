@@ -12,7 +12,8 @@ import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.cli.search import DEFAULT_FOLDER
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.run.search.space import StepTimes, list_families
+from geartrain.run.search.candidate import Candidate
+from geartrain.run.search.space import StepPredictor, list_families
 from geartrain.run.search.trainings import Trainings
 from geartrain.strategies import parse
 
@@ -96,6 +97,16 @@ def test_presets_race_without_the_values_that_they_inherit():
     assert set(families["ddp"].timing_options) == {"bucket_size", "exchange"}
     assert not families["fedavg"].learning_options
     assert "single" not in families
+
+
+def test_measured_compute_corrects_the_predictions_of_other_strategies():
+    run = gt.Run(task=JOB["task"], cluster=JOB["cluster"], workers=2, batch=64)
+    predict = StepPredictor(run.to_spec())
+    local = parse("local_sgd")
+    before = predict(local, 2, 64)
+    predict.calibrate(Candidate(strategy=run.strategy, workers=2, batch=64), run.predict().compute + 1)
+    assert predict(local, 2, 64) == pytest.approx(before + 1)
+    assert predict(local, 2, 32) < before
 
 
 def test_an_option_that_the_user_sets_stays():
@@ -255,6 +266,6 @@ def test_the_steps_of_a_task_with_sparse_adam_can_be_predicted():
         loss=lambda model, batch: model(batch[0]).square().mean(),
         optimizer=lambda model: torch.optim.SparseAdam(list(model.parameters())),
     )
-    predict = StepTimes(gt.Run(task=task, cluster="slow.toml", workers=2).to_spec())
+    predict = StepPredictor(gt.Run(task=task, cluster="slow.toml", workers=2).to_spec())
     assert math.isfinite(predict(parse("ddp"), 2, 64))
     assert math.isinf(predict(parse("top_k"), 2, 64))  # it would be refused, and must not take a place in the race

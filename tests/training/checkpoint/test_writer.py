@@ -99,7 +99,7 @@ def test_previous_checkpoint_stays_if_a_worker_is_lost_after_listing_its_shards(
     make_checkpoint(tmp_path, 1)
     ranks = Ranks(2)
 
-    def die(workers):
+    def die(workers, listing):
         ranks.lose(1)
         raise Killed
 
