@@ -268,10 +268,9 @@ def _reference_run(
             ", ".join(run.task.kind.strategies),
             Option("lr_scales"),
         )
-    run = unchecked_copy(run, strategy=DDP())
     if batch_split is None and _gains_from_split_by_speed(run, run.task):
         run = unchecked_copy(run, cluster=run.cluster.model_copy(update={"batch_split": "speed"}))
-    return run
+    return unchecked_copy(run, strategy=DDP())
 
 
 def _gains_from_split_by_speed(run: Run, task: Task) -> bool:
