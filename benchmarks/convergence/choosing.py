@@ -102,7 +102,8 @@ def mean_time(model: Model, cluster: str, setting: dict[str, Any], seeds: Sequen
     lr_scale = job.pop("lr_scale")
     targets = {"target_loss": model.target_loss, "target_metric": model.target_metric}
     options = RunOptions(steps=steps, evaluate_every=job.pop("evaluate_every", 0), progress=False, **targets)
-    run = gt.Run(task=model.task, cluster=clusters()[cluster], workers=model.workers, **job)
+    job.setdefault("workers", model.workers)
+    run = gt.Run(task=model.task, cluster=clusters()[cluster], **job)
     # This is `compare`, without the training of one worker that it would add each time.
     grid = build_grid([run], options, seeds, (), 1, follow_schedule=False, runs_here=True, run_lr_scales=[lr_scale])
     results = run_grid(replace(grid, baseline=None), NullProgress()).results
