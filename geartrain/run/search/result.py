@@ -171,9 +171,10 @@ class SearchResult(Result):
         yield Paragraph(
             f"Raced {len(self._raced())} candidates, and confirmed the finalists on {num_seeds} new seed(s).", "dim"
         )
-        if self.config_file is not None:
-            task = "" if self.task_name else " --task FILE.py:NAME"
-            yield Paragraph(f"Train it: geartrain train --config {self.config_file}{task}", "code")
+        if self.config_file is not None and self.task_name is not None:
+            yield Paragraph(f"Train it: geartrain train --config {self.config_file}", "code")
+        elif self.winner is not None:
+            yield Paragraph("Train it: geartrain.train(task, **result.train_options())", "code")
 
     def warnings(self) -> list[str]:
         """Return what could change the answer."""
