@@ -198,6 +198,8 @@ def test_clients_of_flower_datasets_equal_a_plain_loop(monkeypatch):
     columns = {"image": [Image.fromarray(image) for image in pixels], "label": np.arange(5000) % 10}
     images = datasets.DatasetDict(train=datasets.Dataset.from_dict(columns))
     monkeypatch.setattr(datasets, "load_dataset", lambda **options: images)  # replaces only the download
+    # Once another test has imported torchvision, `datasets` looks there for a video reader that it no longer has.
+    monkeypatch.setattr(datasets.config, "TORCHVISION_AVAILABLE", False)
     load_client = runpy.run_path("flower_clients.py")["client_data"]
 
     task = gt.Task(
