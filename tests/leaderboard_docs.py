@@ -12,8 +12,9 @@ INTRODUCTION = """\
 # Leaderboard
 
 How many times as fast is each method as what people run today? That is DDP, or the faster of FSDP and a pipeline where
-DDP does not fit in memory. **Bold** marks the fastest method of a column, and those that tie with it. A dash means that
-the method cannot run the job. All times are simulated or predicted; nothing ran on a GPU."""
+DDP does not fit in memory, or sharded embedding tables for DLRM. **Bold** marks the fastest method of a column, and
+those that tie with it. A dash means that the method cannot run the job. All times are simulated or predicted; nothing
+ran on a GPU."""
 
 METHOD = f"""\
 ## How we rank
@@ -56,9 +57,6 @@ def job_section(board: Leaderboard, job: jobs.Job) -> list[str]:
     else:
         heading = f"## {job.name}, predicted"
         subject = f"A step of `{job.workload}` with a batch of {job.batch:,}."
-
-    if job.name == "DLRM":
-        subject += " DDP sends its whole embedding tables, so a method is of use only if it also beats sharding them."
 
     by_method = {}
     for method in board.methods:

@@ -399,7 +399,8 @@ def convert_weights(trainer: Trainer, source: Path, target: Path | None, result:
         if result is not None:
             warnings += loss_warnings(result.losses, result.evaluation_loss)
             try:
-                warnings += unchanged_weight_warnings(trainer.task, model, weights)
+                if not trainer.strategy.freezes_weights:
+                    warnings += unchanged_weight_warnings(trainer.task, model, weights)
                 if not warnings:
                     warnings += no_improvement_warnings(trainer.task, model, weights, result.losses)
                 warnings += untied_weight_warnings(model, weights)

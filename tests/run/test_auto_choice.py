@@ -7,7 +7,7 @@ from torch import nn
 import geartrain as gt
 from geartrain.common.errors import StrategyError
 from geartrain.run import auto_choice
-from tests.strategies.auto.jobs import FAST, SLOW, UNEQUAL, make_task
+from tests.strategies.auto.jobs import FAST, SLOW, UNEQUAL, make_task, with_memory
 
 pytestmark = pytest.mark.extended
 
@@ -46,6 +46,17 @@ def test_unequal_hosts_get_shares_which_a_resumed_run_keeps(tmp_path):
     assert any("192 + 64" in note for note in train("auto", FAST, steps=4, out=tmp_path, resume=True).notes)
 
 
+def test_a_model_that_does_not_fit_is_trained_in_shards():
+    def deep_mlp():
+        layers = [nn.Sequential(nn.Tanh(), nn.Linear(512, 512)) for _ in range(8)]
+        return nn.Sequential(nn.Linear(64, 512), *layers, nn.Linear(512, 4))
+
+    options = {"steps": 2, "task": make_task(deep_mlp), "workers": 4, "batch": 16}
+    result = train("auto", with_memory(FAST, "18 MiB"), **options)
+    assert result.chosen == "fsdp"
+    torch.testing.assert_close(weights(result), weights(train("ddp", FAST, **options)))
+
+
 def test_a_task_without_a_trace_is_timed(monkeypatch):
     monkeypatch.setattr("geartrain.run.preparation.task_workload_if_traceable", lambda task: None)
     assert train("auto", UNEQUAL, steps=2).choice["Batch"] == "192 and 64 samples"
@@ -80,3 +91,11 @@ def test_real_processes_measure_unless_the_run_is_short(monkeypatch):
     assert "Measured" not in train("auto", "local", **options).choice
     monkeypatch.setattr(auto_choice, "_MIN_SECONDS_TO_MEASURE", 0)
     assert "Measured" in train("auto", "local", **options).choice
+
+
+@pytest.mark.slow
+@pytest.mark.emu
+def test_an_emulated_run_chooses_for_its_links():
+    result = train("auto", SLOW, engine="emulated", task="digits", batch=32)
+    assert "Measured" in result.choice
+    assert result.effect != "exact"

@@ -142,6 +142,7 @@ def _load_user_task(path: Path, name: str) -> Task:
         raise TaskError(
             f"{subject} returned a {type(task).__name__}; expected a geartrain.Task or a function that returns one"
         )
+    vars(task)["_loaded_from"] = definitions["__name__"]
     if task.name == Task.name:
         task = copy.copy(task)
         vars(task)["name"] = path.stem if name == "task" else name

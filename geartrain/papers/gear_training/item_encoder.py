@@ -30,7 +30,8 @@ class ItemEncoder(nn.Module):
             Of a Transformers model, `last_hidden_state` is averaged over the pixels or the unpadded tokens.
 
     Raises:
-        TaskError: If an argument is invalid. A call raises it if the output has no row for each item.
+        TaskError: If an argument is invalid. A call raises it for an id without features, or if the output has no row
+            for each item.
 
     Example:
         >>> import torch
@@ -99,12 +100,22 @@ class _Features:
 
     def load(self, ids: list[int]) -> Inputs:
         if isinstance(self._source, Tensor):
-            return self._source[ids]
+            return _select_rows(self._source, ids)
         if isinstance(self._source, Mapping):
-            return {name: tensor[ids] for name, tensor in self._source.items()}
+            return {name: _select_rows(tensor, ids) for name, tensor in self._source.items()}
         inputs = self._source(ids)
         _check_inputs(inputs, "returned")
         return inputs
+
+
+def _select_rows(features: Tensor, ids: list[int]) -> Tensor:
+    for item in ids:
+        if not 0 <= item < len(features):
+            raise TaskError(
+                f"ItemEncoder got the item id {item}, but its features have rows 0 to {len(features) - 1}.\n"
+                "  number the items from 0, and give the padding id a row too"
+            )
+    return features[ids]
 
 
 def _check_inputs(inputs: object, verb: str) -> None:

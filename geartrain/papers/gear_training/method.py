@@ -126,6 +126,10 @@ class Gear(UnevenPipelineStrategy):
             )
         return tuple(int(value) for value in values)
 
+    @property
+    def freezes_weights(self) -> bool:
+        return 0 in self._parse_per_stage_option("speeds")
+
     def roles(self, num_workers: int) -> Roles:
         total = sum(self._parse_per_stage_option("workers"))
         if self.workers and total != num_workers:

@@ -63,6 +63,9 @@ def strategy_fingerprint(strategy: str, task: Task | None = None) -> dict[str, f
     options = option_values(parsed)
     if format_options(parsed).get("split_points", "none") != "none":  # they name the modules of another model
         parsed = replace_options(parsed, split_points=None)
+    local_batch = _BATCH // _WORKERS
+    if not parsed.requirements.sequential_model and (parsed.num_microbatches or 1) > local_batch:
+        parsed = replace_options(parsed, num_microbatches=local_batch)
     shortened, steps = shorten(parsed)
     comparison = compare(
         task=task or _curve_task(),

@@ -18,6 +18,7 @@ from multiprocessing.connection import Connection, Pipe
 import psutil
 import torch
 
+from geartrain.common.errors import safe_str
 from geartrain.common.os_features import IS_LINUX
 from geartrain.common.resource_limits import available_memory_bytes
 from geartrain.engines.launch.child_processes import ChildProcess, stop_processes
@@ -150,7 +151,10 @@ class TaskTrial:
                 try:
                     finding = self._run_check(check)
                 except Exception as error:
-                    reason = f"a read-only trial on the CPU raised {type(error.__cause__ or error).__name__}"
+                    cause = error.__cause__ or error
+                    reason = f"a read-only trial on the CPU raised {type(cause).__name__}"
+                    if lines := safe_str(cause).splitlines():
+                        reason += f" ({lines[0]})"
                     finding = TrialFinding(NOT_CHECKED_NOTE.format(check, reason))
                 writer.send(finding)
 

@@ -270,6 +270,11 @@ class Strategy(ABC):
         return False
 
     @property
+    def freezes_weights(self) -> bool:
+        """Whether its options leave a part of the model untrained on purpose, which then needs no warning."""
+        return False
+
+    @property
     def matches_single_process(self) -> bool:
         """Whether a single worker produces bitwise the same weights as a plain training loop."""
         return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import pickle
+import sys
 from pathlib import Path
 from types import FunctionType
 from typing import Any, Self
@@ -16,6 +17,9 @@ from geartrain.training.task.rng import fork_rng
 
 class CloudpickleMixin:
     """Mixin that serializes an object with cloudpickle, whichever pickler it is passed to."""
+
+    _loaded_from: str | None = None
+    """The module of the user's file that gave the object."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         buffer = io.BytesIO()
@@ -48,12 +52,18 @@ class UserCodePickler(DataPickler):
 
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, CloudpickleMixin):  # its own `__reduce__` would recurse forever
+            # That file may define none of the code, and only change the settings of a module that it imports.
+            if obj._loaded_from in sys.modules:
+                self._add_user_file(obj._loaded_from)
             return object.__new__, (type(obj),), vars(obj)
         if isinstance(obj, type | FunctionType):
-            path = user_module_path(obj.__module__)
-            if path:
-                self.user_files.add(path)
+            self._add_user_file(obj.__module__)
         return super().reducer_override(obj)
+
+    def _add_user_file(self, module_name: str | None) -> None:
+        path = user_module_path(module_name)
+        if path:
+            self.user_files.add(path)
 
 
 def _unpickle(folders: list[Path], user_files: list[Path], payload: bytes) -> Any:

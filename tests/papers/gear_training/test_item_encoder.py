@@ -49,6 +49,8 @@ def test_batch_norm_keeps_its_statistics_and_dropout_is_on():
         lambda: gt.ItemEncoder(nn.Identity(), lambda ids: ["text"] * len(ids))(IDS),
         lambda: gt.ItemEncoder(nn.LSTM(2, 2, batch_first=True), torch.ones(10, 3, 2))(IDS),
         lambda: gt.ItemEncoder(nn.Identity(), torch.ones(10, 2), pool=lambda output: output.mean(0))(IDS),
+        lambda: gt.ItemEncoder(nn.Identity(), torch.ones(9, 2))(IDS),
+        lambda: gt.ItemEncoder(nn.Identity(), {"input": torch.ones(10, 2)})(IDS - 1),
         lambda: get_task("packages-recommend:frozen=true"),
     ],
 )
@@ -77,6 +79,20 @@ def test_transformer_is_averaged_over_its_unpadded_tokens():
     encoder = gt.ItemEncoder(bert, {"input_ids": tokens, "attention_mask": tokens != 0}).eval()
     expected = bert(tokens[1:, :2]).last_hidden_state.mean(1)
     torch.testing.assert_close(encoder(torch.tensor([1, 0]))[:1], expected)
+
+
+@pytest.mark.extended
+def test_an_encoder_that_is_frozen_on_purpose_gives_no_warning():
+    features = torch.randn(10, 50, generator=torch.Generator().manual_seed(0))
+    task = gt.ItemEncoderTask(
+        encoder="0",
+        model=lambda: nn.Sequential(gt.ItemEncoder(nn.Linear(50, 4), features), nn.Linear(4, 1)),
+        train_data=list(torch.arange(32) % 10),
+        loss=lambda model, ids: (model(ids)[:, 0] - ids % 2).square().mean(),
+        optimizer=lambda model: torch.optim.SGD(model.parameters(), lr=0.1),
+    )
+    options = {"workers": 2, "batch": 4, "steps": 2, "engine": "simulated", "cluster": "ethernet-10g"}
+    assert not gt.train(task, strategy="cached_gear:accumulate=none", **options).warnings
 
 
 @pytest.mark.extended

@@ -19,7 +19,7 @@ from geartrain.papers.shared.leaderboard.jobs import (
     TRAINED_JOBS,
     TrainedJob,
 )
-from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, RankedMethod
+from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, RankedMethod
 from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, Score
 from geartrain.papers.shared.leaderboard.trials import Trials
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
@@ -106,6 +106,14 @@ def test_today_is_ddp_unless_it_does_not_fit(records):
     assert {cell.speedup for cell in board.Leaderboard(methods).cells_of(STANZA)} == {4.0}
     records(DDP, VGG)
     assert {cell.speedup for cell in board.Leaderboard(methods).cells_of(STANZA)} == {2.0}
+
+
+def test_a_model_with_tables_is_compared_with_sharded_ones(records):
+    (dlrm,) = [job for job in PREDICTED_JOBS if job.has_tables]
+    records(DDP, dlrm, 100.0)
+    records(TABLE_WISE, dlrm, 1.0)
+    records(STANZA, dlrm, 2.0)
+    assert {cell.speedup for cell in board.Leaderboard([DDP, TABLE_WISE, STANZA]).cells_of(STANZA)} == {0.5}
 
 
 def test_advice_names_the_gain_the_ties_and_what_is_faster(records):

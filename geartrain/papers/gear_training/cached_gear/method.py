@@ -109,6 +109,10 @@ class CachedGear(Strategy):
         if self.accumulate is None and self.ttl != CachedGear.ttl:
             raise StrategyError("cached_gear: the encodings of a frozen encoder never expire; leave out ttl")
 
+    @property
+    def freezes_weights(self) -> bool:
+        return self.accumulate is None
+
     def _count_head_workers(self, num_workers: int) -> int:
         if self.encoder_workers is None:
             return max(1, num_workers // _WORKERS_PER_HEAD_WORKER)

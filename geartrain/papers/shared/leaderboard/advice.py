@@ -10,12 +10,20 @@ from geartrain.display.charts import COLORS, PALETTE, HeatmapCell, heatmap_chart
 from geartrain.papers.shared.checks import MIN_GAIN
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard, outcome
 from geartrain.papers.shared.leaderboard.jobs import PREDICTED_JOBS, TRAINED_JOBS, PredictedJob, TrainedJob
-from geartrain.papers.shared.leaderboard.method import DDP, FSDP, LOCAL_SGD, ONE_WORKER, PIPELINE, RankedMethod
+from geartrain.papers.shared.leaderboard.method import (
+    DDP,
+    FSDP,
+    LOCAL_SGD,
+    ONE_WORKER,
+    PIPELINE,
+    TABLE_WISE,
+    RankedMethod,
+)
 
 if TYPE_CHECKING:
     import altair as alt
 
-TODAY_NAMES = {DDP: "DDP", FSDP: "FSDP", PIPELINE: "a pipeline"}
+TODAY_NAMES = {DDP: "DDP", FSDP: "FSDP", PIPELINE: "a pipeline", TABLE_WISE: "sharded tables"}
 
 _MAX_NAMES = 3
 # The labels are white.
@@ -29,8 +37,9 @@ def when_to_use(board: Leaderboard, method: RankedMethod) -> str:
     if not cells:
         return f"{name} has not run the leaderboard's jobs yet."
     gains = [cell for cell in cells if cell.outcome == "faster"]
-    if method == DDP:
-        sentences = [_describe_ddp(board, cells)]
+    usual = [cell for cell in cells if cell.today == method]
+    if usual and not gains:
+        sentences = [_describe_usual(board, usual)]
     elif gains:
         best = _best_case(board, gains)
         sentences = [_describe_gain(board, best), _describe_rivals(board, best), _describe_cost(board, best)]
@@ -143,9 +152,13 @@ def _describe_local_sgd(board: Leaderboard, cells: Sequence[Cell]) -> str:
     return f"Against tuned local SGD, it wins {wins}, ties {ties} and loses {len(outcomes) - wins - ties}."
 
 
-def _describe_ddp(board: Leaderboard, cells: Sequence[Cell]) -> str:
-    unbeaten = [cell for cell in cells if cell.today == DDP and not _faster_rivals(board, cell)]
-    return f"`ddp` is what people run today. Nothing is clearly faster in {len(unbeaten)} of {len(cells)} settings."
+def _describe_usual(board: Leaderboard, cells: Sequence[Cell]) -> str:
+    jobs = _join(list(dict.fromkeys(cell.job.phrase for cell in cells)), "and")
+    unbeaten = [cell for cell in cells if not _faster_rivals(board, cell)]
+    return (
+        f"`{cells[0].method.name}` is what people run today for {jobs}. "
+        f"Nothing is clearly faster in {len(unbeaten)} of those {len(cells)} settings."
+    )
 
 
 def _name(method: RankedMethod) -> str:

@@ -9,8 +9,8 @@ from statistics import fmean
 from typing import Literal
 
 from geartrain.papers.shared.checks import is_gain
-from geartrain.papers.shared.leaderboard.jobs import JOBS, TRAINED_JOBS, Job, NamedNetwork
-from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, RankedMethod
+from geartrain.papers.shared.leaderboard.jobs import JOBS, TRAINED_JOBS, Job, NamedNetwork, PredictedJob
+from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, RankedMethod
 from geartrain.papers.shared.leaderboard.record import Score, load_record
 
 Outcome = Literal["faster", "ties", "slower", "misses the target", "cannot run"]
@@ -73,7 +73,13 @@ class Leaderboard:
         return self.records[method].jobs[job.name].scores[network.name]
 
     def today(self, job: Job, network: NamedNetwork) -> tuple[RankedMethod, Score] | None:
-        """Return DDP, or where that does not fit the faster of FSDP and a pipeline. None until these have run."""
+        """Return what people run: sharded tables, DDP, or where that does not fit the faster of FSDP and a pipeline.
+
+        It is None until these have run.
+        """
+        if isinstance(job, PredictedJob) and job.has_tables:
+            sharded = self.score(TABLE_WISE, job, network)
+            return None if sharded is None else (TABLE_WISE, sharded)
         ddp = self.score(DDP, job, network)
         if ddp is None or ddp.seconds:
             return None if ddp is None else (DDP, ddp)

@@ -82,12 +82,17 @@ class TrainedJob:
 
 @dataclass(frozen=True, kw_only=True)
 class PredictedJob:
-    """A full-size model whose step is predicted. That ranks only methods which learn the same."""
+    """A full-size model whose step is predicted. That ranks only methods which learn the same.
+
+    Attributes:
+        has_tables: Whether it consists mostly of embedding tables. People shard those, since DDP would send them whole.
+    """
 
     name: str
     phrase: str
     workload: str
     batch: int
+    has_tables: bool = False
     workers: int = 16
     networks: tuple[NamedNetwork, ...] = GPU_NETWORKS
 
@@ -131,6 +136,6 @@ PREDICTED_JOBS = (
     PredictedJob(name="VGG-16", phrase="VGG-16", workload="vgg16", batch=16 * 32),
     PredictedJob(name="BERT-large", phrase="BERT-large", workload="bert-large", batch=16 * 16),
     PredictedJob(name="GPT-2 XL", phrase="GPT-2 XL", workload="gpt2-xl", batch=16 * 4),
-    PredictedJob(name="DLRM", phrase="DLRM", workload="dlrm", batch=16 * 512),
+    PredictedJob(name="DLRM", phrase="DLRM", workload="dlrm", batch=16 * 512, has_tables=True),
 )
 JOBS: tuple[Job, ...] = (*TRAINED_JOBS, *PREDICTED_JOBS)

@@ -81,6 +81,7 @@ class RankedMethod:
 DDP = RankedMethod.of("ddp")
 FSDP = RankedMethod.of("fsdp:activation_checkpoint=none|full,num_microbatches=1|4")
 PIPELINE = RankedMethod.of("pipeline:pp=2|4|8|16,num_microbatches=4|16|64,activation_checkpoint=none|full")
+TABLE_WISE = RankedMethod.of("table_wise")
 LOCAL_SGD = RankedMethod.of("local_sgd:period=2|4|8|16|32|64")
 ONE_WORKER = RankedMethod.of("single:num_microbatches=1|16")
 
