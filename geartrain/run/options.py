@@ -221,9 +221,11 @@ class RunOptions(TrainingOptions):
         if run.cluster.batch_split == "speed":
             raise ConfigurationError(
                 "with {}, each host has its own batch, so {} has none to split between them\n"
-                "  end each period by time, as in local_sgd:period=50,period_seconds=10, or give a slow host less {}",
+                "  give {}, and a slow host less {}; or end each period by time, as in\n"
+                "  local_sgd:period=50,period_seconds=10",
                 Option("lighthouse"),
                 Option("batch_split", "speed"),
+                Option("batch_split", "equal"),
                 Option("batch"),
             )
         if run.task is not None:

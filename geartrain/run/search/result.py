@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,21 +12,24 @@ from typing import Any
 import tomlkit
 from rich.table import Table
 
+from geartrain.common.errors import ConfigurationError
 from geartrain.common.options import Option
 from geartrain.display.charts import GRAY_PALETTE_INDEX, ChartAxis, LineSeries, line_chart
 from geartrain.display.figure import FIGURE_WIDTH_PIXELS, Figure
 from geartrain.display.number_format import format_metric, format_number
 from geartrain.display.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
+from geartrain.perf.cluster.batch_split import split_global_batch
 from geartrain.perf.trace.run_files import pretty_json
 from geartrain.perf.trace.table_format import build_table, format_table_time
 from geartrain.results.equal_time import time_to_lose
 from geartrain.results.trials import Trial, describe_time_to_target
 from geartrain.run.compare.comparison import Comparison
-from geartrain.run.preparation import prepare
+from geartrain.run.preparation import PreparedRun, prepare
 from geartrain.run.search.candidate import Candidate, Curve, Quality
 from geartrain.run.search.finalists import Finalists
 from geartrain.run.search.folder import FIGURE_FILE, TRAINED_DIR, WINNER_FILE
 from geartrain.strategies.registry import parsable_text
+from geartrain.training.task_host import check_can_join_quorum
 
 _STEPS_MARGIN = 1.2
 """The config trains for this multiple of the steps that the slowest seed needed, including that of the race."""
@@ -96,9 +100,7 @@ class SearchResult(Result):
         winner = self.winner
         if winner is None:
             return {}
-        grid = self.comparison.grid
-        job = next(job for job in grid.jobs if not job.is_baseline and job.setup == winner.runs[0].setup)
-        prepared = prepare(job.run, job.options, grid.preflight, grid.engines, grid.preflight.traced, None)
+        prepared = self._prepare(winner)
         needed = [run.steps_to_target or 0 for run in winner.runs]
         needed += [estimate.steps for estimate in self.finalists.all if _is_trial_of(winner, estimate.candidate)]
         # Within a period, the model lacks the updates that have not been exchanged.
@@ -109,9 +111,9 @@ class SearchResult(Result):
             "workers": winner.workers,
             "batch": winner.batch,
             "lr_scale": winner.lr_scale,
-            "steps": min(steps, grid.options.schedule_steps or steps),
+            "steps": min(steps, self.comparison.grid.options.schedule_steps or steps),
         }
-        if job.run.cluster.batch_split == "speed" and winner.workers > 1:
+        if prepared.placement.cluster.batch_split == "speed" and winner.workers > 1:
             options["batch_split"] = "speed"
         return options
 
@@ -127,7 +129,45 @@ class SearchResult(Result):
         document.update(self.train_options())
         if self.out is not None:
             document["out"] = (self.out / TRAINED_DIR).as_posix()
+        if lines := self._flags_by_host():
+            document.add(tomlkit.nl())
+            lighthouse = Option("lighthouse", "ADDRESS").as_flag()
+            document.add(tomlkit.comment(f"To go on when a host dies, add `{lighthouse}` and that host's share:"))
+            for line in lines:
+                document.add(tomlkit.comment(line))
         return tomlkit.dumps(document)
+
+    def _prepare(self, trial: Trial) -> PreparedRun:
+        grid = self.comparison.grid
+        job = next(job for job in grid.jobs if not job.is_baseline and job.setup == trial.runs[0].setup)
+        return prepare(job.run, job.options, grid.preflight, grid.engines, grid.preflight.traced, None)
+
+    def _flags_by_host(self) -> list[str]:
+        """Return a line for each kind of host, with its part of the winner. Empty unless several can form a quorum."""
+        if self.winner is None:
+            return []
+        prepared = self._prepare(self.winner)
+        trainer = prepared.trainer
+        placement = prepared.placement
+        nodes = placement.nodes[: self.winner.workers]
+        if len(set(nodes)) == 1:
+            return []
+        try:
+            check_can_join_quorum(trainer.strategy, trainer.task, len(nodes))
+        except ConfigurationError:
+            return []
+        sizes = split_global_batch(self.winner.batch, nodes, placement.speeds)
+        hosts_by_flags = defaultdict(list)
+        for node in dict.fromkeys(nodes):
+            ranks = [rank for rank, other in enumerate(nodes) if other == node]
+            share = [Option("workers", len(ranks)), Option("batch", sum(sizes[rank] for rank in ranks))]
+            if placement.cluster.batch_split == "speed":
+                share.append(Option("batch_split", "equal"))
+            flags = " ".join(option.as_flag() for option in share)
+            hosts_by_flags[flags].append(placement.node_name(ranks[0]))
+        if len(hosts_by_flags) == 1:
+            return [f"  on each: {flags}" for flags in hosts_by_flags]
+        return [f"  on {', '.join(hosts)}: {flags}" for flags, hosts in hosts_by_flags.items()]
 
     # --- text ---------------------------------------------------------------------------------------------------------
 

@@ -78,6 +78,7 @@ def find_own_address(lighthouse: str) -> str:
     """
     host, port = parse_address(lighthouse)
     deadline = time.monotonic() + LOST_SECONDS
+    has_warned = False
     while True:
         try:
             with socket.create_connection((host, port), _HEARTBEAT_TIMEOUT) as connection:
@@ -88,6 +89,9 @@ def find_own_address(lighthouse: str) -> str:
                     f"no lighthouse answers at {host}:{port}: {error}\n"
                     "  start one there with torchft_lighthouse, and check that no firewall blocks its port"
                 ) from error
+            if not has_warned:
+                logger.warning("Waiting up to %d s for a lighthouse at %s:%d", LOST_SECONDS, host, port)
+                has_warned = True
         time.sleep(_HEARTBEAT_SECONDS)
 
 
