@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from statistics import fmean
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.papers.shared.lab import FullSizeJob
-from geartrain.papers.shared.leaderboard.jobs import SEEDS, TUNING_SEED, NamedNetwork, PredictedJob
+from geartrain.papers.shared.leaderboard.jobs import TUNING_SEED, NamedNetwork, PredictedJob
 from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
 from geartrain.papers.shared.leaderboard.record import Score
 from geartrain.papers.shared.leaderboard.trials import Setting, Trials, best_quality, describe, make_run
@@ -24,58 +26,71 @@ _MAX_RATES = 8
 
 @dataclass(frozen=True)
 class TunedBatch:
-    """The best multiple of the learning rate for a batch size, and its steps to the target."""
+    """The best multiple of the learning rate for a batch size, and the steps to the target for each of `SEEDS`."""
 
     lr_scale: float
-    steps: float
+    steps_by_seed: Sequence[float]
+
+    @property
+    def steps(self) -> float:
+        """The mean steps to the target."""
+        return fmean(self.steps_by_seed)
 
 
 class SharedTraining:
-    """Tunes the learning rate of `ddp` for each of a job's batch sizes.
+    """Tunes the learning rate of `ddp` for a job's batch sizes, from the task's own outward while they are of use.
 
     Attributes:
-        tuned: The batch sizes that reach the target.
-        log: A line for each training.
+        tuned: The batch sizes that reach the target with every seed, and in fewer steps than half of them does.
+        log: A line for each training of the tuning.
 
     Raises:
-        RunError: If none does.
+        RunError: If the task's own batch size misses the target.
     """
 
     def __init__(self, trials: Trials) -> None:
         self._trials = trials
         self._network = trials.job.networks[0]
-        self.tuned: dict[int, TunedBatch] = {}
         self.log: list[str] = []
         job = trials.job
-        for batch in sorted(job.batches, key=lambda batch: abs(math.log(batch / job.first_batch))):
-            self._tune_rate(batch)
-        if not self.tuned:
+        first = self._tune(job.first_batch, 1.0)
+        if first is None:
             raise RunError(f"exact training of {job.task} misses {job.target} in {job.max_steps} steps")
+        self.tuned = {job.first_batch: first}
 
-    def _tune_rate(self, batch: int) -> None:
-        """Double or halve the rate, from that of the nearest batch size, until both neighbors of the best have lost."""
-        nearest = min(self.tuned, key=lambda other: abs(math.log(other / batch)), default=None)
-        best_scale = 1.0 if nearest is None else self.tuned[nearest].lr_scale
-        results = {best_scale: self._train(batch, best_scale, TUNING_SEED, self._trials.job.max_steps)}
+        position = job.batches.index(job.first_batch)
+        for previous, batch in pairwise(job.batches[position:]):
+            found = self._tune(batch, self.tuned[previous].lr_scale)
+            if found is None or found.steps >= self.tuned[previous].steps:
+                break
+            self.tuned[batch] = found
+        for previous, batch in pairwise(job.batches[position::-1]):
+            found = self._tune(batch, self.tuned[previous].lr_scale)
+            if found is None:
+                break
+            self.tuned[batch] = found
+
+    def _tune(self, batch: int, best_scale: float) -> TunedBatch | None:
+        """Double or halve the rate until both neighbors of the best have lost. Return None if it misses the target."""
+        results = {best_scale: self._train(batch, best_scale, self._trials.job.max_steps)}
         while len(results) < _MAX_RATES:
             untried = [scale for scale in (2 * best_scale, best_scale / 2) if scale not in results]
             if not untried:
                 break
             limit = results[best_scale].steps_to_target or self._trials.job.max_steps
-            results[untried[0]] = self._train(batch, untried[0], TUNING_SEED, math.ceil(limit))
+            results[untried[0]] = self._train(batch, untried[0], math.ceil(limit))
             best_scale = min(sorted(results), key=lambda scale: _rank(results[scale]))
         self.log += map(describe, results.values())
-        steps = results[best_scale].steps_to_target
-        if steps is not None:
-            self.tuned[batch] = TunedBatch(best_scale, steps)
+        if results[best_scale].steps_to_target is None:
+            return None
 
-    def steps(self, batch: int) -> list[float | None]:
-        """Return the steps to the target for each new seed, or None for one that misses it."""
-        scale = self.tuned[batch].lr_scale
-        return [self._train(batch, scale, seed, self._trials.job.max_steps).steps_to_target for seed in SEEDS]
+        confirmed = self._trials.confirm(DDP, Setting("ddp", batch, best_scale), [self._network])[self._network]
+        if not confirmed.reaches_target:
+            return None
+        return TunedBatch(confirmed.setting.lr_scale, [result.steps_to_target or 0 for result in confirmed.results])
 
-    def _train(self, batch: int, lr_scale: float, seed: int, max_steps: int) -> RunResult:
-        return self._trials.train(DDP, Setting("ddp", batch, lr_scale), [self._network], seed, max_steps)[0]
+    def _train(self, batch: int, lr_scale: float, max_steps: int) -> RunResult:
+        return self._trials.train(DDP, Setting("ddp", batch, lr_scale), [self._network], TUNING_SEED, max_steps)[0]
 
 
 def _rank(result: RunResult) -> tuple[float, float]:
@@ -83,46 +98,33 @@ def _rank(result: RunResult) -> tuple[float, float]:
 
 
 def score_trained(trials: Trials, exact: SharedTraining, method: RankedMethod, network: NamedNetwork) -> Score:
-    """Return the time to the target at the method's best batch size.
+    """Return the time to the target at the method's best batch size, for which predictions choose its options.
 
-    Predictions choose the options for each batch size, and rank the batch sizes. Since they may be far off for a model
-    whose work depends on its data, simulated steps then decide between the best and its neighbors.
+    The mean of the scored seeds picks the batch size. If one seed did, its luck would make methods differ that learn
+    the same and take the same time.
     """
-    settings = {}
-    predicted = {}
+    scores = []
     failure = ""
     for batch, tuned in sorted(exact.tuned.items()):
         try:
             run = make_run(trials.job, method, Setting(method.strategy(method.variants()[0]), batch), network)
             job = FullSizeJob(workload=run.to_spec().workload, cluster=run.cluster, workers=run.workers, batch=batch)
-            strategy, prediction = fastest_variant(job, method)
+            strategy, _ = fastest_variant(job, method)
+            step_time = trials.time_steps(method, Setting(strategy, batch), network).step_time
         except ConfigurationError as error:
             failure = str(error).splitlines()[0]
             continue
-        settings[batch] = Setting(strategy, batch, tuned.lr_scale)
-        predicted[batch] = tuned.steps * prediction.step_time
-
-    step_times: dict[int, float] = {}
-    best = min(predicted, key=predicted.__getitem__, default=0)
-    while untried := [batch for batch in (best, 2 * best, best // 2) if batch in settings and batch not in step_times]:
-        try:
-            step_times[untried[0]] = trials.time_steps(method, settings[untried[0]], network).step_time or math.inf
-        except ConfigurationError as error:
-            failure = str(error).splitlines()[0]
-            step_times[untried[0]] = math.inf
-        best = min(step_times, key=lambda batch: exact.tuned[batch].steps * step_times[batch])
-    if math.isinf(step_times.get(best, math.inf)):
-        return Score(failure=failure)
-
-    steps = exact.steps(best)
-    return Score(
-        strategy=settings[best].strategy,
-        batch=best,
-        lr_scale=settings[best].lr_scale,
-        seconds=[None if count is None else count * step_times[best] for count in steps],
-        samples=best * fmean(count or trials.job.max_steps for count in steps),
-        servers=count_servers(settings[best].strategy, method.num_workers(trials.job.workers)),
-    )
+        assert step_time is not None, "several steps have run"
+        score = Score(
+            strategy=strategy,
+            batch=batch,
+            lr_scale=tuned.lr_scale,
+            seconds=[steps * step_time for steps in tuned.steps_by_seed],
+            samples=batch * tuned.steps,
+            servers=count_servers(strategy, run.workers),
+        )
+        scores.append(score)
+    return min(scores, key=lambda score: score.mean, default=Score(failure=failure))
 
 
 def full_size_job(job: PredictedJob, method: RankedMethod, network: NamedNetwork) -> FullSizeJob:

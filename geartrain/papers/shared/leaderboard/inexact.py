@@ -249,14 +249,13 @@ def score_inexact(trials: Trials, exact: SharedTraining, method: RankedMethod) -
             scores[network.name] = Score(failure=next(iter(tuner.refusals.values())))
 
     for setting, networks in networks_by_setting.items():
-        by_seed = [trials.train(method, setting, networks, seed, job.max_steps) for seed in SEEDS]
-        for network, results in zip(networks, zip(*by_seed, strict=True), strict=True):
+        for network, confirmed in trials.confirm(method, setting, networks).items():
             scores[network.name] = Score(
                 strategy=setting.strategy,
                 batch=setting.batch,
-                lr_scale=setting.lr_scale,
-                seconds=[result.time_to_target for result in results],
-                samples=fmean(_samples(result) for result in results),
+                lr_scale=confirmed.setting.lr_scale,
+                seconds=[result.time_to_target for result in confirmed.results],
+                samples=fmean(_samples(result) for result in confirmed.results),
                 servers=count_servers(setting.strategy, job.workers),
             )
     ordered = {network.name: scores[network.name] for network in job.networks}

@@ -12,7 +12,7 @@ from pathlib import Path
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.common.metric_names import is_lower_better
 from geartrain.papers.shared.fingerprint import option_values, run_values, strategy_fingerprint, task_values
-from geartrain.papers.shared.leaderboard.jobs import NamedNetwork, TrainedJob
+from geartrain.papers.shared.leaderboard.jobs import SEEDS, NamedNetwork, TrainedJob
 from geartrain.papers.shared.leaderboard.method import RankedMethod
 from geartrain.papers.shared.saved_runs import load_or_train
 from geartrain.perf.trace.progress import NullProgress, ProgressReporter
@@ -38,6 +38,19 @@ class Setting:
     strategy: str
     batch: int
     lr_scale: float = 1.0
+
+
+@dataclass(frozen=True)
+class ConfirmedSetting:
+    """A setting, and its run on one network for each of `SEEDS`."""
+
+    setting: Setting
+    results: Sequence[RunResult]
+
+    @property
+    def reaches_target(self) -> bool:
+        """Whether every seed does."""
+        return all(result.time_to_target is not None for result in self.results)
 
 
 def make_run(job: TrainedJob, method: RankedMethod, setting: Setting, network: NamedNetwork) -> Run:
@@ -76,11 +89,36 @@ class Trials:
         options = RunOptions(steps=max_steps, seed=seed, target_metric=self.job.target, progress=False)
         return self._execute(method, setting, networks, options)
 
+    def confirm(
+        self, method: RankedMethod, setting: Setting, networks: Sequence[NamedNetwork]
+    ) -> dict[NamedNetwork, ConfirmedSetting]:
+        """Train a tuned setting on `SEEDS`. Raises as `train` does.
+
+        One seed's best rate is often at the edge of stability. Where a seed misses the target, half of it is tried.
+        """
+        found = self._train_seeds(method, setting, networks)
+        missed = [network for network in networks if not found[network].reaches_target]
+        if missed:
+            gentler = replace(setting, lr_scale=setting.lr_scale / 2)
+            for network, confirmed in self._train_seeds(method, gentler, missed).items():
+                if confirmed.reaches_target:
+                    found[network] = confirmed
+        return found
+
     def time_steps(self, method: RankedMethod, setting: Setting, network: NamedNetwork) -> RunResult:
         """Run a few steps of an exact strategy. Raises as `train` does."""
         steps = 1 + parse(setting.strategy).profiling_steps + _TIMED_STEPS
         options = RunOptions(steps=steps, evaluate=False, progress=False)
         return self._execute(method, replace(setting, lr_scale=1.0), [network], options)[0]
+
+    def _train_seeds(
+        self, method: RankedMethod, setting: Setting, networks: Sequence[NamedNetwork]
+    ) -> dict[NamedNetwork, ConfirmedSetting]:
+        by_seed = [self.train(method, setting, networks, seed, self.job.max_steps) for seed in SEEDS]
+        found = {}
+        for index, network in enumerate(networks):
+            found[network] = ConfirmedSetting(setting, [results[index] for results in by_seed])
+        return found
 
     def _execute(
         self, method: RankedMethod, setting: Setting, networks: Sequence[NamedNetwork], options: RunOptions
