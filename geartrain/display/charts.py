@@ -8,6 +8,7 @@ Text from a run folder must only be passed as data or as a title, never as a fie
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -396,9 +397,12 @@ def heatmap_chart(
     """
     import altair as alt
 
+    # Stacked charts share their parameters, so those of other labels need other names.
+    suffix = f"labels_{zlib.crc32(repr((list(columns), list(rows))).encode())}"
+
     def position(field: str, labels: Sequence[str], title: str) -> dict[str, Any]:
         # Cells are placed by index because rounded labels can repeat.
-        axis = {"labelExpr": f"{field}_labels[datum.value]", "labelAngle": 0, "title": title}
+        axis = {"labelExpr": f"{field}_{suffix}[datum.value]", "labelAngle": 0, "title": title}
         axis |= {"grid": len(labels) <= 16, "tickBand": "extent", "zindex": 0}
         return {"field": field, "type": "ordinal", "scale": {"domain": list(range(len(labels)))}, "axis": axis}
 
@@ -433,8 +437,8 @@ def heatmap_chart(
         )
     chart = _overlay_layers(layers, height=round(cell_height * len(rows)))
     chart.params = [
-        alt.VariableParameter(name="column_labels", value=list(columns)),
-        alt.VariableParameter(name="row_labels", value=list(rows)),
+        alt.VariableParameter(name=f"column_{suffix}", value=list(columns)),
+        alt.VariableParameter(name=f"row_{suffix}", value=list(rows)),
     ]
     return chart
 

@@ -19,6 +19,7 @@ from geartrain.display.charts import (
     bar_chart,
     heatmap_chart,
     line_chart,
+    stack_charts,
     stacked_time_chart,
 )
 from geartrain.display.rendering import render_svg
@@ -120,3 +121,12 @@ def test_axis_labels_are_round(quantity, log, include_zero, low, high):
     x_labels = re.search(r"role-axis-label.*?</g>", svg)[0]
     digits = [re.sub(r"[.,]", "", label).strip("0") for label in re.findall(r">([\d.,]+)</text>", x_labels)]
     assert len(digits) >= 2 and max(map(len, digits)) <= 2
+
+
+def test_stacked_heatmaps_keep_their_own_labels():
+    cell = HeatmapCell(0, 0, "1", "a cell")
+    charts = {}
+    for title, label in {"first": "apples", "second": "pears", "third": "pears"}.items():
+        charts[title] = heatmap_chart([cell], columns=[label], rows=["row"], x_title="", y_title="")
+    svg = render_svg(stack_charts(charts))
+    assert (svg.count(">apples<"), svg.count(">pears<")) == (1, 2)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from geartrain.display.charts import COLORS, PALETTE, HeatmapCell, heatmap_chart
 from geartrain.papers.shared.checks import MIN_GAIN
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard, outcome
-from geartrain.papers.shared.leaderboard.jobs import PREDICTED_JOBS, TRAINED_JOBS, PredictedJob, TrainedJob
+from geartrain.papers.shared.leaderboard.jobs import PREDICTED_JOBS, TRAINED_JOBS, Job, PredictedJob, TrainedJob
 from geartrain.papers.shared.leaderboard.method import (
     DDP,
     FSDP,
@@ -107,13 +107,24 @@ def _describe_rivals(board: Leaderboard, cell: Cell) -> str:
     faster = _faster_rivals(board, cell)
     if len(ties) > _MAX_NAMES + 1:
         ties[_MAX_NAMES:] = [f"{len(ties) - _MAX_NAMES} others"]
-    text = "There, nothing ties with it"
+    scope = _describe_scope(board, cell.job)
+    text = f"{scope}, nothing ties with it"
     if ties:
-        text = f"There, {_join(ties, 'and')} {'ties' if len(ties) == 1 else 'tie'} with it"
+        text = f"{scope}, {_join(ties, 'and')} {'ties' if len(ties) == 1 else 'tie'} with it"
     if not faster:
         return f"{text}, and nothing is faster."
     lead = format_speedup(cell.score.mean / faster[0].score.mean)
     return f"{text}, but {_name(faster[0].method)} is {lead} times as fast."
+
+
+def _describe_scope(board: Leaderboard, job: Job) -> str:
+    """Return the opening of a sentence about rivals, which says whether all methods took part."""
+    if isinstance(job, PredictedJob):
+        return "Among the exact methods"
+    num_run = sum(job not in board.missing_jobs(method) for method in board.methods)
+    if num_run < len(board.methods):
+        return f"Among the {num_run} of {len(board.methods)} methods that have run that job"
+    return "There"
 
 
 def _describe_cost(board: Leaderboard, cell: Cell) -> str:
@@ -157,7 +168,7 @@ def _describe_usual(board: Leaderboard, cells: Sequence[Cell]) -> str:
     unbeaten = [cell for cell in cells if not _faster_rivals(board, cell)]
     return (
         f"`{cells[0].method.name}` is what people run today for {jobs}. "
-        f"Nothing is clearly faster in {len(unbeaten)} of those {len(cells)} settings."
+        f"Nothing that we ran is clearly faster in {len(unbeaten)} of those {len(cells)} settings."
     )
 
 
