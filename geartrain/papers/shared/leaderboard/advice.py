@@ -207,7 +207,7 @@ def speedup_charts(board: Leaderboard, method: RankedMethod) -> dict[str, alt.La
             tooltip = f"{cell.job.name} {cell.network.phrase}: {cell.score.failure or cell.outcome}"
             position = (columns.index(cell.network.name), rows.index(cell.job.name))
             squares.append(HeatmapCell(*position, cell_text(cell), tooltip, category))
-        title = f"Speedup of {method.name} over what people run today, {kind}"
+        title = f"Speedup of {method.name} over today, {kind}"
         charts[title] = heatmap_chart(
             squares, columns=columns, rows=rows, x_title="", y_title="", colors=_OUTCOME_COLORS
         )
