@@ -83,6 +83,7 @@ def _parse(text: str) -> Readme:
         "differences": sections["Differences from the paper"],
         "based_on": sections["What we read"],
         "guessed_setting": _IS_GUESSED[facts["Setting"]],
+        "real_speed": sections.get("On real processes"),
         "full_scale": sections.get("What `--full` trains"),
     }
     outside_code = None

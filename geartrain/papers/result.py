@@ -158,7 +158,8 @@ class Reproduction(Result):
     def when_to_use(self) -> list[str]:
         """A paragraph for each of the paper's methods: its gain over what people run today, and what that costs."""
         board = recorded_leaderboard()
-        paragraphs = [when_to_use(board, method) for method in self.leaderboard_methods]
+        paragraphs = [self.paper.real_speed] if self.paper.real_speed else []
+        paragraphs += [when_to_use(board, method) for method in self.leaderboard_methods]
         today = self.findings.today
         if isinstance(today, str):
             paragraphs.append(today)

@@ -33,6 +33,7 @@ class PaperSetting:
         strategies: The names of the strategies that implement it.
         trained: What is really trained, or None if nothing is.
         simulated: The model, cluster and batch whose steps are timed, or None if none are.
+        real_speed: What a benchmark on real processes found, which outweighs a simulation.
         assumed: What we chose because we could not read it, or could not afford it.
         differences: How our implementation differs from the paper's.
         based_on: The parts of the paper and of its code that we read.
@@ -52,6 +53,7 @@ class PaperSetting:
     based_on: str
     guessed_setting: bool
     full_scale: str | None = None
+    real_speed: str | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
