@@ -76,7 +76,7 @@ class Verdict:
         speedup: How many times as fast as one worker the best distributed strategy is. None if one worker did not run
             or does not fit in memory, or if the runs give only a bound.
         pays: Whether that speedup is more than a tie. None if the runs cannot tell, as when one that was cut short
-            might change the answer, or if the data belongs to clients.
+            might change the answer, and instead of False if the data belongs to clients.
         headline: The answer in one sentence.
         reasons: Sentences that explain it.
         scope: What was ranked, and by what.
@@ -199,7 +199,7 @@ def _rank_group(group: RunGroup) -> Verdict:
         elif not first.has_target:
             payoff = _payoff_by_step_time(alone, answer.ranking, workers)
 
-    if first.has_clients:  # they cannot hand their data to one worker, so it is only a reference
+    if first.has_clients and not payoff.pays:  # they cannot hand their data to one worker, even if it is faster
         payoff = _Payoff(speedup=payoff.speedup)
     if payoff.pays is False:
         reasons.insert(0, headline.replace(" wins", " is the best strategy"))

@@ -337,5 +337,11 @@ def test_one_worker_that_was_cut_short_is_not_extrapolated(seconds, pays):
     assert (verdict.pays, verdict.speedup, verdict.one_worker) == (pays, None, None)
 
 
+@pytest.mark.parametrize(("seconds_alone", "pays"), [(2, None), (9, True)])
+def test_clients_are_told_only_that_workers_pay(seconds_alone, pays):
+    runs = [*reaching(SINGLE, seconds_alone, seconds_alone), *reaching(FAST, 4, 4)]
+    assert verdict_of(*(run.replace(has_clients=True) for run in runs)).pays is pays
+
+
 def test_steps_of_an_inexact_strategy_tell_nothing_about_one_worker():
     assert verdict_of(*alone_in(0.005, reaching(LOSSY, 4, 4))).pays is None
