@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -21,7 +22,7 @@ from geartrain.papers.shared.leaderboard.jobs import (
 )
 from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, RankedMethod
 from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, Score
-from geartrain.papers.shared.leaderboard.trials import Trials
+from geartrain.papers.shared.leaderboard.trials import Setting, Trials
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
 from geartrain.papers.standings import leaderboard_methods, recorded_leaderboard
 from geartrain.perf.trace.progress import NullProgress
@@ -142,6 +143,20 @@ def test_a_changed_job_or_prediction_makes_a_record_stale(records):
     slower = {name: replace(score, seconds=[1.01 * score.mean]) for name, score in found.scores.items()}
     save_job(STANZA, job, replace(found, scores=slower))
     assert what_changed(STANZA, job)
+
+
+@pytest.mark.parametrize(("highest_stable", "scale", "reaches"), [(4, 4, True), (2, 2, True), (1, 4, False)])
+def test_a_rate_at_which_one_seed_misses_is_halved_once(highest_stable, scale, reaches, monkeypatch):
+    slow, fast = DIGITS.networks
+
+    def train(self, method, setting, networks, seed, max_steps):
+        is_unstable = seed == SEEDS[-1] and setting.lr_scale > highest_stable
+        return [SimpleNamespace(time_to_target=None if is_unstable and each == slow else 1.0) for each in networks]
+
+    monkeypatch.setattr(Trials, "train", train)
+    found = Trials(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64, 4), DIGITS.networks)
+    assert (found[slow].setting.lr_scale, found[slow].reaches_target) == (scale, reaches)
+    assert found[fast].setting.lr_scale == 4
 
 
 @pytest.fixture(scope="module")
