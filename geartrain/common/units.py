@@ -45,6 +45,8 @@ _SIZE_UNITS = (
     | _prefixed_unit_factors("bit", _BYTES_PER_BIT)
     | _prefixed_unit_factors("b", _BYTES_PER_BIT)
 )
+_RATE_UNITS = {f"{unit}/s": factor for unit, factor in _SIZE_UNITS.items()}
+_RATE_UNITS |= _prefixed_unit_factors("bps", _BYTES_PER_BIT, binary=False)  # as providers and speed tests write it
 _TIME_UNITS = {
     "s": Fraction(1),
     "ms": Fraction(1, 10**3),
@@ -168,7 +170,7 @@ class Quantity:
 
 BANDWIDTH = Quantity(
     name="rate",
-    units={f"{unit}/s": factor for unit, factor in _SIZE_UNITS.items()},
+    units=_RATE_UNITS,
     example="25 Gbit/s",
     display_units=("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s"),
     round_trip_units=("B/s", "bit/s", "kbit/s", "Mbit/s", "Gbit/s", "kB/s", "MB/s", "GB/s", "TB/s"),

@@ -26,6 +26,7 @@ def valid_values(quantity):
         ("1 GiB/s", 2**30),
         ("1 Gibit/s", 2**27),
         ("100 Mbit/s", 12.5e6),
+        ("100 Mbps", 12.5e6),
         ("8 kbit/s", 1000),
         ("8 bit/s", 1),
         (" 2.5e-1 kB/s ", 250),
@@ -78,7 +79,7 @@ def test_number_without_unit_raises(bare):
     ("parse", "text", "nearest"),
     [
         (units.parse_bandwidth, "25 gbit/s", "'Gbit/s' (1.25e+08 B/s)"),
-        (units.parse_bandwidth, "25 Gbps", "'GB/s' (1e+09 B/s), 'Gbit/s' (1.25e+08 B/s)"),
+        (units.parse_bandwidth, "25 GBps", "'GB/s' (1e+09 B/s), 'Gbit/s' (1.25e+08 B/s)"),
         (units.parse_bandwidth, "25 Gbit", "'Gbit/s'"),
         (units.parse_bandwidth, "25 KB/s", "'kB/s' (1000 B/s)"),
         (units.parse_time, "50 Ms", "'ms' (0.001 s)"),

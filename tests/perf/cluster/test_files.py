@@ -153,14 +153,14 @@ def test_bare_numbers_are_rejected_only_in_files():
 
 
 def test_all_problems_are_listed():
-    text = VALID_TOML.replace('"25 Gbit/s"', '"25 Gbps"').replace("count = 2", "count = 0").replace('name = "pair"', "")
+    text = VALID_TOML.replace('"25 Gbit/s"', '"25 GBps"').replace("count = 2", "count = 0").replace('name = "pair"', "")
     problems = parse_errors(text)
     assert [problem.split(":")[0] for problem in problems] == ["name", "nodes[0].count", "topology.link.bandwidth"]
     assert problems[0] == "name: missing; this key is required"
     assert problems[1].endswith(
         '0 is not a count; give an integer, 1 to 2,147,483,647, or "any" (as many as a run needs)'
     )
-    assert "'Gbps'" in problems[2] and "'GB/s'" in problems[2]
+    assert "'GBps'" in problems[2] and "'GB/s'" in problems[2]
 
 
 @pytest.mark.parametrize(

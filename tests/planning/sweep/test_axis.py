@@ -54,7 +54,7 @@ def test_values_are_formatted_as_strategy_options():
         ("links.bandwidth=1..100", "takes a rate with its unit"),
         ("links.bandwidth=1ms..2ms", "takes a rate with its unit"),
         ("links.bandwidth=1Gbit/s..100", "takes a rate with its unit"),
-        ("links.bandwidth=1Gbps..2Gbps", "unknown unit"),
+        ("links.bandwidth=1GBps..2GBps", "unknown unit"),
         ("device.flops=1GFLOP/s..2GFLOP/s", "takes plain numbers"),
         ("links.bandwidth=10Gbit/s..1Gbit/s", "a range rises"),
         ("links.bandwidth=1Gbit/s..2Gbit/s:1", "not a valid number of values"),
