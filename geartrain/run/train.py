@@ -252,7 +252,10 @@ def _resume_or_start(launch: LaunchedJob, disks: Disks, options: RunOptions) -> 
     with launch.together():
         if disks.is_leader(launch.rank):
             _check_nothing_is_lost(folder, preflight)
-    return Preflight(notes=(f"{str(folder)!r} has no checkpoint to resume; starting at step 1",))
+    start = "starting at step 1"
+    if options.lighthouse is not None:
+        start = "starting where the other hosts are, or at step 1 if they have not begun"
+    return Preflight(notes=(f"{str(folder)!r} has no checkpoint to resume; {start}",))
 
 
 def _check_nothing_is_lost(folder: Path, preflight: Preflight) -> None:

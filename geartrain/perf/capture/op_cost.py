@@ -135,7 +135,8 @@ def _get_op_info(func: Any) -> _OpInfo:
 
 _MEMORY_BOUND_OPS = re.compile(
     r"norm|softmax|pool|dropout|loss|entropy|embedding|index|scatter|masked|pad|upsample|shuffle|copy|rand|"
-    r"^_?(foreach|fused_(adam|sgd))|^(arg)?(sort|max|min)|^(topk|histc|cum|tri[lu]|floor_divide|eye|linspace|polar)|"
+    r"^_?(foreach|fused_(adam|sgd))|^(arg)?(sort|max|min)|^_?unique|"
+    r"^(topk|histc|cum|tri[lu]|floor_divide|eye|linspace|polar)|"
     r"^(hard|soft|log_sigmoid|leaky|_prelu|elu|glu|gelu|silu|mish|fill|im2col|col2im|diagonal|repeat)"
 )
 """Names of ATen operators that take about one pass over their tensors, but lack the pointwise or reduction tag."""
