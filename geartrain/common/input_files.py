@@ -13,7 +13,7 @@ import math
 import reprlib
 import stat
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache
@@ -53,6 +53,17 @@ def record_input_file(path: str | Path) -> None:
     files = _tracked_files.get()
     if files is not None:
         files[str(path)] = file_content_hash(Path(path))
+
+
+def changed_files(saved: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
+    """Return the paths of `saved` whose content has changed. A file that has only moved to another folder has not.
+
+    Example:
+        >>> changed_files({"old/task.py": "a1", "old/model.py": "b2"}, {"new/task.py": "a1", "new/model.py": "c3"})
+        ['old/model.py']
+    """
+    present = {(Path(path).name, checksum) for path, checksum in current.items()}
+    return [path for path, checksum in saved.items() if (Path(path).name, checksum) not in present]
 
 
 def file_content_hash(path: Path) -> str:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from geartrain.common.errors import ConfigurationError, GeartrainError, OutputError
+from geartrain.common.input_files import changed_files
 from geartrain.common.options import Option
 from geartrain.common.output_files import output_folder, remove_outputs, write_files_atomically
 from geartrain.models.tasks.registry import check_saved_task_is_trusted
@@ -211,17 +212,22 @@ def comparable_values(setup: RunSetup) -> dict[str, Any]:
     return values
 
 
-def _check_resumable(folder: Path, saved: SavedGrid, grid: Grid) -> None:
-    """Raise `ConfigurationError` unless `grid` is the `saved` comparison, apart from more steps or other workers."""
-    changed_files = [name for name, checksum in saved.files.items() if grid.files.get(name) != checksum]
-    if changed_files:
+def check_input_files(folder: Path, saved: Mapping[str, str], current: Mapping[str, str]) -> None:
+    """Raise `ConfigurationError` if one of the user's files has changed since the work in `folder` was started."""
+    changed = changed_files(saved, current)
+    if changed:
         raise ConfigurationError(
-            "the grid in {!r} was started with other versions of the files {}\n"
-            "  restore them to resume, or start a new one in another folder with {}",
+            "the runs in {!r} were started with other versions of the files {}\n"
+            "  restore them to resume, or start anew in another folder with {}",
             str(folder),
-            ", ".join(changed_files),
+            ", ".join(changed),
             Option("out"),
         )
+
+
+def _check_resumable(folder: Path, saved: SavedGrid, grid: Grid) -> None:
+    """Raise `ConfigurationError` unless `grid` is the `saved` comparison, apart from more steps or other workers."""
+    check_input_files(folder, saved.files, grid.files)
     saved_steps = _given_steps(saved)
     if grid.options.steps < saved_steps:
         raise ConfigurationError(

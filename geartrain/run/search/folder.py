@@ -25,7 +25,7 @@ from geartrain.common.output_files import output_folder, remove_outputs, write_f
 from geartrain.common.storage import remove_empty_folders
 from geartrain.models.tasks.registry import check_saved_task_is_trusted
 from geartrain.perf.trace.run_files import checksummed_json, read_checksummed_json
-from geartrain.run.compare.output_folder import OP_TIMINGS_FILE, diff_configs
+from geartrain.run.compare.output_folder import OP_TIMINGS_FILE, check_input_files, diff_configs
 from geartrain.run.search.candidate import Candidate, Curve
 
 SEARCH_FILE = "search.json"
@@ -50,13 +50,14 @@ class SavedSearch:
 
     Attributes:
         arguments: Those of `geartrain.search`, as the command line gives them. None if one was a Python object.
-        job: All that determines the curves, including fingerprints of the user's files.
+        job, files: All that determines the curves: the options, and the hashes of the user's files by path.
         stretches: By candidate, in the order in which they were trained.
         finalists: What the folder `confirmation` compares.
     """
 
     arguments: dict[str, Any] | None
     job: dict[str, Any]
+    files: dict[str, str]
     stretches: dict[str, list[Stretch]] = field(default_factory=dict)
     finalists: list[str] = field(default_factory=list)
 
@@ -105,7 +106,7 @@ def open_search_folder(path: Path, new: SavedSearch, *, resume: bool, overwrite:
     """Lock and prepare the folder. See `output_folder` for the errors.
 
     Raises:
-        ConfigurationError: If the search to resume had another job.
+        ConfigurationError: If the search to resume had another job, or other files.
     """
     names = [SEARCH_FILE, WINNER_FILE, FIGURE_FILE, OP_TIMINGS_FILE, CONFIRMATION_DIR, *_candidate_folders(path)]
     with output_folder(path, names, resume=resume, overwrite=overwrite):
@@ -115,10 +116,11 @@ def open_search_folder(path: Path, new: SavedSearch, *, resume: bool, overwrite:
             yield SearchFolder(path, new)
             return
         saved = _read_search(path)
+        check_input_files(path, saved.files, new.files)
         differences = diff_configs(saved.job, new.job)
         if differences:
             raise ConfigurationError(
-                "the search in {!r} had another job:\n{}  resume with the original options and files, or start anew "
+                "the search in {!r} had another job:\n{}  resume with the original options, or start anew "
                 "with {} or in another folder",
                 str(path),
                 "".join(f"  {line}\n" for line in differences[:5]),

@@ -179,10 +179,9 @@ def search(
         "device": device,
     }
     job = comparable_values(describe_compared_run(run, replace(grid.options, schedule_steps=None), grid.engines))
-    job["files"] = dict(files)
     if not has_target:
         job["steps"] = grid.options.steps
-    saved = SavedSearch(arguments=arguments if all(map(is_named, names.values())) else None, job=job)
+    saved = SavedSearch(arguments=arguments if all(map(is_named, names.values())) else None, job=job, files=dict(files))
 
     with ExitStack() as stack:
         workplace = path or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="geartrain-")))

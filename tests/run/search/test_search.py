@@ -2,6 +2,7 @@
 
 import json
 import math
+import shutil
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
@@ -13,6 +14,7 @@ from geartrain.cli.main import main
 from geartrain.cli.search import DEFAULT_FOLDER
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.run.search.candidate import Candidate
+from geartrain.run.search.folder import SearchFolder
 from geartrain.run.search.space import StepPredictor, list_families
 from geartrain.run.search.trainings import Trainings
 from geartrain.strategies import parse
@@ -196,6 +198,18 @@ def test_an_interrupted_search_resumes_to_the_same_result_without_training_twice
     assert resumed.records() == found.records()
     assert list(map(str, resumed.curves)) == list(map(str, found.curves))
     assert len(before & set(finished)) <= 1  # the one that was interrupted before it could be saved
+
+
+def test_a_search_resumes_in_a_copy_of_its_project_but_not_with_changed_code(found, folder, tmp_path, monkeypatch):
+    shutil.copytree(folder, tmp_path / "moved")
+    arguments = {**SMALL, "task": f"{tmp_path}/moved/job.py:task", "out": "whole", "resume": True}
+    monkeypatch.chdir(tmp_path / "moved")
+    monkeypatch.setattr(SearchFolder, "add_stretch", lambda *args: pytest.fail("it trains again"))
+    assert gt.search(**arguments).records() == found.records()
+
+    (tmp_path / "moved" / "job.py").write_text(JOB_FILE.replace("lr=4.0", "lr=2.0"))
+    with pytest.raises(ConfigurationError, match=r"job\.py"):
+        gt.search(**arguments)
 
 
 def test_after_ctrl_c_the_command_says_how_to_resume(monkeypatch, capsys):
