@@ -149,7 +149,7 @@ def run(lab: Lab) -> Findings:
     today = find_payoff(
         lab,
         job,
-        {fastest: timed[fastest]},
+        {f"DistGNN with {fastest}": timed[fastest]},
         "bandwidth",
         measure=outcome.measure,
         sample_ratios=outcome.sample_ratios(fastest),

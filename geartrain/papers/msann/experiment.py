@@ -155,7 +155,7 @@ def run(lab: Lab) -> Findings:
     axes = (ChartAxis(title="weight updates, in ordinary steps", log=True), ChartAxis(title="test error", log=True))
     return Findings(
         checks=checks,
-        today=against_today("single", "time to that error, both tuned", ratios),
+        today=against_today("single", "time to the same error, both tuned", ratios),
         tables=outcome.tables(),
         plots=[LinePlot(recipe.title, *axes, lines, outcome.target)],
     )

@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Literal
 
 from geartrain.display.charts import ChartAxis, display_unit
-from geartrain.papers.shared.checks import WEAKEST_FIRST, ClaimCheck, Measurement, format_ratios
+from geartrain.papers.shared.checks import MIN_GAIN, WEAKEST_FIRST, ClaimCheck, Measurement, format_ratios
 
 Topic = Literal[
     "data parallelism",
@@ -123,9 +123,26 @@ class TodayComparison:
 
     @property
     def summary(self) -> str:
-        """Sentences on the speedup, and on where it holds."""
-        text = f"Speedup in {self.measure} over what people run today ({self.baseline}): {self.text}."
-        return f"{text} {self.payoff.summary}" if self.payoff else text
+        """Sentences on whether the method gains, by how much, and where that holds."""
+        method = self.payoff.method if self.payoff else "the method"
+        sentences = [
+            f"On a job of its own, {method} {self.outcome} what people run today ({self.baseline}).",
+            f"Speedup in {self.measure}: {self.text}.",
+        ]
+        if self.payoff:
+            sentences.append(self.payoff.summary)
+        return " ".join(sentences)
+
+    @property
+    def outcome(self) -> Literal["beats", "ties with", "loses to", "cannot be timed against"]:
+        """What the method does against the baseline. The last means that one of them missed the target."""
+        if self.speedup is None:
+            return "cannot be timed against"
+        if self.speedup >= MIN_GAIN:
+            return "beats"
+        if self.speedup <= 1 / MIN_GAIN:
+            return "loses to"
+        return "ties with"
 
 
 def against_today(baseline: str, measure: str, ratios: Measurement) -> TodayComparison:

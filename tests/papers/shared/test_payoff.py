@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from geartrain.papers.shared.findings import against_today
 from geartrain.papers.shared.lab import FullSizeJob, Lab
 from geartrain.papers.shared.payoff import find_payoff, winning_ranges
 from geartrain.papers.shared.quantities import QUANTITIES
@@ -76,3 +77,17 @@ def test_tuning_keeps_named_options():
     tuned = tune(job, method)
     assert (tuned.servers, tuned.placement) == (1, "dedicated") and step_time(job, tuned) < step_time(job, method)
     assert best_exact(job).data_shard(1, 2) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("speedups", "outcome"),
+    [
+        ([1.2, 1.3], "beats"),
+        (1.04, "ties with"),
+        (0.96, "ties with"),
+        ([0.14, 0.15], "loses to"),
+        ([2.0, 0.0], "cannot be timed against"),
+    ],
+)
+def test_a_method_beats_or_loses_to_its_baseline_only_by_five_percent(speedups, outcome):
+    assert against_today("ddp", "step time", speedups).outcome == outcome
