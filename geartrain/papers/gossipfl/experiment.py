@@ -128,6 +128,7 @@ def run(lab: Lab) -> Findings:
         claimed("communication time", gain("less communication time", less_time, PUBLISHED_TIME)),
         gain("faster steps with chosen than with random peers", random_step.step_time / gossip_step.step_time, None),
         gain("less traffic than FedAvg at its best rate", savings(step_traffic, [TUNED_FEDAVG]), None),
+        gain("less communication time than FedAvg at its best rate", savings(step_seconds, [TUNED_FEDAVG]), None),
     ]
 
     outcome.step_times = {name: cost.step_time for name, cost in costs.items()}

@@ -245,7 +245,9 @@ class Outcome:
             step_time = format_number(1e3 * self.step_times[name]) if name in self.step_times else "-"
             for runs in self._schedules(name):
                 label = name if runs is self.runs[name] else f"{name}, {runs.runs[0].max_steps:,} steps"
-                rate = f"{runs.lr_scale * task.lr:.3g}" if hasattr(task, "lr") else f"{runs.lr_scale:g}x"
+                rate = f"{runs.lr_scale:g}x"
+                if hasattr(task, "lr") and hasattr(self.recipe.task, "lr"):  # so that the rows are comparable
+                    rate = f"{runs.lr_scale * task.lr:.3g}"
                 final = _format_seeds(runs.metrics, "#.3g", "diverged")
                 if method.stops_at_target and not runs.has_diverged:
                     final = "-"
