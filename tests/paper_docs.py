@@ -83,7 +83,7 @@ def result_summary(result: Reproduction) -> str:
     rows = []
     for check in sorted(result.findings.checks, key=lambda check: check.part is None):
         name = f"**{check.part}:** {check.name}" if check.part else f"beyond the claim: {check.name}"
-        rows.append([name, check.published, check.measured, check.label])
+        rows.append([name, check.published, check.measured_with_reason, check.label])
     verdict = f"**{result.effect_with_scope}.**"
     if result.out_of_date:
         verdict += " The numbers and the figure come from earlier code, and perhaps from another setting than the one"

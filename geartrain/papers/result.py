@@ -16,7 +16,7 @@ from geartrain.display.renderer import FigureError
 from geartrain.display.rendering import warn_about_missing_figure
 from geartrain.display.result import DisplayItem, Paragraph, Result, as_csv, render_result_page
 from geartrain.papers.readme import Fidelity, read_readme
-from geartrain.papers.shared.checks import MIN_GAIN, UNQUANTIFIED_GAIN, ClaimCheck, Effect
+from geartrain.papers.shared.checks import UNQUANTIFIED_GAIN, ClaimCheck, Effect
 from geartrain.papers.shared.findings import (
     BarPlot,
     Findings,
@@ -338,11 +338,9 @@ class RecordedVerdicts(Result):
 
 def _describe_check(check: ClaimCheck) -> str:
     name = check.name[0].upper() + check.name[1:]
-    if check.published != UNQUANTIFIED_GAIN:
-        return f"{name}: {check.measured} (paper: {check.published})"
-    if check.effect == "not seen" and check.value is not None and check.value > 1:
-        return f"{name}: {check.measured}, which is below {MIN_GAIN:g}x or within the spread of the seeds"
-    return f"{name}: {check.measured}"
+    if check.published == UNQUANTIFIED_GAIN:
+        return f"{name}: {check.measured_with_reason}"
+    return f"{name}: {check.measured_with_reason} (paper: {check.published})"
 
 
 def _display_table(table: ResultTable) -> DisplayItem:

@@ -101,6 +101,7 @@ def run(lab: Lab) -> Findings:
     large = outcome.runs["batch 1024"].metrics
     mixed = outcome.runs["dense 128"].metrics
     recovered = [100 * (ours - baseline) for ours, baseline in zip(mixed, large, strict=True)]
+    accuracy = outcome.check_accuracy("batch 1024", "batch 128")
 
     speedup_rows = [[name, *(f"{value:.2f}" for value in values.values())] for name, values in speedups.items()]
     ours = speedups["ours"]
@@ -110,7 +111,7 @@ def run(lab: Lab) -> Findings:
             agreement(
                 "published speedups on 2, 4 and 8 GPUs", list(ours.values()), list(speedups["paper"].values()), 0.1
             ),
-            claimed("accuracy", outcome.check_accuracy("batch 1024", "batch 128")),
+            claimed("accuracy", replace(accuracy, published="0.01 lower; we allow that")),
             claimed(
                 "recovered accuracy",
                 within("gain from a small batch for the dense layers", recovered, 0, math.inf, "points"),

@@ -6,6 +6,7 @@ The rules are the same for all papers, so an experiment chooses what to measure 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
@@ -58,6 +59,16 @@ class ClaimCheck:
     def label(self) -> str:
         """The effect, marked if a single seed leaves its spread unknown."""
         return f"{self.effect} (one seed)" if self.seeds == 1 else self.effect
+
+    @property
+    def measured_with_reason(self) -> str:
+        """What was measured. If it looks like a gain but is not seen, this also says why."""
+        tests_gain = self.published == UNQUANTIFIED_GAIN or re.fullmatch(r"[\d.]+x( to [\d.]+x)?", self.published)
+        if not tests_gain or self.effect != "not seen" or self.value is None or round(self.value, 2) < MIN_GAIN:
+            return self.measured
+        if self.value < MIN_GAIN:
+            return f"{self.measured}, a gain of just under {100 * (MIN_GAIN - 1):.0f} %"
+        return f"{self.measured}, within the spread of the seeds"
 
 
 def claimed(part: str, check: ClaimCheck) -> ClaimCheck:

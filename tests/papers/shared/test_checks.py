@@ -39,6 +39,20 @@ def test_a_gain_is_not_seen_if_a_seed_lost_or_missed_the_target(values, publishe
         assert all(value > 1 for value in values)
 
 
+@pytest.mark.parametrize(
+    ("check", "has_reason"),
+    [
+        (gain("speedup", [1.05, 1.27, 1.31], 1.3), True),
+        (gain("speedup", [1.03, 1.04, 1.07], None), True),
+        (gain("speedup", [1.2, 1.25, 1.3], None), False),
+        (gain("speedup", 0.7, (2, 3)), False),
+        (within("steps", 1.66, 0, 1.3, "x"), False),
+    ],
+)
+def test_only_an_apparent_gain_that_is_not_seen_gets_a_reason(check, has_reason):
+    assert (check.measured_with_reason != check.measured) == has_reason
+
+
 def test_missing_the_target_is_no_speedup():
     assert speedups([10, math.inf], [math.inf, 5]) == [0, math.inf]
     assert gain("speedup", speedups([math.inf], [math.inf]), None).effect == "not seen"
