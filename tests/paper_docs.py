@@ -46,8 +46,7 @@ a schedule twice as long each time, until it has had its rival's time. `reproduc
 and `--full` searches the rates again. With one seed, a time to an
 accuracy can change by a fifth or more, even between processors.
 
-Each record holds a fingerprint of the behavior of its methods and its experiment, which a test recomputes. A record
-without one is marked *out of date*.
+Each record holds a fingerprint of the behavior of its methods and its experiment, which a test recomputes.
 
 geartrain also has [strategies from other papers](strategies/index.md), such as FSDP, DiLoCo and PowerSGD."""
 
@@ -73,8 +72,6 @@ def overview_page() -> str:
 def verdict_row(result: Reproduction) -> list[str]:
     link = f"[{result.paper.short_title}](papers/{result.name}.md)"
     effect = f"{result.effect_with_parts} ({result.num_seen}/{len(result.findings.checks)})"
-    if result.out_of_date:
-        effect += ", **out of date**"
     return [link, effect, result.fidelity_with_part]
 
 
@@ -84,13 +81,9 @@ def result_summary(result: Reproduction) -> str:
     for check in sorted(result.findings.checks, key=lambda check: check.part is None):
         name = f"**{check.part}:** {check.name}" if check.part else f"beyond the claim: {check.name}"
         rows.append([name, check.published, check.measured_with_reason, check.label])
-    verdict = f"**{result.effect_with_scope}.**"
-    if result.out_of_date:
-        verdict += " The numbers and the figure come from earlier code, and perhaps from another setting than the one"
-        verdict += " that is described."
     parts = [
         f"**Claim:** {result.paper.claim}",
-        verdict,
+        f"**{result.effect_with_scope}.**",
         markdown_table(["check", "paper", "ours", "effect"], rows),
         f"<!-- figure: {result.name} -->",  # drawn by docs/paper_figures.py
         f"**Fidelity:** {result.fidelity_summary} {result.paper.differences}",

@@ -35,11 +35,10 @@ ROOT = Path(__file__).parents[1]
 LOCKS = ROOT / "build" / "papers"
 
 
-def encode(result: Reproduction, fingerprint: Mapping[str, float] | None) -> bytes:
+def encode(result: Reproduction, fingerprint: Mapping[str, float]) -> bytes:
     """Return the record, which leaves out the README's text and the answers that are derived when it is read."""
-    record = TypeAdapter(Reproduction).dump_python(result, mode="json", exclude={"name", "paper", "out_of_date"})
-    if fingerprint is not None:
-        record["fingerprint"] = fingerprint
+    record = TypeAdapter(Reproduction).dump_python(result, mode="json", exclude={"name", "paper"})
+    record["fingerprint"] = fingerprint
     return pretty_json(record)
 
 

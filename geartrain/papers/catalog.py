@@ -65,17 +65,15 @@ def recorded_result(name: str) -> Reproduction:
     """Return the result that ships for the paper `name`: the numbers of its record, and the text of its README."""
     record = json.loads(record_path(name).read_bytes())
     record["name"] = name
-    # A fingerprint that no longer matches fails the tests, so one that ships is current.
-    record["out_of_date"] = "fingerprint" not in record
     record["paper"] = asdict(read_readme(name).paper)
     return Reproduction.from_json(json.dumps(record))
 
 
 def recorded_fingerprint(name: str) -> dict[str, float] | None:
-    """Return the fingerprint of the code that made the paper's record, or None if there is none."""
+    """Return the fingerprint of the code that made the paper's record, or None if it has no record yet."""
     if not record_path(name).is_file():
         return None
-    fingerprint: dict[str, float] | None = json.loads(record_path(name).read_bytes()).get("fingerprint")
+    fingerprint: dict[str, float] = json.loads(record_path(name).read_bytes())["fingerprint"]
     return fingerprint
 
 

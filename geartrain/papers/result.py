@@ -56,7 +56,6 @@ class Reproduction(Result):
         findings: The checks, the tables and the data of the figure.
         full: Whether the experiment ran with more seeds and length.
         lr_scales: The best multiple of the task's learning rate, for each method of a recipe.
-        out_of_date: Whether this is a record from earlier code, so that the experiment may now find otherwise.
     """
 
     figure_file_names = FIGURE_FILES
@@ -66,7 +65,6 @@ class Reproduction(Result):
     findings: Findings
     full: bool = False
     lr_scales: Mapping[str, float] = field(default_factory=dict)
-    out_of_date: bool = False
 
     @property
     def fidelity(self) -> Fidelity:
@@ -126,8 +124,6 @@ class Reproduction(Result):
             scope.append("small task")
         if self.effect == "not testable here":
             scope.clear()
-        if self.out_of_date:
-            scope.insert(0, "out of date")
         if not scope:
             return f"Effect {self.effect_with_parts}"
         return f"Effect {self.effect_with_parts} ({', '.join(scope)})"
@@ -164,8 +160,8 @@ class Reproduction(Result):
         if isinstance(today, str):
             paragraphs.append(today)
         elif today is not None:
-            paragraphs.append(today.summary + (" These numbers come from earlier code." if self.out_of_date else ""))
-        return paragraphs or ["The record has no comparison with what people run today."]
+            paragraphs.append(today.summary)
+        return paragraphs
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield both answers and the checks. `details` adds the measurements, the setting and the sources."""
@@ -270,15 +266,12 @@ class RecordedVerdicts(Result):
 
     @property
     def summary(self) -> str:
-        """The number of papers with each fidelity and each effect, and of records that are out of date."""
+        """The number of papers with each fidelity and each effect."""
         fidelities = Counter(result.fidelity for result in self.results)
         effects = Counter(result.effect for result in self.results)
         by_fidelity = ", ".join(f"{name} {fidelities[name]}" for name in get_args(Fidelity))
         by_effect = ", ".join(f"{name} {effects[name]}" for name in get_args(Effect))
-        papers = f"{len(self.results)} papers, tested without a GPU."
-        if num_out_of_date := sum(result.out_of_date for result in self.results):
-            papers += f" Records out of date: {num_out_of_date}."
-        return f"{papers} Fidelity: {by_fidelity}. Effect: {by_effect}."
+        return f"{len(self.results)} papers, tested without a GPU. Fidelity: {by_fidelity}. Effect: {by_effect}."
 
     def display_items(self, details: bool = False) -> Iterator[DisplayItem]:
         """Yield the counts and a table of verdicts. `details` adds each paper's first line."""
@@ -287,8 +280,6 @@ class RecordedVerdicts(Result):
         effects = []
         for result in self.results:
             mark = " *" if result.findings.seeds == 1 else ""
-            if result.out_of_date:
-                mark += " !"
             effects.append(result.effect + mark)
         labels: dict[str, Sequence[str]] = {
             "name": [result.name for result in self.results],
@@ -299,8 +290,6 @@ class RecordedVerdicts(Result):
         yield build_table(labels, {"seen": seen})
         yield Paragraph("")
         yield Paragraph('The weakest part of a claim decides; "seen" counts all checks. * One seed.')
-        if any(result.out_of_date for result in self.results):
-            yield Paragraph("! Out of date: from earlier code. `geartrain reproduce NAME` runs today's.")
         if details:
             for result in self.results:
                 yield Paragraph("")
@@ -315,7 +304,6 @@ class RecordedVerdicts(Result):
                 "fidelity": result.fidelity,
                 "effect": result.effect,
                 "weakest_parts": ", ".join(result.weakest_parts),
-                "out_of_date": result.out_of_date,
                 "seeds": result.findings.seeds,
                 "headline": result.headline,
                 "checks": len(result.findings.checks),

@@ -23,9 +23,6 @@ from tests.papers.outside.recorded import outputs_path
 
 RECORDED = {result.name: result for result in recorded_verdicts().results}
 
-REQUIRE_FINGERPRINTS = False
-"""If False, a record may lack a fingerprint, and is then shown as out of date."""
-
 
 def test_42_papers_are_recorded():
     assert list(RECORDED) == paper_names()
@@ -36,8 +33,6 @@ def test_42_papers_are_recorded():
 def test_recorded_result_is_current_and_complete(name):
     result = RECORDED[name]
     assert encode(result, recorded_fingerprint(name)) == record_path(name).read_bytes()
-    if REQUIRE_FINGERPRINTS:
-        assert not result.out_of_date, f"the record has no fingerprint; regenerate it with `make papers NAMES={name}`"
     assert set(result.paper.strategies) <= set(STRATEGY_REGISTRY)
     assert max(map(len, result.details().splitlines())) <= 80
     chart = result.plot().chart.to_dict(validate=False)
@@ -93,8 +88,7 @@ def test_short_form_runs_and_has_the_recorded_fingerprint(name):
     text = json.dumps(result.as_json(), allow_nan=False)
     assert repr(Reproduction.from_json(text)) == repr(result)
     assert result.plot().chart.to_dict(validate=False)["vconcat"]
-    recorded = recorded_fingerprint(name)
-    if recorded is not None and (changes := explain_changes(name, recorded, fingerprint)):
+    if changes := explain_changes(name, recorded_fingerprint(name), fingerprint):
         pytest.fail(changes, pytrace=False)
 
 

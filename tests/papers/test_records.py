@@ -1,17 +1,15 @@
-"""Records that are out of date are shown as such, and `tests.paper_records` regenerates them."""
-
-import json
+"""`tests.paper_records` regenerates the records that are out of date."""
 
 import pytest
 from filelock import FileLock
 
-import geartrain as gt
 from geartrain.papers import catalog
 from geartrain.papers.catalog import recorded_fingerprint, recorded_result
-from tests import paper_docs, paper_records
+from tests import paper_records
 
 NAMES = ["dasgd", "dear", "stanza"]  # Only the first trains.
 CURRENT = {"loss": 1.0}
+EARLIER = {"loss": 2.0}
 
 
 class Records:
@@ -28,7 +26,7 @@ class Records:
 
     def write(self, **fingerprints):
         for name in NAMES:
-            self.path(name).write_bytes(paper_records.encode(self.results[name], fingerprints.get(name)))
+            self.path(name).write_bytes(paper_records.encode(self.results[name], fingerprints.get(name, EARLIER)))
 
     def run_experiment(self, name, lab):
         self.runs.append(name)
@@ -52,18 +50,9 @@ def records(tmp_path, monkeypatch):
     return records
 
 
-def test_a_record_without_a_fingerprint_is_marked_everywhere(records):
+def test_only_missing_and_changed_records_are_regenerated_and_the_cheapest_first(records):
     records.write(dear=CURRENT)
-    for name, expected in {"dear": False, "stanza": True}.items():
-        result = recorded_result(name)
-        listing = gt.RecordedVerdicts([result])
-        assert json.loads(json.dumps(listing.as_json()))[0]["out_of_date"] is expected
-        texts = [str(listing), result.headline, str(paper_docs.verdict_row(result)), paper_docs.paper_page(result)]
-        assert ["out of date" in " ".join(text.split()) for text in texts] == [expected] * 4
-
-
-def test_only_missing_and_changed_fingerprints_are_regenerated_and_the_cheapest_first(records):
-    records.write(dasgd={"loss": 2.0}, dear=CURRENT)
+    records.path("stanza").unlink()
     assert records.regenerate() == []
     assert records.runs == ["stanza", "dasgd"]
     assert [recorded_fingerprint(name) for name in NAMES] == [CURRENT] * 3
@@ -71,10 +60,10 @@ def test_only_missing_and_changed_fingerprints_are_regenerated_and_the_cheapest_
     assert records.runs[2:] == ["dear", "stanza", "dasgd"]
 
 
-def test_a_failure_stops_no_other_paper_and_gets_no_fingerprint(records):
+def test_a_failure_stops_no_other_paper_and_keeps_its_old_record(records):
     records.errors["dear"] = RuntimeError()
     assert records.regenerate() == ["dear"]
-    assert [recorded_fingerprint(name) for name in NAMES] == [CURRENT, None, CURRENT]
+    assert [recorded_fingerprint(name) for name in NAMES] == [CURRENT, EARLIER, CURRENT]
 
 
 def test_an_interruption_keeps_the_finished_records(records):

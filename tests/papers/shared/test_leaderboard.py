@@ -80,7 +80,7 @@ def test_all_variants_of_a_method_are_exact_or_none(method):
 def test_every_paper_answers_when_to_use_it():
     assert len({method.name for method in leaderboard_methods()}) == len(leaderboard_methods())
     for result in recorded_verdicts().results:
-        assert result.leaderboard_methods or result.findings.today or result.out_of_date, result.name
+        assert result.leaderboard_methods or result.findings.today, result.name
 
 
 @pytest.mark.parametrize(
