@@ -9,7 +9,7 @@ import pytest
 import geartrain as gt
 from geartrain.papers.catalog import recorded_verdicts
 from geartrain.papers.shared.leaderboard import advice, board, record
-from geartrain.papers.shared.leaderboard.exact import SharedTraining
+from geartrain.papers.shared.leaderboard.exact import SharedTraining, TunedBatch
 from geartrain.papers.shared.leaderboard.inexact import Tuner
 from geartrain.papers.shared.leaderboard.jobs import (
     CPU_NETWORKS,
@@ -205,6 +205,32 @@ def test_tuning_comes_near_the_best_of_all_settings(runs):
                 (result,) = trials.train(method, tuner.setting(point), [network], 0, DIGITS.max_steps)
                 times[point] = result.time_to_target or math.inf
     assert times.get(tuner.leader(network).point, 0) <= 1.2 * min(times.values())
+
+
+def test_a_method_without_a_formula_finds_the_batch_size_of_each_network(monkeypatch):
+    """Steps fall with the batch size, and one step takes a millisecond for each sample and the network's own time."""
+    steps = {32: 800, 64: 470, 128: 320, 256: 220, 512: 160, 1024: 140}
+    network_seconds = dict(zip(CNN.networks, (10.0, 1.0, 0.0, 0.0), strict=True))
+
+    def train(method, setting, networks, seed, max_steps):
+        compute = setting.batch / 1000
+        step_time = compute + network_seconds[networks[0]]
+        result = SimpleNamespace(compute=compute, step_time=step_time, steps_to_target=None, time_to_target=None)
+        if setting.lr_scale == 1:
+            result.steps_to_target = steps[setting.batch]
+            result.time_to_target = steps[setting.batch] * step_time
+        result.diverged = False
+        result.metrics = {}
+        result.steps = max_steps
+        return [result]
+
+    monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
+    exact = SimpleNamespace(tuned={batch: TunedBatch(1.0, [count]) for batch, count in steps.items()})
+    method = RankedMethod.of("async_sgd:grads_per_update=4|2|1")
+    tuner = Tuner(SimpleNamespace(job=CNN, train=train), exact, method)
+    tuner.tune()
+    assert [tuner.leader(network).point.batch for network in CNN.networks] == [1024, 512, 32, 32]
+    assert {trial.point.variant for trial in tuner.trials} != {method.middle_variant()}
 
 
 def recorded_pairs():

@@ -131,20 +131,43 @@ class Tuner:
         leader = self.leader(network)
         if leader is None:
             return self._first_points(network)
-        seconds = self._seconds(leader, network)
-        expected = {}
-        for factor in (2, 0.5):
-            expected[replace(leader.point, rate=factor * leader.point.rate)] = _HOPE * seconds
+        if self._can_predict(leader.point):
+            ratios = self._predicted_ratios(leader.point, network)
+        else:
+            ratios = self._guessed_ratios(leader)
+        return sorted(filter(lambda point: math.isfinite(ratios[point]), ratios), key=ratios.__getitem__)
+
+    def _predicted_ratios(self, leader: TuningPoint, network: NamedNetwork) -> dict[TuningPoint, float]:
+        """Return the points to try, each with its expected time as a share of the leader's."""
+        ratios = dict.fromkeys(_other_rates(leader), _HOPE)
+        favorites = [replace(point, rate=leader.rate) for point in self._predicted_points(network)[:1]]
+        for point in [*self._neighbors(leader), *favorites]:
+            ratios[point] = _HOPE
+            if self._can_predict(point):
+                ratios[point] = self._expected_seconds(point, network) / self._expected_seconds(leader, network)
+        return ratios
+
+    def _guessed_ratios(self, leader: TuningTrial) -> dict[TuningPoint, float]:
+        """Return the same for a leader without a formula.
+
+        Each network has only a few trials of its own. If all of them began with the rate, none would reach the batch
+        size or the options. So a rate that has failed on another network comes last.
+        """
+        failed = {trial.point for trial in self.trials if trial.result.steps_to_target is None}
+        ratios = {}
+        for point in _other_rates(leader.point):
+            ratios[point] = 1.0 if point in failed else _HOPE
         for point in self._neighbors(leader.point):
-            ratio = _HOPE
-            if self._can_predict(point) and self._can_predict(leader.point):
-                ratio = self._expected_seconds(point, network) / self._expected_seconds(leader.point, network)
-            expected[point] = ratio * seconds
-        for point in self._predicted_points(network)[:1]:
-            point = replace(point, rate=leader.point.rate)
-            ratio = self._expected_seconds(point, network) / self._expected_seconds(leader.point, network)
-            expected[point] = ratio * seconds
-        return sorted(filter(lambda point: math.isfinite(expected[point]), expected), key=expected.__getitem__)
+            ratios[point] = _HOPE
+
+        # Compute grows with the batch size, and the rest of a step is taken to stay.
+        result = leader.result
+        assert result.step_time is not None, "it has trained"
+        leader_steps = self._exact.tuned[leader.point.batch].steps
+        for batch, tuned in self._exact.tuned.items():
+            step_time = result.step_time + result.compute * (batch / leader.point.batch - 1)
+            ratios[replace(leader.point, batch=batch)] = tuned.steps * step_time / (leader_steps * result.step_time)
+        return ratios
 
     def _first_points(self, network: NamedNetwork) -> list[TuningPoint]:
         """Return where to start, and where to look while nothing has reached the target."""
@@ -157,7 +180,7 @@ class Tuner:
         best = max(self.trials, key=lambda trial: (best_quality(trial.result), -trial.point.rate))
         if best.result.diverged:
             return [*points, replace(best.point, rate=best.point.rate / 4)]
-        points += [replace(best.point, rate=factor * best.point.rate) for factor in (0.5, 2)]
+        points += reversed(_other_rates(best.point))
         points += sorted(self._neighbors(best.point), key=lambda point: self._method.harshness(point.variant))
         return [*points, *starts]
 
@@ -260,6 +283,10 @@ def score_inexact(trials: Trials, exact: SharedTraining, method: RankedMethod) -
             )
     ordered = {network.name: scores[network.name] for network in job.networks}
     return ordered, [describe(trial.result) for trial in tuner.trials]
+
+
+def _other_rates(point: TuningPoint) -> list[TuningPoint]:
+    return [replace(point, rate=factor * point.rate) for factor in (2, 0.5)]
 
 
 def _samples(result: RunResult) -> float:
