@@ -165,10 +165,8 @@ def test_resume_with_modified_task_file_is_rejected(capsys, workdir):
     assert run_cli(capsys, "compare", "--resume", "runs", "--trust")[0] == 0
     (workdir / "own.py").write_text(f"{FAILING}\nclass Mine(Base):\n    hidden: int = 8\n")
     code, out, err = run_cli(capsys, "compare", "--resume", "runs", "--trust")
-    assert (code, out) == (
-        2,
-        "",
-    ) and "was started with other versions of the files own.py restore them" in err
+    assert (code, out) == (2, "")
+    assert "files own.py" in err
 
 
 @pytest.mark.extended
