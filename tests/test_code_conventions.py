@@ -189,3 +189,8 @@ def test_probe_detection():
 def test_strategies_are_not_probed():
     """Declare the member on `Strategy`, in an option group or in a protocol instead; see docs/decisions.md."""
     assert [f"{path}:{line}" for path in sources(PACKAGE) for line in strategy_probes(read_source(path))] == []
+
+
+def test_imported_modules_are_listed_from_a_copy():
+    """Even `list(sys.modules.items())` fails if a garbage collection within it lets another thread import."""
+    assert [path.name for path in sources(PACKAGE) if "sys.modules.items()" in path.read_text(encoding="utf-8")] == []

@@ -11,8 +11,11 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from types import FrameType
 
 __all__ = ["main"]
+
+_UNWIND_SECONDS = 0.3  # far more than an exception needs to leave an import
 
 
 def main(args: Sequence[str] | None = None) -> None:
@@ -27,17 +30,26 @@ def main(args: Sequence[str] | None = None) -> None:
 
 @contextmanager
 def _handle_sigint_during_import() -> Iterator[None]:
-    """Exit immediately on Ctrl-C while PyTorch or NumPy is importing, since their native code swallows exceptions."""
+    """Keep Ctrl-C from being lost in an import.
+
+    The native code of PyTorch and NumPy does not survive an exception. Nothing has run before them, so this exits.
+    """
     import signal
     import threading
     from os import _exit  # bound now, because commands may patch os._exit
 
-    def on_sigint(signum: int, frame: object) -> None:
+    def on_sigint(signum: int, frame: FrameType | None) -> None:
         specs = (getattr(sys.modules.get(name), "__spec__", None) for name in ("numpy", "torch"))
         if any(getattr(spec, "_initializing", False) for spec in specs):
             print("interrupted", file=sys.stderr, flush=True)
             _exit(130)
-        raise KeyboardInterrupt
+        interrupt = KeyboardInterrupt()
+        importer = _find_importer(frame)
+        if importer is not None:
+            timer = threading.Timer(_UNWIND_SECONDS, _repeat_if_swallowed, (interrupt, importer))
+            timer.daemon = True
+            timer.start()
+        raise interrupt
 
     is_main_thread = threading.current_thread() is threading.main_thread()
     install_handler = is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler
@@ -48,6 +60,29 @@ def _handle_sigint_during_import() -> Iterator[None]:
     finally:
         if install_handler:
             signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def _find_importer(frame: FrameType | None) -> FrameType | None:
+    """Return the frame that began the outermost import in progress, or None if there is none."""
+    importer = None
+    while frame is not None:
+        if frame.f_code.co_name == "_find_and_load":
+            importer = frame.f_back
+        frame = frame.f_back
+    while importer is not None and importer.f_code.co_filename.startswith("<frozen importlib"):
+        importer = importer.f_back  # Python leaves these frames out of tracebacks
+    return importer
+
+
+def _repeat_if_swallowed(interrupt: KeyboardInterrupt, importer: FrameType) -> None:
+    """Send Ctrl-C again if it has not left the import. Libraries try their optional imports with a bare `except`."""
+    import signal
+    import threading
+    import traceback
+
+    reached = [frame for frame, _ in traceback.walk_tb(interrupt.__traceback__)]
+    if importer not in reached:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)  # this also ends a wait there
 
 
 def _run_command(args: list[str]) -> None:

@@ -79,7 +79,11 @@ def test_ctrl_c_while_modules_are_loaded(seconds):
         assert program.stdout.readline() == "ready\n"
         time.sleep(seconds)
         os.killpg(program.pid, signal.SIGINT)
-        _, err = program.communicate(timeout=60)
+        try:
+            _, err = program.communicate(timeout=60)
+        except subprocess.TimeoutExpired:
+            os.killpg(program.pid, signal.SIGKILL)  # or it would train beside all later tests
+            raise
     assert program.returncode == 130
     # A fast machine has already started the first run, which then reports that it stopped.
     assert "Traceback" not in err and ("interrupted" in err or "stopped after" in err)
@@ -101,3 +105,28 @@ cli.main([])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (130, "interrupted\n")
+
+
+@pytest.mark.parametrize("handler", ["pass", "raise"])
+def test_ctrl_c_in_the_import_of_a_library_arrives_once(tmp_path, handler):
+    library = f"import signal\ntry:\n    signal.raise_signal(signal.SIGINT)\nexcept:\n    {handler}\n"
+    (tmp_path / "library.py").write_text(library)
+    program = """
+import importlib, signal, time
+from geartrain.cli import main as cli
+
+def run(words):
+    try:
+        importlib.import_module("library")
+        time.sleep(30)
+    except KeyboardInterrupt:
+        time.sleep(2 * cli._UNWIND_SECONDS)  # a second Ctrl-C would end this saving
+        print("saved")
+        raise
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+cli._run_command = run
+cli.main([])
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=20, cwd=tmp_path)
+    assert (done.returncode, done.stdout) == (130, "saved\n")

@@ -36,7 +36,7 @@ def disable_compile(target: CallableT) -> CallableT:
 
 def disable_compile_for_package(name: str) -> None:
     """Make `torch.compile` skip all functions in a package's imported modules, and their callees."""
-    modules = [module for module_name, module in list(sys.modules.items()) if f"{module_name}.".startswith(f"{name}.")]
+    modules = [module for module_name, module in sys.modules.copy().items() if f"{module_name}.".startswith(f"{name}.")]
     for module in modules:
         for value in list(vars(module).values()):
             if getattr(value, "__module__", None) == module.__name__:

@@ -59,7 +59,7 @@ class TorchSettings:
             with suppress(RuntimeError, AttributeError):
                 values[name] = setting.read()
         configs: dict[str, dict[str, Any]] = {}
-        for name, module in list(sys.modules.items()):
+        for name, module in sys.modules.copy().items():
             if name.startswith("torch.") and hasattr(type(module), "save_config"):
                 for key, value in changed_config_entries(module).items():
                     if isinstance(value, int | float | str | None):  # the others are registries of this process

@@ -88,7 +88,7 @@ def _read_user_modules() -> dict[str, _ModuleSource]:
     """Return the imported modules from the folders of the script and of files given by path, and the current one."""
     folders = {*import_folders(), Path(sys.path[0]).resolve(), Path.cwd()}
     sources = {}
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         attributes = getattr(module, "__dict__", {})  # a lazy module would import something for a missing attribute
         path = attributes.get("__file__")
         search_path = list(attributes["__path__"]) if "__path__" in attributes and attributes["__spec__"] else None
@@ -117,7 +117,7 @@ class _SourceImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         for finder in list(sys.meta_path):
             if isinstance(finder, _SourceImporter):
                 sys.meta_path.remove(finder)
-        for name, module in list(sys.modules.items()):
+        for name, module in sys.modules.copy().items():
             if isinstance(getattr(module, "__dict__", {}).get("__loader__"), _SourceImporter) or user_module_path(name):
                 del sys.modules[name]
         sys.meta_path.insert(0, self)

@@ -62,7 +62,7 @@ def find_imported_time_functions() -> None:
     aliases = {name: name for name in functions} | {"default_timer": "perf_counter"}
     excluded = {*sys.stdlib_module_names, "geartrain"} - {"timeit"}
     _imported_clocks.clear()
-    for module_name, module in list(sys.modules.items()):
+    for module_name, module in sys.modules.copy().items():
         if type(module) is ModuleType and module_name.partition(".")[0] not in excluded:
             namespace = vars(module)
             _imported_clocks.extend(
