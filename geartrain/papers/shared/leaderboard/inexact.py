@@ -15,7 +15,14 @@ from geartrain.papers.shared.leaderboard.exact import SharedTraining, count_serv
 from geartrain.papers.shared.leaderboard.jobs import MAX_STEPS_FACTOR, NUM_TRIALS, SEEDS, TUNING_SEED, NamedNetwork
 from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod, Variant
 from geartrain.papers.shared.leaderboard.record import Score
-from geartrain.papers.shared.leaderboard.trials import Setting, Trials, best_quality, describe, make_run
+from geartrain.papers.shared.leaderboard.trials import (
+    ConfirmedSetting,
+    Setting,
+    Trials,
+    best_quality,
+    describe,
+    make_run,
+)
 from geartrain.results.run_result import RunResult
 from geartrain.run.compare.retiming import learning_depends_on_timing
 from geartrain.run.search.candidate import Candidate
@@ -25,6 +32,8 @@ from geartrain.strategies import parse
 
 _HOPE = 0.85
 """A neighbor about which nothing can be predicted is expected to take this share of the leader's time."""
+
+_NUM_FINALISTS = 2
 
 
 @dataclass(frozen=True)
@@ -85,10 +94,15 @@ class Tuner:
 
     def leader(self, network: NamedNetwork) -> TuningTrial | None:
         """Return the trial with the shortest time to the target on this network, or None if none has reached it."""
-        best = min(self.trials, key=lambda trial: self._seconds(trial, network), default=None)
-        if best is None or math.isinf(self._seconds(best, network)):
-            return None
-        return best
+        return next(iter(self._ranking(network)), None)
+
+    def best_settings(self, network: NamedNetwork) -> list[Setting]:
+        """Return the settings that have reached the target on this network, the fastest first."""
+        return list(dict.fromkeys(self.setting(trial.point) for trial in self._ranking(network)))
+
+    def _ranking(self, network: NamedNetwork) -> list[TuningTrial]:
+        reached = [trial for trial in self.trials if math.isfinite(self._seconds(trial, network))]
+        return sorted(reached, key=lambda trial: self._seconds(trial, network))
 
     def _try(self, point: TuningPoint, network: NamedNetwork) -> bool:
         """Run a trial, and return whether the strategy has accepted it."""
@@ -259,30 +273,46 @@ def score_inexact(trials: Trials, exact: SharedTraining, method: RankedMethod) -
     job = trials.job
     tuner = Tuner(trials, exact, method)
     tuner.tune()
+    found = _confirm_best_settings(trials, tuner, method)
 
     scores = {}
-    networks_by_setting = defaultdict(list)
     for network in job.networks:
-        leader = tuner.leader(network)
-        if leader is not None:
-            networks_by_setting[tuner.setting(leader.point)].append(network)
+        if network in found:
+            setting = found[network].setting
+            results = found[network].results
+            scores[network.name] = Score(
+                strategy=setting.strategy,
+                batch=setting.batch,
+                lr_scale=setting.lr_scale,
+                seconds=[result.time_to_target for result in results],
+                samples=fmean(_samples(result) for result in results),
+                servers=count_servers(setting.strategy, job.workers),
+            )
         elif tuner.trials:
             scores[network.name] = Score(seconds=[None] * len(SEEDS))
         else:
             scores[network.name] = Score(failure=next(iter(tuner.refusals.values())))
+    return scores, [describe(trial.result) for trial in tuner.trials]
 
-    for setting, networks in networks_by_setting.items():
-        for network, confirmed in trials.confirm(method, setting, networks).items():
-            scores[network.name] = Score(
-                strategy=setting.strategy,
-                batch=setting.batch,
-                lr_scale=confirmed.setting.lr_scale,
-                seconds=[result.time_to_target for result in confirmed.results],
-                samples=fmean(_samples(result) for result in confirmed.results),
-                servers=count_servers(setting.strategy, job.workers),
-            )
-    ordered = {network.name: scores[network.name] for network in job.networks}
-    return ordered, [describe(trial.result) for trial in tuner.trials]
+
+def _confirm_best_settings(trials: Trials, tuner: Tuner, method: RankedMethod) -> dict[NamedNetwork, ConfirmedSetting]:
+    """Train each network's fastest setting on `SEEDS`, and the next one if a seed misses the target.
+
+    The fastest often has a small batch, and ends just within the job's steps. Its miss is not that of the method.
+    """
+    found: dict[NamedNetwork, ConfirmedSetting] = {}
+    for place in range(_NUM_FINALISTS):
+        networks_by_setting = defaultdict(list)
+        for network in trials.job.networks:
+            settings = tuner.best_settings(network)
+            is_done = network in found and found[network].reaches_target
+            if place < len(settings) and not is_done:
+                networks_by_setting[settings[place]].append(network)
+        for setting, networks in networks_by_setting.items():
+            for network, confirmed in trials.confirm(method, setting, networks).items():
+                if network not in found or confirmed.reaches_target:
+                    found[network] = confirmed
+    return found
 
 
 def _other_rates(point: TuningPoint) -> list[TuningPoint]:
