@@ -27,9 +27,9 @@ compute.
 A method that changes learning gets {jobs.NUM_TRIALS} trainings for each job to tune its options, batch size and
 learning rate. Each may take {jobs.MAX_STEPS_FACTOR} times the steps of exact training; "missed" means that none
 reached the target, or that a seed did not. The best setting for each network then trains on {len(jobs.SEEDS)} new
-seeds, and again at half its rate if one misses. Exact methods share their trainings, in which the rate is tuned for
-every batch size. Each takes the batch size that is best on those new seeds, which slightly favors them. A lead counts
-if it is at least 5 % and exceeds the spread of the seeds.
+seeds. If one misses, half its rate is tried, and then the second best setting. Exact methods share their trainings, in
+which the rate is tuned for every batch size. Each takes the batch size that is best on those new seeds, which slightly
+favors them. A lead counts if it is at least 5 % and exceeds the spread of the seeds.
 
 **Predicted jobs** compare the step time of exact methods on 16 V100s, as `predict` does. The networks are the
 [presets](clusters.md) `dtfm-worldwide`, `ethernet-10g`, `v100x8-25g` and `ethernet-100g`, and the last with one GPU at

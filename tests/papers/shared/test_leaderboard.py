@@ -10,7 +10,7 @@ import geartrain as gt
 from geartrain.papers.catalog import recorded_verdicts
 from geartrain.papers.shared.leaderboard import advice, board, record
 from geartrain.papers.shared.leaderboard.exact import SharedTraining, TunedBatch
-from geartrain.papers.shared.leaderboard.inexact import Tuner
+from geartrain.papers.shared.leaderboard.inexact import Tuner, _confirm_best_settings
 from geartrain.papers.shared.leaderboard.jobs import (
     CPU_NETWORKS,
     JOBS,
@@ -157,6 +157,21 @@ def test_a_rate_at_which_one_seed_misses_is_halved_once(highest_stable, scale, r
     found = Trials(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64, 4), DIGITS.networks)
     assert (found[slow].setting.lr_scale, found[slow].reaches_target) == (scale, reaches)
     assert found[fast].setting.lr_scale == 4
+
+
+@pytest.mark.parametrize(("smallest_stable", "batch", "reaches"), [(32, 32, True), (64, 64, True), (128, 32, False)])
+def test_the_second_best_setting_is_scored_where_the_best_misses(smallest_stable, batch, reaches, monkeypatch):
+    slow, fast = DIGITS.networks
+
+    def train(self, method, setting, networks, seed, max_steps):
+        is_unstable = seed == SEEDS[-1] and setting.batch < smallest_stable
+        return [SimpleNamespace(time_to_target=None if is_unstable and each == slow else 1.0) for each in networks]
+
+    monkeypatch.setattr(Trials, "train", train)
+    tuner = SimpleNamespace(best_settings=lambda network: [Setting("ddp", size) for size in (32, 64, 128)])
+    found = _confirm_best_settings(Trials(DIGITS, None, NullProgress()), tuner, DDP)
+    assert (found[slow].setting.batch, found[slow].reaches_target) == (batch, reaches)
+    assert found[fast].setting.batch == 32
 
 
 @pytest.fixture(scope="module")
