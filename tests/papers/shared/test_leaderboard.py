@@ -222,14 +222,15 @@ def test_tuning_comes_near_the_best_of_all_settings(runs):
     assert times.get(tuner.leader(network).point, 0) <= 1.2 * min(times.values())
 
 
-def test_a_method_without_a_formula_finds_the_batch_size_of_each_network(monkeypatch):
+@pytest.mark.parametrize(("sends_samples", "batches"), [(False, [1024, 512, 32, 32]), (True, [32])])
+def test_a_method_without_a_formula_finds_the_batch_size_of_each_network(sends_samples, batches, monkeypatch):
     """Steps fall with the batch size, and one step takes a millisecond for each sample and the network's own time."""
     steps = {32: 800, 64: 470, 128: 320, 256: 220, 512: 160, 1024: 140}
     network_seconds = dict(zip(CNN.networks, (10.0, 1.0, 0.0, 0.0), strict=True))
 
     def train(method, setting, networks, seed, max_steps):
         compute = setting.batch / 1000
-        step_time = compute + network_seconds[networks[0]]
+        step_time = compute + network_seconds[networks[0]] * (compute if sends_samples else 1)
         result = SimpleNamespace(compute=compute, step_time=step_time, steps_to_target=None, time_to_target=None)
         if setting.lr_scale == 1:
             result.steps_to_target = steps[setting.batch]
@@ -244,7 +245,8 @@ def test_a_method_without_a_formula_finds_the_batch_size_of_each_network(monkeyp
     method = RankedMethod.of("async_sgd:grads_per_update=4|2|1")
     tuner = Tuner(SimpleNamespace(job=CNN, train=train), exact, method)
     tuner.tune()
-    assert [tuner.leader(network).point.batch for network in CNN.networks] == [1024, 512, 32, 32]
+    # That a method sends its samples shows only after a trial with a larger batch, as on the slowest network.
+    assert [tuner.leader(network).point.batch for network in CNN.networks[: len(batches)]] == batches
     assert {trial.point.variant for trial in tuner.trials} != {method.middle_variant()}
 
 

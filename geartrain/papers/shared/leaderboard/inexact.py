@@ -174,14 +174,27 @@ class Tuner:
         for point in self._neighbors(leader.point):
             ratios[point] = _HOPE
 
-        # Compute grows with the batch size, and the rest of a step is taken to stay.
         result = leader.result
         assert result.step_time is not None, "it has trained"
         leader_steps = self._exact.tuned[leader.point.batch].steps
+        seconds_per_sample = self._seconds_per_sample(leader)
         for batch, tuned in self._exact.tuned.items():
-            step_time = result.step_time + result.compute * (batch / leader.point.batch - 1)
+            step_time = result.step_time + seconds_per_sample * (batch - leader.point.batch)
             ratios[replace(leader.point, batch=batch)] = tuned.steps * step_time / (leader_steps * result.step_time)
         return ratios
+
+    def _seconds_per_sample(self, leader: TuningTrial) -> float:
+        """Return what a further sample adds to the leader's step.
+
+        That is its compute, until a trial with another batch size shows better. A pipeline also sends each sample.
+        """
+        step_time = leader.result.step_time or 0.0
+        for trial in self.trials:
+            is_comparable = trial.network == leader.network and trial.point.variant == leader.point.variant
+            if is_comparable and trial.point.batch != leader.point.batch and trial.result.step_time is not None:
+                slope = (trial.result.step_time - step_time) / (trial.point.batch - leader.point.batch)
+                return min(max(slope, 0.0), step_time / leader.point.batch)
+        return leader.result.compute / leader.point.batch
 
     def _first_points(self, network: NamedNetwork) -> list[TuningPoint]:
         """Return where to start, and where to look while nothing has reached the target."""
