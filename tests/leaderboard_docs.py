@@ -29,7 +29,8 @@ learning rate. Each may take {jobs.MAX_STEPS_FACTOR} times the steps of exact tr
 reached the target, or that a seed did not. The best setting for each network then trains on {len(jobs.SEEDS)} new
 seeds. If one misses, half its rate is tried, and then the second best setting. Exact methods share their trainings, in
 which the rate is tuned for every batch size. Each takes the batch size that is best on those new seeds, which slightly
-favors them. A lead counts if it is at least 5 % and exceeds the spread of the seeds.
+favors them. The planner also tunes their exchange and their servers, where the other methods keep their defaults. A
+lead counts if it is at least 5 % and exceeds the spread of the seeds.
 
 **Predicted jobs** compare the step time of exact methods on 16 V100s, as `predict` does. The networks are the
 [presets](clusters.md) `dtfm-worldwide`, `ethernet-10g`, `v100x8-25g` and `ethernet-100g`, and the last with one GPU at
