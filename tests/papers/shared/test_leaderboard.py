@@ -9,7 +9,7 @@ import pytest
 import geartrain as gt
 from geartrain.papers.catalog import recorded_verdicts
 from geartrain.papers.shared.leaderboard import advice, board, record
-from geartrain.papers.shared.leaderboard.exact import SharedTraining, TunedBatch
+from geartrain.papers.shared.leaderboard.exact import SharedTraining
 from geartrain.papers.shared.leaderboard.inexact import Tuner, _confirm_best_settings
 from geartrain.papers.shared.leaderboard.jobs import (
     CPU_NETWORKS,
@@ -21,7 +21,7 @@ from geartrain.papers.shared.leaderboard.jobs import (
     TrainedJob,
 )
 from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, RankedMethod
-from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, Score
+from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import Setting, Trials
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
 from geartrain.papers.standings import leaderboard_methods, recorded_leaderboard
@@ -207,14 +207,14 @@ def test_scores_equal_those_of_compare(space, runs):
 @pytest.mark.slow
 def test_tuning_comes_near_the_best_of_all_settings(runs):
     trials = Trials(DIGITS, runs, NullProgress())
-    exact = SharedTraining(trials)
+    batches = SharedTraining(trials).tuned
     method = RankedMethod.of("local_sgd:period=1|2|4")
-    tuner = Tuner(trials, exact, method)
+    tuner = Tuner(trials, batches, method)
     tuner.tune()
     network = DIGITS.networks[0]
     times = {}
     for variant in method.variants():
-        for batch in exact.tuned:
+        for batch in batches:
             for rate in (0.5, 1.0, 2.0):
                 point = replace(tuner.trials[0].point, variant=variant, batch=batch, rate=rate)
                 (result,) = trials.train(method, tuner.setting(point), [network], 0, DIGITS.max_steps)
@@ -241,9 +241,9 @@ def test_a_method_without_a_formula_finds_the_batch_size_of_each_network(sends_s
         return [result]
 
     monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
-    exact = SimpleNamespace(tuned={batch: TunedBatch(1.0, [count]) for batch, count in steps.items()})
+    tuned = {batch: TunedBatch(1.0, [count]) for batch, count in steps.items()}
     method = RankedMethod.of("async_sgd:grads_per_update=4|2|1")
-    tuner = Tuner(SimpleNamespace(job=CNN, train=train), exact, method)
+    tuner = Tuner(SimpleNamespace(job=CNN, train=train), tuned, method)
     tuner.tune()
     # That a method sends its samples shows only after a trial with a larger batch, as on the slowest network.
     assert [tuner.leader(network).point.batch for network in CNN.networks[: len(batches)]] == batches

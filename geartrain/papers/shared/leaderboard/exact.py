@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
 from itertools import pairwise
-from statistics import fmean
 
 from geartrain.common.errors import ConfigurationError, RunError
 from geartrain.papers.shared.lab import FullSizeJob
 from geartrain.papers.shared.leaderboard.jobs import TUNING_SEED, NamedNetwork, PredictedJob
 from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
-from geartrain.papers.shared.leaderboard.record import Score
+from geartrain.papers.shared.leaderboard.record import Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import Setting, Trials, best_quality, describe, make_run
 from geartrain.papers.shared.tuning import tune
 from geartrain.prediction.estimate import predict_one
@@ -22,19 +20,6 @@ from geartrain.run.arguments import resolve_cluster
 from geartrain.strategies import parse
 
 _MAX_RATES = 8
-
-
-@dataclass(frozen=True)
-class TunedBatch:
-    """The best multiple of the learning rate for a batch size, and the steps to the target for each of `SEEDS`."""
-
-    lr_scale: float
-    steps_by_seed: Sequence[float]
-
-    @property
-    def steps(self) -> float:
-        """The mean steps to the target."""
-        return fmean(self.steps_by_seed)
 
 
 class SharedTraining:
@@ -97,7 +82,9 @@ def _rank(result: RunResult) -> tuple[float, float]:
     return result.steps_to_target or math.inf, -best_quality(result)
 
 
-def score_trained(trials: Trials, exact: SharedTraining, method: RankedMethod, network: NamedNetwork) -> Score:
+def score_trained(
+    trials: Trials, batches: Mapping[int, TunedBatch], method: RankedMethod, network: NamedNetwork
+) -> Score:
     """Return the time to the target at the method's best batch size, for which predictions choose its options.
 
     The mean of the scored seeds picks the batch size. If one seed did, its luck would make methods differ that learn
@@ -105,7 +92,7 @@ def score_trained(trials: Trials, exact: SharedTraining, method: RankedMethod, n
     """
     scores = []
     failure = ""
-    for batch, tuned in sorted(exact.tuned.items()):
+    for batch, tuned in sorted(batches.items()):
         try:
             run = make_run(trials.job, method, Setting(method.strategy(method.variants()[0]), batch), network)
             job = FullSizeJob(workload=run.to_spec().workload, cluster=run.cluster, workers=run.workers, batch=batch)

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from statistics import fmean
 
 from geartrain.common.errors import ConfigurationError
-from geartrain.papers.shared.leaderboard.exact import SharedTraining, count_servers
+from geartrain.papers.shared.leaderboard.exact import count_servers
 from geartrain.papers.shared.leaderboard.jobs import MAX_STEPS_FACTOR, NUM_TRIALS, SEEDS, TUNING_SEED, NamedNetwork
 from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod, Variant
-from geartrain.papers.shared.leaderboard.record import Score
+from geartrain.papers.shared.leaderboard.record import Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import (
     ConfirmedSetting,
     Setting,
@@ -64,14 +65,17 @@ class Tuner:
     A trial stops when it can no longer be the best on its network. Where time does not change what is learned, a trial
     also counts on the other networks, with the step times that are predicted there.
 
+    Args:
+        batches: The rates and steps of exact training, from which the tuning starts.
+
     Attributes:
         trials: In the order in which they ran.
         refusals: Why the strategy has refused points. These cost nothing.
     """
 
-    def __init__(self, trials: Trials, exact: SharedTraining, method: RankedMethod) -> None:
+    def __init__(self, trials: Trials, batches: Mapping[int, TunedBatch], method: RankedMethod) -> None:
         self._runner = trials
-        self._exact = exact
+        self._batches = batches
         self._method = method
         self._predictors = {network: self._calibrated_predictor(network) for network in trials.job.networks}
         self.trials: list[TuningTrial] = []
@@ -89,7 +93,7 @@ class Tuner:
 
     def setting(self, point: TuningPoint) -> Setting:
         """Return what to train for a point."""
-        lr_scale = point.rate * self._exact.tuned[point.batch].lr_scale
+        lr_scale = point.rate * self._batches[point.batch].lr_scale
         return Setting(self._method.strategy(point.variant), point.batch, lr_scale)
 
     def leader(self, network: NamedNetwork) -> TuningTrial | None:
@@ -116,7 +120,7 @@ class Tuner:
         return True
 
     def _step_limit(self, point: TuningPoint, network: NamedNetwork) -> int:
-        limit = min(self._runner.job.max_steps, MAX_STEPS_FACTOR * self._exact.tuned[point.batch].steps)
+        limit = min(self._runner.job.max_steps, MAX_STEPS_FACTOR * self._batches[point.batch].steps)
         leader = self.leader(network)
         if leader is not None and replace(point, rate=leader.point.rate) == leader.point:
             limit = min(limit, leader.result.steps_to_target or limit)
@@ -176,9 +180,9 @@ class Tuner:
 
         result = leader.result
         assert result.step_time is not None, "it has trained"
-        leader_steps = self._exact.tuned[leader.point.batch].steps
+        leader_steps = self._batches[leader.point.batch].steps
         seconds_per_sample = self._seconds_per_sample(leader)
-        for batch, tuned in self._exact.tuned.items():
+        for batch, tuned in self._batches.items():
             step_time = result.step_time + seconds_per_sample * (batch - leader.point.batch)
             ratios[replace(leader.point, batch=batch)] = tuned.steps * step_time / (leader_steps * result.step_time)
         return ratios
@@ -215,7 +219,7 @@ class Tuner:
         """Return all points with the rate of exact training that can be predicted, the most promising first."""
         expected = {}
         for variant in self._method.variants():
-            for batch in self._exact.tuned:
+            for batch in self._batches:
                 point = TuningPoint(variant, batch)
                 if self._can_predict(point) and self._suits_length(point):
                     expected[point] = self._expected_seconds(point, network)
@@ -224,18 +228,18 @@ class Tuner:
     def _unpredicted_points(self) -> list[TuningPoint]:
         """Return the middle of the method's values, with the batch sizes from the task's own outward."""
         first_batch = self._runner.job.first_batch
-        batches = sorted(self._exact.tuned, key=lambda batch: abs(math.log(batch / first_batch)))
+        batches = sorted(self._batches, key=lambda batch: abs(math.log(batch / first_batch)))
         return [TuningPoint(self._method.middle_variant(), batch) for batch in batches]
 
     def _neighbors(self, point: TuningPoint) -> list[TuningPoint]:
         points = [replace(point, variant=variant) for variant in self._method.neighbors(point.variant)]
         for batch in (2 * point.batch, point.batch // 2):
-            if batch in self._exact.tuned:
+            if batch in self._batches:
                 points.append(replace(point, batch=batch))
         return [point for point in points if self._is_valid(point)]
 
     def _suits_length(self, point: TuningPoint) -> bool:
-        return suits_length(parse(self._method.strategy(point.variant)), self._exact.tuned[point.batch].steps)
+        return suits_length(parse(self._method.strategy(point.variant)), self._batches[point.batch].steps)
 
     # --- times --------------------------------------------------------------------------------------------------------
 
@@ -251,7 +255,7 @@ class Tuner:
 
     def _expected_seconds(self, point: TuningPoint, network: NamedNetwork) -> float:
         factor = math.pow(HARSHEST_VALUE_FACTOR, self._method.harshness(point.variant))
-        return factor * self._exact.tuned[point.batch].steps * self._step_time(point, network)
+        return factor * self._batches[point.batch].steps * self._step_time(point, network)
 
     def _step_time(self, point: TuningPoint, network: NamedNetwork) -> float:
         strategy = parse(self._method.strategy(point.variant))
@@ -261,7 +265,7 @@ class Tuner:
         ddp = replace(DDP, batch_split=self._method.batch_split)
         job = self._runner.job
         predictor = StepPredictor(make_run(job, ddp, Setting("ddp", job.first_batch), network).to_spec())
-        for batch in self._exact.tuned:
+        for batch in self._batches:
             result = self._runner.time_steps(ddp, Setting("ddp", batch), network)
             predictor.calibrate(Candidate(strategy=parse("ddp"), workers=result.workers, batch=batch), result.compute)
         return predictor
@@ -281,10 +285,12 @@ class Tuner:
         return strategy.has_analytical_model and not learning_depends_on_timing(strategy)
 
 
-def score_inexact(trials: Trials, exact: SharedTraining, method: RankedMethod) -> tuple[dict[str, Score], list[str]]:
+def score_inexact(
+    trials: Trials, batches: Mapping[int, TunedBatch], method: RankedMethod
+) -> tuple[dict[str, Score], list[str]]:
     """Return the method's score on each network, and a line for each trial of its tuning."""
     job = trials.job
-    tuner = Tuner(trials, exact, method)
+    tuner = Tuner(trials, batches, method)
     tuner.tune()
     found = _confirm_best_settings(trials, tuner, method)
 

@@ -56,6 +56,19 @@ class Score:
         return ratios
 
 
+@dataclass(frozen=True)
+class TunedBatch:
+    """The best multiple of the learning rate for a batch size, and the steps to the target for each of `SEEDS`."""
+
+    lr_scale: float
+    steps_by_seed: Sequence[float]
+
+    @property
+    def steps(self) -> float:
+        """The mean steps to the target."""
+        return fmean(self.steps_by_seed)
+
+
 @dataclass(frozen=True, kw_only=True)
 class JobRecord:
     """One method on one job.
@@ -65,12 +78,14 @@ class JobRecord:
         fingerprint: The behavior of the method and of the task when it ran. A prediction is simply repeated instead.
         scores: By network.
         trials: A line for each training of the tuning.
+        batches: Only `ddp` has these: the trainings that all exact methods share, by batch size.
     """
 
     definition: str
     fingerprint: Mapping[str, float] = field(default_factory=dict)
     scores: Mapping[str, Score]
     trials: Sequence[str] = ()
+    batches: Mapping[int, TunedBatch] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)

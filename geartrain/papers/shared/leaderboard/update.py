@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod
 from geartrain.papers.shared.leaderboard.record import (
     JobRecord,
     MethodRecord,
+    TunedBatch,
     definition,
     encode_record,
     load_record,
@@ -41,15 +44,36 @@ def run_job(method: RankedMethod, job: Job, folder: Path, progress: ProgressRepo
 
 def _train_job(method: RankedMethod, job: TrainedJob, folder: Path, progress: ProgressReporter) -> JobRecord:
     trials = Trials(job, folder, progress)
-    exact = SharedTraining(trials)
-    if empty_record(method).is_exact:
-        scores = {network.name: score_trained(trials, exact, method, network) for network in job.networks}
-        log = exact.log if method == DDP else []
+    recorded_batches = _recorded_batches(job)
+    log: list[str] = []
+    if method == DDP or not recorded_batches:
+        training = SharedTraining(trials)
+        batches: Mapping[int, TunedBatch] = training.tuned
     else:
-        scores, log = score_inexact(trials, exact, method)
-    return JobRecord(
+        batches = recorded_batches
+
+    if empty_record(method).is_exact:
+        scores = {network.name: score_trained(trials, batches, method, network) for network in job.networks}
+    else:
+        scores, log = score_inexact(trials, batches, method)
+    found = JobRecord(
         definition=definition(method, job), fingerprint=_fingerprint(method, job), scores=scores, trials=log
     )
+    if method == DDP:
+        return replace(found, trials=training.log, batches=batches)
+    return found
+
+
+def _recorded_batches(job: TrainedJob) -> Mapping[int, TunedBatch]:
+    """Return the trainings on which the scores of `ddp` rest, or none if its record is not current.
+
+    Another processor rounds differently, and so takes other steps to the target. If it trained them again, an exact
+    method would seem to learn faster or slower than `ddp`.
+    """
+    record = load_record(DDP)
+    if record is None or what_changed(DDP, job):
+        return {}
+    return record.jobs[job.name].batches
 
 
 def _fingerprint(method: RankedMethod, job: TrainedJob) -> dict[str, float]:
@@ -68,6 +92,8 @@ def what_changed(method: RankedMethod, job: Job) -> list[str]:
     if recorded.definition != definition(method, job):
         return ["the job, its clusters or the method's values have changed"]
     if isinstance(job, TrainedJob):
+        if record.is_exact and method != DDP and not _shares_training(recorded, job):
+            return ["`ddp` has been trained again"]
         return changed_values(recorded.fingerprint, _fingerprint(method, job))
     network = job.networks[1]
     score = recorded.scores[network.name]
@@ -76,6 +102,20 @@ def what_changed(method: RankedMethod, job: Job) -> list[str]:
     else:
         seconds = score_predicted(job, method, network).mean
     return changed_values({"predicted seconds": score.mean}, {"predicted seconds": seconds})
+
+
+def _shares_training(recorded: JobRecord, job: TrainedJob) -> bool:
+    """Return whether an exact method's scores have the steps of the recorded `ddp`, if there is one."""
+    ddp = load_record(DDP)
+    if ddp is None or job.name not in ddp.jobs:
+        return True
+    batches = ddp.jobs[job.name].batches
+    for score in recorded.scores.values():
+        if not score.seconds:
+            continue
+        if score.batch not in batches or not math.isclose(score.samples, score.batch * batches[score.batch].steps):
+            return False
+    return True
 
 
 def save_job(method: RankedMethod, job: Job, found: JobRecord) -> None:
