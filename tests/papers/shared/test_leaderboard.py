@@ -8,7 +8,7 @@ import pytest
 
 import geartrain as gt
 from geartrain.papers.catalog import recorded_verdicts
-from geartrain.papers.shared.leaderboard import advice, board, record
+from geartrain.papers.shared.leaderboard import advice, board, record, update
 from geartrain.papers.shared.leaderboard.exact import SharedTraining
 from geartrain.papers.shared.leaderboard.inexact import Tuner, _confirm_best_settings
 from geartrain.papers.shared.leaderboard.jobs import (
@@ -159,6 +159,18 @@ def test_a_rate_at_which_one_seed_misses_is_halved_once(highest_stable, scale, r
     assert found[fast].setting.lr_scale == 4
 
 
+def test_no_seed_trains_on_a_network_after_one_has_missed(monkeypatch):
+    slow, fast = DIGITS.networks
+
+    def train(self, method, setting, networks, seed, max_steps):
+        return [SimpleNamespace(time_to_target=None if (seed, each) == (SEEDS[1], slow) else seed) for each in networks]
+
+    monkeypatch.setattr(Trials, "train", train)
+    found = Trials(DIGITS, None, NullProgress()).confirm(DDP, Setting("ddp", 64), DIGITS.networks)
+    assert [result.time_to_target for result in found[slow].results] == [SEEDS[0], None]
+    assert [result.time_to_target for result in found[fast].results] == list(SEEDS)
+
+
 @pytest.mark.parametrize(("smallest_stable", "batch", "reaches"), [(32, 32, True), (64, 64, True), (128, 32, False)])
 def test_the_second_best_setting_is_scored_where_the_best_misses(smallest_stable, batch, reaches, monkeypatch):
     slow, fast = DIGITS.networks
@@ -172,6 +184,29 @@ def test_the_second_best_setting_is_scored_where_the_best_misses(smallest_stable
     found = _confirm_best_settings(Trials(DIGITS, None, NullProgress()), tuner, DDP)
     assert (found[slow].setting.batch, found[slow].reaches_target) == (batch, reaches)
     assert found[fast].setting.batch == 32
+
+
+@pytest.mark.extended
+def test_exact_methods_take_the_recorded_steps_of_ddp_until_it_is_trained_again(records, tmp_path):
+    """These steps are made up, as another processor's would differ from ours."""
+    job = replace(DIGITS, networks=DIGITS.networks[:1])
+    zero1 = RankedMethod.of("zero1")
+    ddp = JobRecord(
+        definition=record.definition(DDP, job),
+        fingerprint=update._fingerprint(DDP, job),
+        scores={},
+        batches={64: TunedBatch(2.0, [100, 200, 300])},
+    )
+    save_job(DDP, job, ddp)
+    found = run_job(zero1, job, tmp_path / "runs", NullProgress())
+    (score,) = found.scores.values()
+    assert (score.batch, score.lr_scale, score.samples) == (64, 2.0, 64 * 200)
+    assert score.seconds[2] == pytest.approx(3 * score.seconds[0])
+
+    save_job(zero1, job, found)
+    assert not what_changed(zero1, job)
+    save_job(DDP, job, replace(ddp, batches={64: TunedBatch(2.0, [100, 200, 301])}))
+    assert what_changed(zero1, job)
 
 
 @pytest.fixture(scope="module")

@@ -42,7 +42,7 @@ class Setting:
 
 @dataclass(frozen=True)
 class ConfirmedSetting:
-    """A setting, and its run on one network for each of `SEEDS`."""
+    """A setting, and its run on one network for each of `SEEDS`, up to the first that misses the target."""
 
     setting: Setting
     results: Sequence[RunResult]
@@ -114,11 +114,15 @@ class Trials:
     def _train_seeds(
         self, method: RankedMethod, setting: Setting, networks: Sequence[NamedNetwork]
     ) -> dict[NamedNetwork, ConfirmedSetting]:
-        by_seed = [self.train(method, setting, networks, seed, self.job.max_steps) for seed in SEEDS]
-        found = {}
-        for index, network in enumerate(networks):
-            found[network] = ConfirmedSetting(setting, [results[index] for results in by_seed])
-        return found
+        # A miss is the longest run of all, and after one the other seeds cannot change the score.
+        results: dict[NamedNetwork, list[RunResult]] = {network: [] for network in networks}
+        remaining = list(networks)
+        for seed in SEEDS:
+            trained = self.train(method, setting, remaining, seed, self.job.max_steps)
+            for network, result in zip(remaining, trained, strict=True):
+                results[network].append(result)
+            remaining = [network for network in remaining if results[network][-1].time_to_target is not None]
+        return {network: ConfirmedSetting(setting, results[network]) for network in networks}
 
     def _execute(
         self, method: RankedMethod, setting: Setting, networks: Sequence[NamedNetwork], options: RunOptions
