@@ -285,6 +285,27 @@ def test_a_method_without_a_formula_finds_the_batch_size_of_each_network(sends_s
     assert {trial.point.variant for trial in tuner.trials} != {method.middle_variant()}
 
 
+def test_a_method_that_runs_out_of_the_jobs_steps_goes_to_a_larger_batch_and_stays(monkeypatch):
+    """The method needs 3.5 times the steps of exact training, at any rate."""
+    steps = {64: 470, 128: 320, 256: 220}
+
+    def train(method, setting, networks, seed, max_steps):
+        needed = 3.5 * steps[setting.batch]
+        reached = needed if needed <= max_steps else None
+        result = SimpleNamespace(compute=1.0, step_time=1.0, steps_to_target=reached, time_to_target=reached)
+        result.diverged = False
+        result.metrics = {}
+        result.steps = min(needed, max_steps)
+        return [result]
+
+    monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
+    tuned = {batch: TunedBatch(1.0, [count]) for batch, count in steps.items()}
+    tuner = Tuner(SimpleNamespace(job=CNN, train=train), tuned, RankedMethod.of("async_sgd"))
+    tuner.tune()
+    assert [trial.result.steps_to_target for trial in tuner.trials[:2]] == [None, 770]
+    assert {trial.point.batch for trial in tuner.trials[1:]} == {256}
+
+
 def recorded_pairs():
     """Yield each recorded job of each method. CI checks one predicted job, and one trained job, of each."""
     for method, found in recorded_leaderboard().records.items():

@@ -150,20 +150,27 @@ class Tuner:
         if leader is None:
             return self._first_points(network)
         if self._can_predict(leader.point):
-            ratios = self._predicted_ratios(leader.point, network)
+            ratios = self._predicted_ratios(leader, network)
         else:
             ratios = self._guessed_ratios(leader)
-        return sorted(filter(lambda point: math.isfinite(ratios[point]), ratios), key=ratios.__getitem__)
+        points = [point for point in ratios if math.isfinite(ratios[point]) and self._can_finish(point, leader)]
+        return sorted(points, key=ratios.__getitem__)
 
-    def _predicted_ratios(self, leader: TuningPoint, network: NamedNetwork) -> dict[TuningPoint, float]:
+    def _predicted_ratios(self, leader: TuningTrial, network: NamedNetwork) -> dict[TuningPoint, float]:
         """Return the points to try, each with its expected time as a share of the leader's."""
-        ratios = dict.fromkeys(_other_rates(leader), _HOPE)
-        favorites = [replace(point, rate=leader.rate) for point in self._predicted_points(network)[:1]]
-        for point in [*self._neighbors(leader), *favorites]:
+        ratios = dict.fromkeys(_other_rates(leader.point), _HOPE)
+        feasible = [point for point in self._predicted_points(network) if self._can_finish(point, leader)]
+        favorites = [replace(point, rate=leader.point.rate) for point in feasible[:1]]
+        for point in [*self._neighbors(leader.point), *favorites]:
             ratios[point] = _HOPE
             if self._can_predict(point):
-                ratios[point] = self._expected_seconds(point, network) / self._expected_seconds(leader, network)
+                ratios[point] = self._expected_seconds(point, network) / self._expected_seconds(leader.point, network)
         return ratios
+
+    def _can_finish(self, point: TuningPoint, leader: TuningTrial) -> bool:
+        """Return whether a point should reach the target within the job's steps, judging by those of the leader."""
+        growth = self._expected_steps(point) / self._expected_steps(leader.point)
+        return growth * (leader.result.steps_to_target or 0) <= self._runner.job.max_steps
 
     def _guessed_ratios(self, leader: TuningTrial) -> dict[TuningPoint, float]:
         """Return the same for a leader without a formula.
@@ -211,6 +218,10 @@ class Tuner:
         best = max(self.trials, key=lambda trial: (best_quality(trial.result), -trial.point.rate))
         if best.result.diverged:
             return [*points, replace(best.point, rate=best.point.rate / 4)]
+        # The job's steps may have ended before the method's allowance. A larger batch needs fewer of them.
+        larger = replace(best.point, batch=2 * best.point.batch)
+        if best.result.steps >= self._runner.job.max_steps and larger.batch in self._batches:
+            points.append(larger)
         points += reversed(_other_rates(best.point))
         points += sorted(self._neighbors(best.point), key=lambda point: self._method.harshness(point.variant))
         return [*points, *starts]
@@ -253,9 +264,12 @@ class Tuner:
             return trial.result.steps_to_target * self._step_time(trial.point, network)
         return math.inf
 
-    def _expected_seconds(self, point: TuningPoint, network: NamedNetwork) -> float:
+    def _expected_steps(self, point: TuningPoint) -> float:
         factor = math.pow(HARSHEST_VALUE_FACTOR, self._method.harshness(point.variant))
-        return factor * self._batches[point.batch].steps * self._step_time(point, network)
+        return factor * self._batches[point.batch].steps
+
+    def _expected_seconds(self, point: TuningPoint, network: NamedNetwork) -> float:
+        return self._expected_steps(point) * self._step_time(point, network)
 
     def _step_time(self, point: TuningPoint, network: NamedNetwork) -> float:
         strategy = parse(self._method.strategy(point.variant))
