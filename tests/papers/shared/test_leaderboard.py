@@ -285,6 +285,26 @@ def test_a_method_without_a_formula_finds_the_batch_size_of_each_network(sends_s
     assert {trial.point.variant for trial in tuner.trials} != {method.middle_variant()}
 
 
+def test_a_method_without_a_formula_finds_its_longest_period_on_a_slow_network(monkeypatch):
+    """A step computes for a second, and each period ends with 1,000 s on the slowest network."""
+
+    def train(method, setting, networks, seed, max_steps):
+        step_time = 1.0
+        if networks == [CNN.networks[0]]:
+            step_time += 1000 / parse(setting.strategy).period
+        steps = 100 * max(setting.lr_scale, 1 / setting.lr_scale)
+        result = SimpleNamespace(compute=1.0, step_time=step_time, steps_to_target=steps, diverged=False, metrics={})
+        result.steps = steps
+        result.time_to_target = steps * step_time
+        return [result]
+
+    monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
+    method = RankedMethod.of("dreamddp:period=2|5|10|20|50")
+    tuner = Tuner(SimpleNamespace(job=CNN, train=train), {128: TunedBatch(1.0, [100])}, method)
+    tuner.tune()
+    assert tuner.best_settings(CNN.networks[0])[0].strategy == "dreamddp:period=50"
+
+
 def test_a_method_that_runs_out_of_the_jobs_steps_goes_to_a_larger_batch_and_stays(monkeypatch):
     """The method needs 3.5 times the steps of exact training, at any rate."""
     steps = {64: 470, 128: 320, 256: 220}

@@ -176,17 +176,23 @@ class Tuner:
         """Return the same for a leader without a formula.
 
         Each network has only a few trials of its own. If all of them began with the rate, none would reach the batch
-        size or the options. So a rate that has failed on another network comes last.
+        size or the options. So a rate that has failed on another network comes last, and the next harsher value of an
+        option is expected to halve the time in which the worker does not compute.
         """
         failed = {trial.point for trial in self.trials if trial.result.steps_to_target is None}
         ratios = {}
         for point in _other_rates(leader.point):
             ratios[point] = 1.0 if point in failed else _HOPE
-        for point in self._neighbors(leader.point):
-            ratios[point] = _HOPE
 
         result = leader.result
         assert result.step_time is not None, "it has trained"
+        for point in self._neighbors(leader.point):
+            ratios[point] = _HOPE
+            if self._method.harshness(point.variant) > self._method.harshness(leader.point.variant):
+                step_time = (result.compute + result.step_time) / 2
+                growth = self._expected_steps(point) / self._expected_steps(leader.point)
+                ratios[point] = min(_HOPE, growth * step_time / result.step_time)
+
         leader_steps = self._batches[leader.point.batch].steps
         seconds_per_sample = self._seconds_per_sample(leader)
         for batch, tuned in self._batches.items():
