@@ -13,8 +13,8 @@ INTRODUCTION = """\
 
 How many times as fast is each method as what people run today? That is DDP, or the faster of FSDP and a pipeline where
 DDP does not fit in memory, or sharded embedding tables for DLRM. **Bold** marks the fastest method of a column, and
-those that tie with it. A dash means that the method cannot run the job. All times are simulated or predicted; nothing
-ran on a GPU."""
+those that tie with it within the spread of their seeds. A dash means that the method cannot run the job. All times are
+simulated or predicted; nothing ran on a GPU."""
 
 METHOD = f"""\
 ## How we rank
@@ -31,6 +31,10 @@ seeds. If one misses, half its rate is tried, and then the second best setting. 
 which the rate is tuned for every batch size. Each takes the batch size that is best on those new seeds, which slightly
 favors them. The planner also tunes their exchange and their servers, where the other methods keep their defaults. A
 lead counts if it is at least 5 % and exceeds the spread of the seeds.
+
+So few trainings can miss a method's best setting. When we changed their order, some times moved by a factor of 1.6, and
+the records of the CNN come from both orders. To choose between close methods, [race them](../research/search.md) on
+your own job.
 
 **Predicted jobs** compare the step time of exact methods on 16 V100s, as `predict` does. The networks are the
 [presets](clusters.md) `dtfm-worldwide`, `ethernet-10g`, `v100x8-25g` and `ethernet-100g`, and the last with one GPU at
