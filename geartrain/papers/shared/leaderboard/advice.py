@@ -84,6 +84,9 @@ def _describe_gain(board: Leaderboard, cell: Cell) -> str:
 
 def _describe_extent(gains: Sequence[Cell], cells: Sequence[Cell]) -> str:
     text = f"In all, it gains in {len(gains)} of {len(cells)} settings"
+    num_possible = sum(cell.outcome != "cannot run" for cell in cells)
+    if num_possible < len(cells):
+        text = f"In all, it gains in {len(gains)} of the {num_possible} settings that it can run"
     jobs = list(dict.fromkeys(cell.job.phrase for cell in gains))
     networks = list(dict.fromkeys(cell.network.phrase for cell in gains))
     if len(gains) == 1:
