@@ -33,8 +33,8 @@ favors them. The planner also tunes their exchange and their servers, where the 
 lead counts if it is at least 5 % and exceeds the spread of the seeds.
 
 So few trainings can miss a method's best setting. When we changed their order, some times moved by a factor of 1.6, and
-the records of the CNN come from both orders. To choose between close methods, [race them](../research/search.md) on
-your own job.
+some records of the CNN and the recommender, among them local SGD's, still come from the earlier order. To choose
+between close methods, [race them](../research/search.md) on your own job.
 
 **Predicted jobs** compare the step time of exact methods on 16 V100s, as `predict` does. The networks are the
 [presets](clusters.md) `dtfm-worldwide`, `ethernet-10g`, `v100x8-25g` and `ethernet-100g`, and the last with one GPU at
