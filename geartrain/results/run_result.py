@@ -209,6 +209,7 @@ class RunResult(RunSetup):
         measured_samples: Mean samples per step if time decides their number, as with `abs_sgd`; otherwise 0.
         step_time: Mean seconds per step of the slowest worker, or None if no step was timed.
         compute, exposed_communication, wait: The parts of `step_time`.
+        max_compute: Seconds per step of the worker that computes longest, such as a straggler.
         codec: The part of `compute` that compresses and decompresses messages.
         communication: Seconds per step with data in flight. `hidden_communication` of them overlap with compute.
         bytes_sent_per_rank, messages: Means per worker and step.
@@ -261,6 +262,7 @@ class RunResult(RunSetup):
     compute: NonNegative = 0.0
     exposed_communication: NonNegative = 0.0
     wait: NonNegative = 0.0
+    max_compute: NonNegative = 0.0
     codec: NonNegative = 0.0
     communication: NonNegative = 0.0
     hidden_communication: NonNegative = 0.0

@@ -48,6 +48,7 @@ def with_measurements(result: RunResult, record: RunRecord, breakdown: RunBreakd
         compute=mean.compute,
         exposed_communication=mean.exposed_communication,
         wait=mean.wait,
+        max_compute=mean.max_compute,
         codec=mean.codec,
         communication=mean.communication,
         hidden_communication=mean.hidden_communication,

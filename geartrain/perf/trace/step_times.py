@@ -3,6 +3,7 @@
     step_time: mean step of the worker that takes longest for all steps together
     compute, exposed communication, wait, hidden communication: from the same worker, so they add up
     codec, communication: also from that worker; codec is part of compute, and communication is exposed plus hidden
+    max_compute: of the worker that computes longest. Where all wait for a straggler, any may take longest in all.
     bytes, messages: mean over workers and steps
 
 The first step is excluded as warmup (allocations, connections, first batches) unless it is the only one. Services count
@@ -38,6 +39,7 @@ class MeanStepStatistics:
     messages: float
     codec: float = 0.0
     communication: float = 0.0
+    max_compute: float = 0.0
 
 
 def mean_step_statistics(
@@ -53,8 +55,11 @@ def mean_step_statistics(
     if not counted:
         return None
     slowest = []
-    for _, steps in groupby((by_step[step] for step in counted), key=len):  # until a worker leaves or joins
-        slowest += _slowest_worker_steps(list(steps))
+    busiest: list[TimeBreakdown] = []
+    for _, group in groupby((by_step[step] for step in counted), key=len):  # until a worker leaves or joins
+        by_worker = list(zip(*group, strict=True))
+        slowest += _slowest_worker_steps(by_worker)
+        busiest += max(by_worker, key=lambda worker: sum(times.compute for times in worker))
     all_times = [times for step in counted for times in by_step[step]]
     return MeanStepStatistics(
         steps=len(counted),
@@ -67,6 +72,7 @@ def mean_step_statistics(
         messages=_mean(times.messages for times in all_times),
         codec=_mean(times.codec for times in slowest),
         communication=_mean(times.communication for times in slowest),
+        max_compute=_mean(times.compute for times in busiest),
     )
 
 
@@ -110,13 +116,12 @@ def _steps_after_warmup(finished: Iterable[int], warm_up: int, period: int) -> l
     return steps[len(steps) % period :] or steps
 
 
-def _slowest_worker_steps(steps: list[list[TimeBreakdown]]) -> list[TimeBreakdown]:
-    """Return the times of the worker that takes longest for `steps` together, breaking ties by the least wait.
+def _slowest_worker_steps(by_worker: list[tuple[TimeBreakdown, ...]]) -> list[TimeBreakdown]:
+    """Return the times of the worker that takes longest for its steps together, breaking ties by the least wait.
 
     Taking the slowest worker of each step would count a lag more than once: in the slow worker's own step, and in
     each later one in which others wait for it. With asynchronous workers, it would add up lags that overlap.
     """
-    by_worker = list(zip(*steps, strict=True))
     totals = [sum(times.time for times in worker) for worker in by_worker]
     threshold = max(totals) * (1 - _TIE_TOLERANCE)
     slowest = [worker for worker, total in zip(by_worker, totals, strict=True) if total >= threshold]

@@ -213,7 +213,7 @@ def _with_analytical_model(
         values["analytical_step_time"] = cost.step_time + slowdown * cost.kernel_overlap
     elif result.step_time is not None:
         # The run's own compute time replaces the formula's, so that the two step times are comparable.
-        values["analytical_step_time"] = result.compute + cost.step_time - cost.compute - cost.codec
+        values["analytical_step_time"] = result.max_compute + cost.step_time - cost.compute - cost.codec
 
     if run.engine == "simulated":  # which does not enforce the devices' memory
         for rank in rank_memory(cost, placement):

@@ -83,7 +83,7 @@ class Curve:
     Attributes:
         steps: The steps that it was given. It took fewer if it reached the target or failed.
         step_time: Mean seconds per step, or None if it has finished none.
-        compute: The seconds of a step that are not communication or waiting.
+        compute: The seconds of a step in which the busiest worker neither communicates nor waits.
         steps_to_target, time_to_target: None unless it has reached the target.
         error: Why it failed, or why it would not fit in memory.
         diverged: Whether the error is that the loss became NaN or infinite.
@@ -118,7 +118,7 @@ class Curve:
         return Curve(
             steps=result.max_steps,
             step_time=step_time if is_timed else 1.0,
-            compute=result.compute,
+            compute=result.max_compute,
             evaluations=tuple(evaluations),
             steps_to_target=result.steps_to_target,
             time_to_target=result.time_to_target if is_timed else result.steps_to_target,

@@ -128,6 +128,7 @@ class StepPredictor:
         """Correct the predictions for the workers and the batch of a candidate by its measured seconds of compute.
 
         A trace has the shapes of one batch, and may be far off for a model whose work depends on its data.
+        `compute` must be that of the busiest worker, as in a prediction. Another's would correct a straggler away.
         """
         prediction = self._prediction(measured.strategy, measured.workers, measured.batch)
         if prediction is not None and prediction.compute > 0:

@@ -13,7 +13,7 @@ import geartrain as gt
 from geartrain.cli.main import main
 from geartrain.cli.search import DEFAULT_FOLDER
 from geartrain.common.errors import ConfigurationError, RunError
-from geartrain.run.search.candidate import Candidate
+from geartrain.run.search.candidate import Candidate, Curve, Quality
 from geartrain.run.search.folder import SearchFolder
 from geartrain.run.search.space import StepPredictor, list_families
 from geartrain.run.search.trainings import Trainings
@@ -109,6 +109,29 @@ def test_measured_compute_corrects_the_predictions_of_other_strategies():
     predict.calibrate(Candidate(strategy=run.strategy, workers=2, batch=64), run.predict().compute + 1)
     assert predict(local, 2, 64) == pytest.approx(before + 1)
     assert predict(local, 2, 32) < before
+
+
+def test_measured_compute_does_not_correct_a_straggler_away(tmp_path):
+    """The straggler's first update is long, since Adam allocates its state. So a worker that waits takes longest."""
+    cluster = tmp_path / "straggler.toml"
+    cluster.write_text(CLUSTER_FILE + "[[overrides.nodes]]\nnode = 1\nspeed = 0.25\n")
+    inputs = torch.ones(64, 64)
+    task = gt.Task(
+        model=lambda: torch.nn.Linear(64, 64),
+        train_data=torch.utils.data.TensorDataset(inputs),
+        loss=lambda model, batch: model(batch[0]).square().mean(),
+        optimizer=lambda model: torch.optim.Adam(model.parameters()),
+    )
+    job = {"task": task, "cluster": str(cluster), "workers": 2, "batch": 64, "compute": "constant:10 ms"}
+    (result,) = gt.compare(**job, strategies="ddp", steps=4, jobs=1).results
+    assert result.max_compute == pytest.approx(4 * result.compute)
+    assert result.analytical_step_time == pytest.approx(result.step_time, rel=0.1)
+
+    run = gt.Run(**job)
+    predict = StepPredictor(run.to_spec())
+    curve = Curve.of(result, Quality(name="loss", sign=-1, untrained=1.0, is_loss=True), is_timed=True)
+    predict.calibrate(Candidate(strategy=run.strategy, workers=2, batch=64), curve.compute)
+    assert predict(run.strategy, 2, 64) == pytest.approx(result.step_time, rel=0.1)
 
 
 def test_an_option_that_the_user_sets_stays():

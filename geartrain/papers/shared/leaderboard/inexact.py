@@ -287,7 +287,8 @@ class Tuner:
         predictor = StepPredictor(make_run(job, ddp, Setting("ddp", job.first_batch), network).to_spec())
         for batch in self._batches:
             result = self._runner.time_steps(ddp, Setting("ddp", batch), network)
-            predictor.calibrate(Candidate(strategy=parse("ddp"), workers=result.workers, batch=batch), result.compute)
+            candidate = Candidate(strategy=parse("ddp"), workers=result.workers, batch=batch)
+            predictor.calibrate(candidate, result.max_compute)
         return predictor
 
     def _is_valid(self, point: TuningPoint) -> bool:
