@@ -24,16 +24,16 @@ networks are links of 20 Mbit/s, two machines with two CPUs each at 200 Mbit/s, 
 one CPU three times slower. The models are small, so what carries over to yours is the ratio of communication to
 compute.
 
-A method that changes learning gets {jobs.NUM_TRIALS} trainings for each job to tune its options, batch size and
-learning rate. Each may take {jobs.MAX_STEPS_FACTOR} times the steps of exact training; "missed" means that none
-reached the target, or that a seed did not. The best setting for each network then trains on {len(jobs.SEEDS)} new
+A method that changes learning gets {jobs.TRIALS_PER_NETWORK} trainings for each job and network to tune its options,
+batch size and learning rate. Each may take {jobs.MAX_STEPS_FACTOR} times the steps of exact training; "missed" means
+that none reached the target, or that a seed did not. The best setting for each network trains on {len(jobs.SEEDS)} new
 seeds. If one misses, half its rate is tried, and then the second best setting. Exact methods share their trainings, in
 which the rate is tuned for every batch size. Each takes the batch size that is best on those new seeds, which slightly
 favors them. The planner also tunes their exchange and their servers, where the other methods keep their defaults. A
 lead counts if it is at least 5 % and exceeds the spread of the seeds.
 
 So few trainings can miss a method's best setting. When we changed their order, some times moved by a factor of 1.6, and
-some records of the CNN and the recommender, among them local SGD's, still come from the earlier order. To choose
+some records of the CNN and the recommender, though not local SGD's, come from the earlier order. To choose
 between close methods, [race them](../research/search.md) on your own job.
 
 **Predicted jobs** compare the step time of exact methods on 16 V100s, as `predict` does. The networks are the
@@ -60,13 +60,18 @@ def job_section(board: Leaderboard, job: jobs.Job) -> list[str]:
     if isinstance(job, jobs.TrainedJob):
         heading = f"## {job.name[0].upper()}{job.name[1:]}, trained"
         subject = f"The time of `{job.task}` to {job.target:g} {job.metric}."
+        if job.exact_only_networks:
+            skipped = " and ".join(network.name for network in job.exact_only_networks)
+            subject += f" To save CPU time, only exact methods ran at {skipped}."
+        common_networks = job.for_inexact_methods().networks
     else:
         heading = f"## {job.name}, predicted"
         subject = f"A step of `{job.workload}` with a batch of {job.batch:,}."
+        common_networks = job.networks
 
     by_method = {}
     for method in board.methods:
-        cells = [cell for cell in board.cells_of(method) if cell.job == job]
+        cells = [cell for cell in board.cells_of(method) if cell.job == job and cell.network in common_networks]
         if any(cell.score.seconds for cell in cells):
             by_method[method] = cells
     today = []
@@ -75,7 +80,8 @@ def job_section(board: Leaderboard, job: jobs.Job) -> list[str]:
         today.append(f"*{TODAY_NAMES[method].removeprefix('a ')}, {format_number(score.mean)} s*")
     rows = [["*today*", *today]]
     for method in sorted(by_method, key=lambda method: -mean_log_speedup(by_method[method])):
-        rows.append([link(method), *(table_cell(board, cell) for cell in by_method[method])])
+        cells = [board.cell(method, job, network) for network in job.networks]
+        rows.append([link(method), *(table_cell(board, cell) for cell in cells)])
     table = markdown_table(["method", *(network.name for network in job.networks)], rows)
 
     parts = [heading, subject, table]
@@ -87,7 +93,9 @@ def job_section(board: Leaderboard, job: jobs.Job) -> list[str]:
     return parts
 
 
-def table_cell(board: Leaderboard, cell: Cell) -> str:
+def table_cell(board: Leaderboard, cell: Cell | None) -> str:
+    if cell is None:
+        return "not run"
     fastest = board.ranking(cell.job, cell.network)[0]
     if outcome(cell.score, fastest.score) == "ties":
         return f"**{cell_text(cell)}**"

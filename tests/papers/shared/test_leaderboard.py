@@ -14,7 +14,6 @@ from geartrain.papers.shared.leaderboard.inexact import Tuner, _confirm_best_set
 from geartrain.papers.shared.leaderboard.jobs import (
     CPU_NETWORKS,
     JOBS,
-    NUM_TRIALS,
     PREDICTED_JOBS,
     SEEDS,
     TRAINED_JOBS,
@@ -209,6 +208,34 @@ def test_exact_methods_take_the_recorded_steps_of_ddp_until_it_is_trained_again(
     assert what_changed(zero1, job)
 
 
+def test_only_methods_that_change_learning_skip_a_network(records, monkeypatch):
+    slow, fast = DIGITS.networks
+    job = replace(DIGITS, exact_only_networks=(fast,))
+    local_sgd = RankedMethod.of("local_sgd:period=2|4")
+    budgets = []
+
+    def score_inexact(trials, batches, method):
+        budgets.append(trials.job.num_trials)
+        return {network.name: Score(seconds=[1.0]) for network in trials.job.networks}, []
+
+    monkeypatch.setattr(update, "score_inexact", score_inexact)
+    monkeypatch.setattr(update, "score_trained", lambda *args: Score(seconds=[3.0], batch=64, samples=6400))
+    monkeypatch.setattr(update, "SharedTraining", lambda trials: SimpleNamespace(tuned=tuned, log=[]))
+    monkeypatch.setattr(update, "_fingerprint", lambda method, job: {})
+    tuned = {64: TunedBatch(1.0, [100])}
+    for method in (DDP, local_sgd):
+        save_job(method, job, run_job(method, job, None, NullProgress()))
+
+    found = board.Leaderboard([DDP, local_sgd])
+    assert [cell.method for cell in found.ranking(job, slow)] == [local_sgd, DDP]
+    assert [cell.method for cell in found.ranking(job, fast)] == [DDP]
+    assert budgets == [DIGITS.num_trials // 2]
+    assert not what_changed(local_sgd, job)
+    # To bring the network back runs nothing exact again.
+    assert what_changed(local_sgd, DIGITS)
+    assert not what_changed(DDP, DIGITS)
+
+
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory):
     return tmp_path_factory.mktemp("runs")
@@ -236,7 +263,7 @@ def test_scores_equal_those_of_compare(space, runs):
     )
     (result,) = [result for result in comparison.results if result.lr_scale == score.lr_scale]
     assert score.seconds[0] == pytest.approx(result.time_to_target, rel=0.02)
-    assert len(found.trials) <= NUM_TRIALS
+    assert len(found.trials) <= DIGITS.num_trials
 
 
 @pytest.mark.slow

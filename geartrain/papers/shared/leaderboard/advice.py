@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from geartrain.display.charts import COLORS, PALETTE, HeatmapCell, heatmap_chart
 from geartrain.papers.shared.checks import MIN_GAIN
 from geartrain.papers.shared.leaderboard.board import Cell, Leaderboard, outcome
-from geartrain.papers.shared.leaderboard.jobs import PREDICTED_JOBS, TRAINED_JOBS, Job, PredictedJob, TrainedJob
+from geartrain.papers.shared.leaderboard.jobs import PREDICTED_JOBS, TRAINED_JOBS, PredictedJob, TrainedJob
 from geartrain.papers.shared.leaderboard.method import (
     DDP,
     FSDP,
@@ -110,7 +110,7 @@ def _describe_rivals(board: Leaderboard, cell: Cell) -> str:
     faster = _faster_rivals(board, cell)
     if len(ties) > _MAX_NAMES + 1:
         ties[_MAX_NAMES:] = [f"{len(ties) - _MAX_NAMES} others"]
-    scope = _describe_scope(board, cell.job)
+    scope = _describe_scope(board, cell)
     text = f"{scope}, nothing ties with it"
     if ties:
         text = f"{scope}, {_join(ties, 'and')} {'ties' if len(ties) == 1 else 'tie'} with it"
@@ -120,9 +120,10 @@ def _describe_rivals(board: Leaderboard, cell: Cell) -> str:
     return f"{text}, but {_name(faster[0].method)} is {lead} times as fast."
 
 
-def _describe_scope(board: Leaderboard, job: Job) -> str:
+def _describe_scope(board: Leaderboard, cell: Cell) -> str:
     """Return the opening of a sentence about rivals, which says whether all methods took part."""
-    if isinstance(job, PredictedJob):
+    job = cell.job
+    if isinstance(job, PredictedJob) or cell.network in job.exact_only_networks:
         return "Among the exact methods"
     num_run = sum(job not in board.missing_jobs(method) for method in board.methods)
     if num_run < len(board.methods):

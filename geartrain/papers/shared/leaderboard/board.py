@@ -67,10 +67,10 @@ class Leaderboard:
                 self.records[method] = record
 
     def score(self, method: RankedMethod, job: Job, network: NamedNetwork) -> Score | None:
-        """Return a method's score, or None if it has not run this job."""
+        """Return a method's score, or None if it has not run this job on this network."""
         if method not in self.records or job.name not in self.records[method].jobs:
             return None
-        return self.records[method].jobs[job.name].scores[network.name]
+        return self.records[method].jobs[job.name].scores.get(network.name)
 
     def today(self, job: Job, network: NamedNetwork) -> tuple[RankedMethod, Score] | None:
         """Return what people run: sharded tables, DDP, or where that does not fit the faster of FSDP and a pipeline.

@@ -13,7 +13,7 @@ from statistics import fmean
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.papers.shared.leaderboard.exact import count_servers
-from geartrain.papers.shared.leaderboard.jobs import MAX_STEPS_FACTOR, NUM_TRIALS, SEEDS, TUNING_SEED, NamedNetwork
+from geartrain.papers.shared.leaderboard.jobs import MAX_STEPS_FACTOR, SEEDS, TUNING_SEED, NamedNetwork
 from geartrain.papers.shared.leaderboard.method import DDP, RankedMethod, Variant
 from geartrain.papers.shared.leaderboard.record import Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import (
@@ -84,7 +84,7 @@ class Tuner:
     def tune(self) -> None:
         """Run trials until the budget is spent, or no network has a neighbor left that might win."""
         networks = list(self._runner.job.networks)
-        while networks and len(self.trials) < NUM_TRIALS:
+        while networks and len(self.trials) < self._runner.job.num_trials:
             network = networks.pop(0)
             for point in self._proposals(network):
                 if not self._is_settled(point, network) and self._try(point, network):

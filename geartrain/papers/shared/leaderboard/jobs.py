@@ -1,16 +1,19 @@
-"""The leaderboard's jobs and networks. They were fixed before any method but exact training had run on them."""
+"""The leaderboard's jobs and networks. They were fixed before any method but exact training had run on them.
+
+Only `exact_only_networks` came later, to save CPU time, when local SGD alone had trained the transformer.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 CLUSTERS_FOLDER = Path(__file__).parent / "clusters"
 
 TUNING_SEED = 0
 SEEDS = (1, 2, 3)
-NUM_TRIALS = 16
-"""The trainings with which one method is tuned on one job, for all networks together."""
+TRIALS_PER_NETWORK = 4
+"""The trainings with which one method is tuned on one job, for each network. The networks pool them."""
 
 MAX_STEPS_FACTOR = 4
 """Each of these ends after this many times the steps of exact training with its batch size."""
@@ -66,6 +69,7 @@ class TrainedJob:
         target: A value of the task's main metric, which exact training reaches in about a quarter of `max_steps`.
         batches: The global batch sizes to choose from, in rising order.
         first_batch: The one for which the task was written.
+        exact_only_networks: Those that methods which change learning skip, since each needs trainings of its own.
     """
 
     name: str
@@ -78,6 +82,17 @@ class TrainedJob:
     max_steps: int
     workers: int = 4
     networks: tuple[NamedNetwork, ...] = CPU_NETWORKS
+    exact_only_networks: tuple[NamedNetwork, ...] = ()
+
+    @property
+    def num_trials(self) -> int:
+        """The trainings with which one method is tuned, for all networks together."""
+        return TRIALS_PER_NETWORK * len(self.networks)
+
+    def for_inexact_methods(self) -> TrainedJob:
+        """Return the job with only the networks on which methods that change learning run."""
+        networks = tuple(network for network in self.networks if network not in self.exact_only_networks)
+        return replace(self, networks=networks, exact_only_networks=())
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,6 +134,8 @@ TRAINED_JOBS = (
         batches=(8, 16, 32, 64, 128, 256),
         first_batch=32,
         max_steps=1000,
+        # The costliest job keeps the two conditions that such methods are made for: slow links, and a straggler.
+        exact_only_networks=(CPU_NETWORKS[1], CPU_NETWORKS[2]),
     ),
     TrainedJob(
         name="recommender",

@@ -11,7 +11,7 @@ from statistics import fmean
 
 from pydantic import TypeAdapter
 
-from geartrain.papers.shared.leaderboard.jobs import MAX_STEPS_FACTOR, NUM_TRIALS, SEEDS, Job, TrainedJob
+from geartrain.papers.shared.leaderboard.jobs import MAX_STEPS_FACTOR, SEEDS, Job, TrainedJob
 from geartrain.papers.shared.leaderboard.method import RankedMethod
 from geartrain.perf.trace.run_files import pretty_json
 
@@ -109,7 +109,7 @@ def definition(method: RankedMethod, job: Job) -> str:
         fixed.append(Path(network.cluster).read_text(encoding="utf-8") if network.is_file else network.source)
     if isinstance(job, TrainedJob):
         fixed += [job.task, job.target, job.batches, job.first_batch, job.max_steps]
-        fixed += [SEEDS, NUM_TRIALS, MAX_STEPS_FACTOR]
+        fixed += [SEEDS, job.num_trials, MAX_STEPS_FACTOR]
     else:
         fixed += [job.workload, job.batch]
     return hashlib.sha256(repr(fixed).encode()).hexdigest()[:16]

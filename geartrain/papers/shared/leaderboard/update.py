@@ -34,8 +34,15 @@ def empty_record(method: RankedMethod) -> MethodRecord:
     return MethodRecord(is_exact=strategy.effect == "exact", needs_switch=strategy.requirements.aggregating_switch)
 
 
+def _job_of(method: RankedMethod, job: TrainedJob) -> TrainedJob:
+    """Return the job with the networks that this method runs."""
+    if empty_record(method).is_exact:
+        return job
+    return job.for_inexact_methods()
+
+
 def run_job(method: RankedMethod, job: Job, folder: Path, progress: ProgressReporter) -> JobRecord:
-    """Return a method's scores on all networks of a job. `folder` keeps finished trainings."""
+    """Return a method's scores on its networks of a job. `folder` keeps finished trainings."""
     if isinstance(job, PredictedJob):
         scores = {network.name: score_predicted(job, method, network) for network in job.networks}
         return JobRecord(definition=definition(method, job), scores=scores)
@@ -43,8 +50,9 @@ def run_job(method: RankedMethod, job: Job, folder: Path, progress: ProgressRepo
 
 
 def _train_job(method: RankedMethod, job: TrainedJob, folder: Path, progress: ProgressReporter) -> JobRecord:
-    trials = Trials(job, folder, progress)
     recorded_batches = _recorded_batches(job)
+    job = _job_of(method, job)
+    trials = Trials(job, folder, progress)
     log: list[str] = []
     if method == DDP or not recorded_batches:
         training = SharedTraining(trials)
@@ -89,6 +97,8 @@ def what_changed(method: RankedMethod, job: Job) -> list[str]:
     if record is None or job.name not in record.jobs:
         return ["it has not run"]
     recorded = record.jobs[job.name]
+    if isinstance(job, TrainedJob):
+        job = _job_of(method, job)
     if recorded.definition != definition(method, job):
         return ["the job, its clusters or the method's values have changed"]
     if isinstance(job, TrainedJob):
