@@ -208,7 +208,7 @@ class RunResult(RunSetup):
             the run is long enough. `train` leaves out the steps before a resume, as the hardware may have changed.
         measured_samples: Mean samples per step if time decides their number, as with `abs_sgd`; otherwise 0.
         step_time: Mean seconds per step of the slowest worker, or None if no step was timed.
-        compute, exposed_communication, wait: The parts of `step_time`.
+        compute, exposed_communication, wait: The parts of `step_time`, for the worker that is busy longest.
         max_compute: Seconds per step of the worker that computes longest, such as a straggler.
         codec: The part of `compute` that compresses and decompresses messages.
         communication: Seconds per step with data in flight. `hidden_communication` of them overlap with compute.

@@ -1,9 +1,10 @@
 """The mean time breakdown and traffic of a run's steps.
 
     step_time: mean step of the worker that takes longest for all steps together
-    compute, exposed communication, wait, hidden communication: from the same worker, so they add up
-    codec, communication: also from that worker; codec is part of compute, and communication is exposed plus hidden
-    max_compute: of the worker that computes longest. Where all wait for a straggler, any may take longest in all.
+    compute, exposed communication, hidden communication: of the busiest worker, which spends most time not waiting
+    wait: the rest of step_time, so that compute, exposed communication and wait add up to it
+    codec, communication: also of that worker; codec is part of compute, and communication is exposed plus hidden
+    max_compute: of the worker that computes longest. That is another one if a slow link keeps the busiest one busy.
     bytes, messages: mean over workers and steps
 
 The first step is excluded as warmup (allocations, connections, first batches) unless it is the only one. Services count
@@ -12,7 +13,7 @@ only in `busiest_rank_bytes`. A worker is excluded from steps taken without it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import groupby
 
@@ -54,25 +55,34 @@ def mean_step_statistics(
     counted = _steps_after_warmup(by_step, warm_up, period)
     if not counted:
         return None
-    slowest = []
+    slowest: list[TimeBreakdown] = []
     busiest: list[TimeBreakdown] = []
+    most_computing: list[TimeBreakdown] = []
     for _, group in groupby((by_step[step] for step in counted), key=len):  # until a worker leaves or joins
         by_worker = list(zip(*group, strict=True))
-        slowest += _slowest_worker_steps(by_worker)
-        busiest += max(by_worker, key=lambda worker: sum(times.compute for times in worker))
+        slowest += _longest_worker(by_worker, lambda times: times.time)
+        # Where all wait for a straggler, any of them may take longest. Only the straggler's times show the cause.
+        busiest += _longest_worker(by_worker, lambda times: times.time - times.wait)
+        most_computing += _longest_worker(by_worker, lambda times: times.compute)
+
+    step_time = _mean(times.time for times in slowest)
+    wait = _mean(times.wait for times in busiest)
+    lead = step_time - _mean(times.time for times in busiest)
+    if lead > _TIE_TOLERANCE * step_time:
+        wait += lead
     all_times = [times for step in counted for times in by_step[step]]
     return MeanStepStatistics(
         steps=len(counted),
-        step_time=_mean(times.time for times in slowest),
-        compute=_mean(times.compute for times in slowest),
-        exposed_communication=_mean(times.exposed_communication for times in slowest),
-        wait=_mean(times.wait for times in slowest),
-        hidden_communication=_mean(times.hidden_communication for times in slowest),
+        step_time=step_time,
+        compute=_mean(times.compute for times in busiest),
+        exposed_communication=_mean(times.exposed_communication for times in busiest),
+        wait=wait,
+        hidden_communication=_mean(times.hidden_communication for times in busiest),
         bytes_sent=_mean(times.bytes_sent for times in all_times),
         messages=_mean(times.messages for times in all_times),
-        codec=_mean(times.codec for times in slowest),
-        communication=_mean(times.communication for times in slowest),
-        max_compute=_mean(times.compute for times in busiest),
+        codec=_mean(times.codec for times in busiest),
+        communication=_mean(times.communication for times in busiest),
+        max_compute=_mean(times.compute for times in most_computing),
     )
 
 
@@ -116,16 +126,17 @@ def _steps_after_warmup(finished: Iterable[int], warm_up: int, period: int) -> l
     return steps[len(steps) % period :] or steps
 
 
-def _slowest_worker_steps(by_worker: list[tuple[TimeBreakdown, ...]]) -> list[TimeBreakdown]:
-    """Return the times of the worker that takes longest for its steps together, breaking ties by the least wait.
+def _longest_worker(
+    by_worker: list[tuple[TimeBreakdown, ...]], seconds: Callable[[TimeBreakdown], float]
+) -> tuple[TimeBreakdown, ...]:
+    """Return the steps of the first worker that has the most `seconds` in all of them together.
 
     Taking the slowest worker of each step would count a lag more than once: in the slow worker's own step, and in
     each later one in which others wait for it. With asynchronous workers, it would add up lags that overlap.
     """
-    totals = [sum(times.time for times in worker) for worker in by_worker]
-    threshold = max(totals) * (1 - _TIE_TOLERANCE)
-    slowest = [worker for worker, total in zip(by_worker, totals, strict=True) if total >= threshold]
-    return list(min(slowest, key=lambda worker: sum(times.wait for times in worker)))
+    totals = [sum(seconds(times) for times in worker) for worker in by_worker]
+    threshold = max(totals) - _TIE_TOLERANCE * abs(max(totals))
+    return next(worker for worker, total in zip(by_worker, totals, strict=True) if total >= threshold)
 
 
 def _mean(values: Iterable[float]) -> float:

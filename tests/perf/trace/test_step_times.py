@@ -1,6 +1,6 @@
 from geartrain.perf.trace.step_times import busiest_rank_bytes, mean_step_statistics
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
-from tests.perf.trace.logs import op, rank, record, straggler_run
+from tests.perf.trace.logs import KEY, BlockedInterval, op, rank, record, straggler_run
 
 
 def test_mean_excludes_warmup_step():
@@ -24,6 +24,13 @@ def test_mean_is_that_of_the_worker_that_takes_longest_in_all():
 def test_tie_selects_worker_that_waited_least():
     mean = mean_step_statistics(compute_run_time_breakdown(straggler_run()))
     assert (mean.step_time, mean.compute, mean.wait, mean.exposed_communication) == (10.0, 7.0, 0.0, 3.0)
+
+
+def test_parts_are_the_stragglers_although_a_waiting_worker_takes_longer():
+    fast = rank(0, ops=[op(KEY, 2.0, 8.0)], blocked=[BlockedInterval(2.0, 8.0, KEY, "")], steps=[(0.0, 10.0)])
+    slow = rank(1, ops=[op(KEY, 5.0, 8.0)], blocked=[BlockedInterval(5.0, 8.0, KEY, "")], steps=[(0.5, 10.0)])
+    mean = mean_step_statistics(compute_run_time_breakdown(record(fast, slow)))
+    assert (mean.step_time, mean.compute, mean.wait, mean.exposed_communication) == (10.0, 6.5, 0.5, 3.0)
 
 
 def test_mean_bytes_stay_integer_when_all_equal():

@@ -124,7 +124,8 @@ def test_measured_compute_does_not_correct_a_straggler_away(tmp_path):
     )
     job = {"task": task, "cluster": str(cluster), "workers": 2, "batch": 64, "compute": "constant:10 ms"}
     (result,) = gt.compare(**job, strategies="ddp", steps=4, jobs=1).results
-    assert result.max_compute == pytest.approx(4 * result.compute)
+    assert result.max_compute == result.compute
+    assert result.compute == pytest.approx(result.step_time, rel=0.1)
     assert result.analytical_step_time == pytest.approx(result.step_time, rel=0.1)
 
     run = gt.Run(**job)
