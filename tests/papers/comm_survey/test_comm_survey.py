@@ -33,6 +33,7 @@ from geartrain.perf.cluster.placement import Placement
 from geartrain.perf.compute.models import DEFAULT_COMPUTE
 from geartrain.perf.trace.step_times import mean_step_statistics
 from geartrain.perf.trace.time_breakdown import compute_run_time_breakdown
+from geartrain.prediction.simulated import simulate
 from geartrain.strategies import parse
 from geartrain.strategies.compressed.powersgd import PowerSGD
 from geartrain.training.trainer import Trainer
@@ -144,6 +145,12 @@ def test_mg_wfbp_groups_match_cost_model(name):
     cost = parse("mg_wfbp").cost(task_workload(task), Placement(load_cluster(name), 4), 64)
     (note,) = cost.notes
     assert [int(word) for word in note.split() if word.isdigit()] == [len(sizes)]
+
+
+@pytest.mark.extended
+def test_mg_wfbp_is_timed_after_it_has_profiled():
+    spec = geartrain.Run(task="digits", cluster="ethernet-1g", workers=4, strategy="mg_wfbp").to_spec()
+    assert simulate(spec, steps=2).step_time == pytest.approx(simulate(spec, steps=5).step_time)
 
 
 # 5: error feedback forgets nothing

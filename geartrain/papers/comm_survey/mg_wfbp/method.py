@@ -84,6 +84,10 @@ class MGWFBP(CheckpointingStrategy):
     requirements = Requirements(attachable=True, timing_dependent=True)
     on_resize = "equal"
 
+    @property
+    def profiling_steps(self) -> int:
+        return NUM_PROFILED_STEPS
+
     def attach(self, ctx: Context, loop: TrainingLoop) -> StepHooks:
         self._reject_checkpointing_in_attach()
         if ctx.num_workers == 1:
