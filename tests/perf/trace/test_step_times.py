@@ -33,6 +33,13 @@ def test_parts_are_the_stragglers_although_a_waiting_worker_takes_longer():
     assert (mean.step_time, mean.compute, mean.wait, mean.exposed_communication) == (10.0, 6.5, 0.5, 3.0)
 
 
+def test_with_a_slow_link_the_busiest_worker_does_not_compute_longest():
+    sending = rank(0, ops=[op(KEY, 1.0, 10.0)], blocked=[BlockedInterval(1.0, 10.0, KEY, "")], steps=[(0.0, 10.0)])
+    computing = rank(1, steps=[(0.0, 4.0)])
+    mean = mean_step_statistics(compute_run_time_breakdown(record(sending, computing)))
+    assert (mean.compute, mean.exposed_communication, mean.max_compute) == (1.0, 9.0, 4.0)
+
+
 def test_mean_bytes_stay_integer_when_all_equal():
     mean = mean_step_statistics(compute_run_time_breakdown(straggler_run()))
     assert (mean.bytes_sent, mean.messages) == (100, 2)
