@@ -15,7 +15,7 @@ TERMS: dict[str, str] = {
 COLUMN_DEFINITIONS: dict[str, str] = {
     "workers": "Ranks that train; servers are extra.",
     "step time": "Mean step of the slowest worker, after the warm-up.",
-    "compute": "Time in which this worker computes. Compute, exposed communication and wait add up to the step time.",
+    "compute": "Time in which the busiest worker computes. With exposed communication and wait, it makes up the step.",
     "exposed comm.": TERMS["exposed communication"],
     "wait": TERMS["wait"],
     "efficiency": "Compute time of the whole batch on one worker / (workers x step time). 100% is perfect scaling.",

@@ -88,7 +88,7 @@ def step_breakdown_figure(trials: Sequence[Trial], group_title: str = "") -> Fig
         if not run.covers_period:
             suffix += " (part of a period)"
         bars.append(step_time_bar(run, suffix))
-    return FigureView(title, "Each bar is the mean step of the slowest worker.", stacked_time_chart(bars))
+    return FigureView(title, "Each bar is the mean step, as the busiest worker spent it.", stacked_time_chart(bars))
 
 
 def scaling_chart(trials: Sequence[Trial], styles: LineStyles) -> alt.LayerChart | None:
