@@ -26,8 +26,9 @@ compute.
 
 A method that changes learning gets {jobs.TRIALS_PER_NETWORK} trainings for each job and network to tune its options,
 batch size and learning rate. Each may take {jobs.MAX_STEPS_FACTOR} times the steps of exact training; "missed" means
-that none reached the target, or that a seed did not. The best setting for each network trains on {len(jobs.SEEDS)} new
-seeds. If one misses, half its rate is tried, and then the second best setting. Exact methods share their trainings, in
+that a seed did not reach the target, or that no training did, not even with the mildest options.
+The best setting for each network trains on {len(jobs.SEEDS)} new seeds.
+If one misses, half its rate is tried, and then the second best setting. Exact methods share their trainings, in
 which the rate is tuned for every batch size. Each takes the batch size that is best on those new seeds, which slightly
 favors them. The planner also tunes their exchange and their servers, where the other methods keep their defaults. A
 lead counts if it is at least 5 % and exceeds the spread of the seeds.

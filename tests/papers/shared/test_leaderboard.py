@@ -332,6 +332,29 @@ def test_a_method_without_a_formula_finds_its_longest_period_on_a_slow_network(m
     assert tuner.best_settings(CNN.networks[0])[0].strategy == "dreamddp:period=50"
 
 
+def test_a_method_does_not_miss_the_target_before_its_mildest_value_has_trained(monkeypatch):
+    """Only the shortest period reaches the target, and the others come nearer with every lower rate."""
+
+    def train(method, setting, networks, seed, max_steps):
+        reached = 100 if parse(setting.strategy).period == 2 else None
+        result = SimpleNamespace(compute=1.0, step_time=1.0, steps_to_target=reached, time_to_target=reached)
+        result.diverged = False
+        result.metric_name = "loss"
+        result.lower_is_better = ()
+        result.metrics = {"loss": setting.lr_scale}
+        result.evaluations = {}
+        result.steps = reached or max_steps
+        return [result]
+
+    monkeypatch.setattr(Tuner, "_calibrated_predictor", lambda self, network: None)
+    method = RankedMethod.of("dreamddp:period=2|5|10|20|50")
+    tuner = Tuner(SimpleNamespace(job=CNN, train=train), {128: TunedBatch(1.0, [100])}, method)
+    tuner.tune()
+    assert len(tuner.trials) == CNN.num_trials
+    for network in CNN.networks:
+        assert [setting.strategy for setting in tuner.best_settings(network)] == ["dreamddp:period=2"]
+
+
 def test_a_method_that_runs_out_of_the_jobs_steps_goes_to_a_larger_batch_and_stays(monkeypatch):
     """The method needs 3.5 times the steps of exact training, at any rate."""
     steps = {64: 470, 128: 320, 256: 220}

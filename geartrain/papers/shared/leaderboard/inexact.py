@@ -224,9 +224,14 @@ class Tuner:
         best = max(self.trials, key=lambda trial: (best_quality(trial.result), -trial.point.rate))
         if best.result.diverged:
             return [*points, replace(best.point, rate=best.point.rate / 4)]
+        # A harsh value may miss at every rate. Without this, the budget could end before a mild one has trained.
+        job = self._runner.job
+        is_last_round = len(self.trials) >= job.num_trials - len(job.networks)
+        if is_last_round and not points:
+            points.append(replace(best.point, variant=self._method.mildest_variant()))
         # The job's steps may have ended before the method's allowance. A larger batch needs fewer of them.
         larger = replace(best.point, batch=2 * best.point.batch)
-        if best.result.steps >= self._runner.job.max_steps and larger.batch in self._batches:
+        if best.result.steps >= job.max_steps and larger.batch in self._batches:
             points.append(larger)
         points += reversed(_other_rates(best.point))
         points += sorted(self._neighbors(best.point), key=lambda point: self._method.harshness(point.variant))

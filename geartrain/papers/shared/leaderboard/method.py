@@ -51,6 +51,10 @@ class RankedMethod:
         """Return all combinations of values. The strategy may reject some."""
         return list(itertools.product(*(range(len(values)) for values in self.options.values())))
 
+    def mildest_variant(self) -> Variant:
+        """Return the combination of the first values."""
+        return (0,) * len(self.options)
+
     def middle_variant(self) -> Variant:
         """Return the combination of the values in the middle of their lists."""
         return tuple((len(values) - 1) // 2 for values in self.options.values())
