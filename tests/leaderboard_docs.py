@@ -26,7 +26,8 @@ compute.
 
 A method that changes learning gets {jobs.TRIALS_PER_NETWORK} trainings for each job and network to tune its options,
 batch size and learning rate. Each may take {jobs.MAX_STEPS_FACTOR} times the steps of exact training; "missed" means
-that a seed did not reach the target, or that no training did, not even with the mildest options.
+that a seed did not reach the target, or that no training did.
+If all have missed without diverging, the last round of trainings tries the mildest options.
 The best setting for each network trains on {len(jobs.SEEDS)} new seeds.
 If one misses, half its rate is tried, and then the second best setting. Exact methods share their trainings, in
 which the rate is tuned for every batch size. Each takes the batch size that is best on those new seeds, which slightly
