@@ -9,7 +9,7 @@ import shutil
 import struct
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
@@ -51,6 +51,8 @@ class OverlayView(FileView):
         variables = [value for value in os.environ.values() if value.startswith("/")]
         paths = [self.spec.project, *self.spec.named_paths, str(self.spec.folder.parent), sys.prefix, *variables]
         self._likely_paths = {os.path.realpath(path) for path in (*paths, *self.spec.caches)}
+        self._mounts = _mount_points()
+        (self.spec.folder / "tmp").mkdir(exist_ok=True)
         # Descriptors keep the namespaces alive, so they vanish with the last process that uses them.
         self._namespaces = tuple(call_in_fork(self._build_namespaces))
 
@@ -61,6 +63,15 @@ class OverlayView(FileView):
             call_libc("capset", struct.pack("Ii", _CAPABILITY_VERSION, 0), bytes(24))
         self.close()
         os.chdir(self.spec.project)
+        if changed := self.environment({}):
+            os.environ.update(changed)
+            tempfile.tempdir = None
+
+    def environment(self, variables: Mapping[str, str]) -> dict[str, str]:
+        temporary_folder = str(self.spec.folder.parents[1])
+        if self._has_mount_inside(temporary_folder):  # only its subfolders can be covered, so it stays read-only
+            return {**variables, "TMPDIR": str(self.spec.folder / "tmp")}
+        return dict(variables)
 
     def close(self) -> None:
         for descriptor in self._namespaces:
@@ -91,10 +102,9 @@ class OverlayView(FileView):
         return None
 
     def _build_namespaces(self) -> list[int]:
-        mounts = _mount_points()
-        roots = set(self._folders_to_cover("/", mounts))
-        for mount in mounts:
-            roots.update(self._folders_to_cover(mount, mounts))
+        roots: set[str] = set()
+        for mount in ("/", *self._mounts):
+            roots.update(self._folders_to_cover(mount))
         if self.spec.is_trial:
             needed = (self.spec.project, self.spec.root)
             roots = {root for root in roots if any(is_inside(path, [root]) for path in needed)}
@@ -119,18 +129,26 @@ class OverlayView(FileView):
             os.makedirs(path, exist_ok=True)
             call_libc("mount", f"/proc/self/fd/{descriptor}", path, None, _MS_BIND, None)
         call_libc("syscall", _MOUNT_SETATTR, AT_FDCWD, "/", _AT_RECURSIVE, _SET_READ_ONLY, len(_SET_READ_ONLY))
-        for path in (*covered, *writable, *mounts.intersection(["/proc", SHARED_MEMORY])):
-            call_libc("syscall", _MOUNT_SETATTR, AT_FDCWD, path, 0, _SET_WRITABLE, len(_SET_WRITABLE))
+        for path in (*covered, *writable, *self._mounts.intersection(["/proc", SHARED_MEMORY])):
+            try:
+                call_libc("syscall", _MOUNT_SETATTR, AT_FDCWD, path, 0, _SET_WRITABLE, len(_SET_WRITABLE))
+            except OSError:
+                # When another program removes a folder, its overlay goes too. What takes its place is read-only.
+                if path not in covered or is_inside(self.spec.project, [path]):
+                    raise
         return [os.open(f"/proc/self/ns/{name}", os.O_RDONLY) for name in names]
 
-    def _folders_to_cover(self, folder: str, mounts: set[str]) -> Iterator[str]:
+    def _has_mount_inside(self, folder: str) -> bool:
+        return any(is_inside(mount, [folder]) for mount in self._mounts - {folder})
+
+    def _folders_to_cover(self, folder: str) -> Iterator[str]:
         """Yield the outermost folders without a mount inside, which an overlay would hide."""
         if is_inside(folder, KERNEL_FOLDERS) or os.path.islink(folder) or not os.path.isdir(folder):
             return
         with suppress(OSError):
             if os.statvfs(folder).f_flag & os.ST_RDONLY:
                 return
-            if folder not in _SERVICE_FOLDERS and not any(is_inside(mount, [folder]) for mount in mounts - {folder}):
+            if folder not in _SERVICE_FOLDERS and not self._has_mount_inside(folder):
                 yield folder
                 return
             for name in os.listdir(folder):
@@ -138,7 +156,7 @@ class OverlayView(FileView):
                 is_likely = child == "/var/tmp" or any(is_inside(path, [child]) for path in self._likely_paths)
                 may_hold_data = folder not in _SERVICE_FOLDERS and child not in _SYSTEM_FOLDERS
                 if is_likely or (may_hold_data and (folder == "/" or os.access(child, os.W_OK))):
-                    yield from self._folders_to_cover(child, mounts)
+                    yield from self._folders_to_cover(child)
 
     def _create_upper_folders(self, roots: set[str]) -> None:
         """In a user namespace, the kernel cannot copy up the folders of others, such as the parents of a project."""

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from geartrain.common.errors import ConfigurationError
 from geartrain.engines.launch import landlock
-from geartrain.user_scripts.sandbox import mirror, session
+from geartrain.user_scripts.sandbox import mirror, overlay, session
 from geartrain.user_scripts.sandbox.overlay import OverlayView
 from geartrain.user_scripts.sandbox.session import open_sandbox
 from tests.user_scripts.sandbox import file_operations
@@ -141,6 +141,46 @@ def test_large_dataset_is_found_whole_before_and_after_a_write(backend, monkeypa
     code = f"from pathlib import Path; {count}; Path('images/index').touch(); {count}"
     with open_sandbox() as sandbox:
         assert run(sandbox, [*PYTHON, "-c", code]).split() == ["10", "10"]
+
+
+@pytest.fixture
+def shared_temporary_folder(tmp_path, monkeypatch):
+    """The temporary folder, with a mount point in it, as an AppImage leaves. Each subfolder gets its own overlay."""
+    folder = tmp_path / "temporary"
+    (folder / "mounted").mkdir(parents=True)
+    mounts = overlay._mount_points()
+    monkeypatch.setattr(overlay, "_mount_points", lambda: {*mounts, str(folder / "mounted")})
+    monkeypatch.setenv("TMPDIR", str(folder))
+    monkeypatch.setattr(tempfile, "tempdir", None)
+    return folder
+
+
+def test_temporary_files_work_beside_a_mount_point(backend, shared_temporary_folder):
+    with open_sandbox() as sandbox:
+        text, path = run(sandbox, "f=$(mktemp) && echo written > $f && cat $f && echo $f").split()
+    assert text == "written"
+    assert not os.path.exists(path)
+
+
+@pytest.mark.parametrize("backend", ["overlay"], indirect=True)
+def test_folder_of_another_program_may_vanish_while_the_view_is_built(backend, shared_temporary_folder, monkeypatch):
+    folder = shared_temporary_folder / "of-another-program"
+    cover = OverlayView._cover
+    command = ["sh", "-c", f"read line && rmdir {folder}; echo"]
+
+    def cover_and_remove(view, root):
+        cover(view, root)
+        if root == str(folder):
+            other.stdin.write(b"\n")
+            other.stdout.readline()
+
+    monkeypatch.setattr(OverlayView, "_cover", cover_and_remove)
+    with open_sandbox() as sandbox:
+        folder.mkdir()
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as other:
+            assert run(sandbox, "echo changed > out/model.pt; cat out/model.pt") == "changed\n"
+    assert not folder.exists()
+    assert Path("out/model.pt").read_text() == "real"
 
 
 def test_backend_that_protects_nothing_is_rejected(backend, monkeypatch):
