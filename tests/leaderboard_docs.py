@@ -25,8 +25,8 @@ one CPU three times slower. The models are small, so what carries over to yours 
 compute.
 
 A method that changes learning gets {jobs.TRIALS_PER_NETWORK} trainings for each job and network to tune its options,
-batch size and learning rate. Each may take {jobs.MAX_STEPS_FACTOR} times the steps of exact training; "missed" means
-that a seed did not reach the target, or that no training did.
+batch size and learning rate. Each may take {jobs.MAX_STEPS_FACTOR} times the steps of exact training, up to the job's
+limit. "Missed" means that a seed did not reach the target in those steps, or that no training did.
 If all have missed without diverging, the last round of trainings tries the mildest options.
 The best setting for each network trains on {len(jobs.SEEDS)} new seeds.
 If one misses, half its rate is tried, and then the second best setting. Exact methods share their trainings, in
@@ -61,7 +61,7 @@ def generate_page() -> str:
 def job_section(board: Leaderboard, job: jobs.Job) -> list[str]:
     if isinstance(job, jobs.TrainedJob):
         heading = f"## {job.name[0].upper()}{job.name[1:]}, trained"
-        subject = f"The time of `{job.task}` to {job.target:g} {job.metric}."
+        subject = f"The time of `{job.task}` to {job.target:g} {job.metric}, in at most {job.max_steps:,} steps."
         if job.exact_only_networks:
             skipped = " and ".join(network.name for network in job.exact_only_networks)
             subject += f" To save CPU time, only exact methods ran at {skipped}."
