@@ -74,8 +74,10 @@ def _run_all_ranks_in_process(
             on_gradient=lambda unit, is_last: None,
             priority=lambda kind, microbatch, call: call.meta["index"],
         )
-        executor.add_batch(graphs)
         executors.append(executor)
+    # Rank 0 at once starts the other ranks that read the data, so these must exist by now.
+    for executor in executors:
+        executor.add_batch(graphs)
     while True:
         ready = [executor for executor in executors if executor.has_runnable_node]
         if not ready:

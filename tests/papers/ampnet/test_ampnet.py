@@ -65,7 +65,17 @@ def regrouped(**options):
     return vectors(lambda: CustomForward(fan_out_and_regroup), **options)
 
 
-TASKS = [vectors, regrouped, sequences, trees, graphs]
+def multiply_two_towers(model, x):
+    """Both towers read only the data, so a micro-batch starts on two ranks."""
+    hidden, _ = model.last(x, model.cell(x))
+    return model.first(x) * hidden
+
+
+def two_towers(**options):
+    return vectors(lambda: CustomForward(multiply_two_towers), **options)
+
+
+TASKS = [vectors, regrouped, two_towers, sequences, trees, graphs]
 
 
 def trained_weights(text, task, workers=3, engine=SIMULATED, steps=2):
