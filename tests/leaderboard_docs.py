@@ -97,7 +97,7 @@ def job_section(board: Leaderboard, job: jobs.Job) -> list[str]:
 
 def table_cell(board: Leaderboard, cell: Cell | None) -> str:
     if cell is None:
-        return "not run"
+        return cell_text(cell)
     fastest = board.ranking(cell.job, cell.network)[0]
     if outcome(cell.score, fastest.score) == "ties":
         return f"**{cell_text(cell)}**"

@@ -19,7 +19,7 @@ from geartrain.papers.shared.leaderboard.jobs import (
     TRAINED_JOBS,
     TrainedJob,
 )
-from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, RankedMethod
+from geartrain.papers.shared.leaderboard.method import DDP, FSDP, LOCAL_SGD, PIPELINE, TABLE_WISE, RankedMethod
 from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import Setting, Trials
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
@@ -264,6 +264,31 @@ def test_scores_equal_those_of_compare(space, runs):
     (result,) = [result for result in comparison.results if result.lr_scale == score.lr_scale]
     assert score.seconds[0] == pytest.approx(result.time_to_target, rel=0.02)
     assert len(found.trials) <= DIGITS.num_trials
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", ["ddp", "ddp by speed", "parameter_server", "stanza"])
+def test_recorded_predictions_equal_those_of_predict(name):
+    found = recorded_leaderboard()
+    (method,) = [method for method in found.methods if method.name == name]
+    for network in VGG.networks:
+        score = found.score(method, VGG, network)
+        (prediction,) = gt.predict(
+            workload=VGG.workload,
+            cluster=network.cluster,
+            workers=VGG.workers,
+            batch=VGG.batch,
+            batch_split=method.batch_split,
+            strategies=[score.strategy],
+        )
+        assert prediction.step_time == pytest.approx(score.mean)
+
+
+def test_a_figure_labels_the_networks_that_a_method_skipped(monkeypatch):
+    monkeypatch.setattr(advice, "heatmap_chart", lambda cells, **options: cells)
+    (cells,) = advice.speedup_charts(recorded_leaderboard(), LOCAL_SGD).values()
+    assert len(cells) == len(TRAINED_JOBS) * len(CPU_NETWORKS)
+    assert {(cell.row, cell.column) for cell in cells if cell.label == advice.cell_text(None)} == {(1, 1), (1, 2)}
 
 
 @pytest.mark.slow

@@ -186,8 +186,10 @@ def _join(words: Sequence[str], conjunction: str) -> str:
     return f"{', '.join(words[:-1])} {conjunction} {words[-1]}"
 
 
-def cell_text(cell: Cell) -> str:
+def cell_text(cell: Cell | None) -> str:
     """Return the speedup, or why there is none, in a few characters."""
+    if cell is None:
+        return "not run"
     if cell.outcome == "cannot run":
         return "-"
     if cell.outcome == "misses the target":
@@ -203,14 +205,20 @@ def speedup_charts(board: Leaderboard, method: RankedMethod) -> dict[str, alt.La
         cells = [cell for cell in board.cells_of(method) if cell.job in group]
         if not cells:
             continue
-        rows = list(dict.fromkeys(cell.job.name for cell in cells))
-        columns = [network.name for network in group[0].networks]
+        jobs = list(dict.fromkeys(cell.job for cell in cells))
         squares = []
-        for cell in cells:
-            category = cell.outcome if cell.outcome in _OUTCOME_COLORS else "no result"
-            tooltip = f"{cell.job.name} {cell.network.phrase}: {cell.score.failure or cell.outcome}"
-            position = (columns.index(cell.network.name), rows.index(cell.job.name))
-            squares.append(HeatmapCell(*position, cell_text(cell), tooltip, category))
+        for row, job in enumerate(jobs):
+            for column, network in enumerate(job.networks):
+                cell = board.cell(method, job, network)
+                setting = f"{job.name} {network.phrase}"
+                if cell is None:
+                    squares.append(HeatmapCell(column, row, cell_text(cell), f"{setting}: not run", "no result"))
+                    continue
+                category = cell.outcome if cell.outcome in _OUTCOME_COLORS else "no result"
+                tooltip = f"{setting}: {cell.score.failure or cell.outcome}"
+                squares.append(HeatmapCell(column, row, cell_text(cell), tooltip, category))
+        rows = [job.name for job in jobs]
+        columns = [network.name for network in group[0].networks]
         title = f"Speedup of {method.name} over today, {kind}"
         charts[title] = heatmap_chart(
             squares, columns=columns, rows=rows, x_title="", y_title="", colors=_OUTCOME_COLORS
