@@ -7,6 +7,7 @@ import os
 import pickle
 import tempfile
 import threading
+import weakref
 from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import fields
@@ -42,6 +43,9 @@ class LogSpill:
         self._max_entries = max_entries
         # It has no name, so it disappears with the process, and nobody else can write what is unpickled here.
         self._file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+        # With `__del__`, the collector of cycles could reach the file first, and warn that it is still open.
+        closer = weakref.finalize(self, self._file.close)
+        closer.atexit = False  # other threads may still read the log at exit
         self._file_size = 0
         self._overflow = bytearray()  # continues the file once the disk has been full
         self._checkpointed_size = 0
@@ -49,10 +53,6 @@ class LogSpill:
         self._trace_end = math.inf
         self._lock = threading.RLock()  # a signal handler may read the log while its thread is writing
         self.num_removed = dict.fromkeys(_ENTRY_TYPES, 0)
-
-    def __del__(self) -> None:
-        if hasattr(self, "_file"):
-            self._file.close()
 
     def is_due(self) -> bool:
         """Return whether enough entries have accumulated for a `write`."""

@@ -1,8 +1,11 @@
 """Tests that the log of a long training leaves memory, and that its trace ends without changing the results."""
 
 import errno
+import gc
 import json
 import os
+import tempfile
+import warnings
 from dataclasses import replace
 
 import pytest
@@ -34,6 +37,27 @@ def test_a_full_disk_keeps_no_step_from_a_checkpoint(monkeypatch):
         spill.write(step + 1, set, between_steps=True)
         assert spill.read_new().steps == [entry]
     assert [entry.step for entry in spill.read_all().steps] == [0, 1, 2]
+
+
+def test_the_file_is_closed_even_if_the_collector_would_reach_it_first(monkeypatch):
+    open_file = tempfile.TemporaryFile
+    descriptors = []
+
+    def open_after_a_collection(**options):
+        gc.collect(0)  # the spill is now in an older generation than its file
+        file = open_file(**options)
+        descriptors.append(file.fileno())
+        return file
+
+    monkeypatch.setattr(tempfile, "TemporaryFile", open_after_a_collection)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        cycle = [LogSpill(RankLog(0, "worker"), max_entries=10)]
+        cycle.append(cycle)
+        del cycle
+        gc.collect()
+    assert [str(warning.message) for warning in caught] == []
+    with pytest.raises(OSError):
+        os.fstat(descriptors[0])
 
 
 def test_a_spilled_log_reads_back_whole_and_keeps_only_unfinished_entries_in_memory():
