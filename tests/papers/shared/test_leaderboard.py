@@ -19,7 +19,7 @@ from geartrain.papers.shared.leaderboard.jobs import (
     TRAINED_JOBS,
     TrainedJob,
 )
-from geartrain.papers.shared.leaderboard.method import DDP, FSDP, LOCAL_SGD, PIPELINE, TABLE_WISE, RankedMethod
+from geartrain.papers.shared.leaderboard.method import DDP, FSDP, PIPELINE, TABLE_WISE, RankedMethod
 from geartrain.papers.shared.leaderboard.record import JobRecord, MethodRecord, Score, TunedBatch
 from geartrain.papers.shared.leaderboard.trials import Setting, Trials
 from geartrain.papers.shared.leaderboard.update import run_job, save_job, what_changed
@@ -284,11 +284,14 @@ def test_recorded_predictions_equal_those_of_predict(name):
         assert prediction.step_time == pytest.approx(score.mean)
 
 
-def test_a_figure_labels_the_networks_that_a_method_skipped(monkeypatch):
+@pytest.mark.parametrize(("name", "skipped"), [("local_sgd", {(1, 1), (1, 2)}), ("cached_gear", set())])
+def test_a_figure_labels_the_networks_that_a_method_skipped_if_it_can_run_the_job(name, skipped, monkeypatch):
     monkeypatch.setattr(advice, "heatmap_chart", lambda cells, **options: cells)
-    (cells,) = advice.speedup_charts(recorded_leaderboard(), LOCAL_SGD).values()
+    found = recorded_leaderboard()
+    (method,) = [method for method in found.methods if method.name == name]
+    (cells,) = advice.speedup_charts(found, method).values()
     assert len(cells) == len(TRAINED_JOBS) * len(CPU_NETWORKS)
-    assert {(cell.row, cell.column) for cell in cells if cell.label == advice.cell_text(None)} == {(1, 1), (1, 2)}
+    assert {(cell.row, cell.column) for cell in cells if cell.label == advice.cell_text(None)} == skipped
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 TODAY_NAMES = {DDP: "DDP", FSDP: "FSDP", PIPELINE: "a pipeline", TABLE_WISE: "sharded tables"}
 
 _MAX_NAMES = 3
+_CANNOT_RUN_LABEL = "-"
 # The labels are white.
 _OUTCOME_COLORS = {"faster": PALETTE[0], "ties": COLORS["muted"], "slower": PALETTE[1], "no result": COLORS["text"]}
 
@@ -191,7 +192,7 @@ def cell_text(cell: Cell | None) -> str:
     if cell is None:
         return "not run"
     if cell.outcome == "cannot run":
-        return "-"
+        return _CANNOT_RUN_LABEL
     if cell.outcome == "misses the target":
         return "missed"
     return format_speedup(cell.speedup)
@@ -206,13 +207,15 @@ def speedup_charts(board: Leaderboard, method: RankedMethod) -> dict[str, alt.La
         if not cells:
             continue
         jobs = list(dict.fromkeys(cell.job for cell in cells))
+        possible_jobs = {cell.job for cell in cells if cell.outcome != "cannot run"}
         squares = []
         for row, job in enumerate(jobs):
             for column, network in enumerate(job.networks):
                 cell = board.cell(method, job, network)
                 setting = f"{job.name} {network.phrase}"
                 if cell is None:
-                    squares.append(HeatmapCell(column, row, cell_text(cell), f"{setting}: not run", "no result"))
+                    label = cell_text(cell) if job in possible_jobs else _CANNOT_RUN_LABEL
+                    squares.append(HeatmapCell(column, row, label, f"{setting}: not run", "no result"))
                     continue
                 category = cell.outcome if cell.outcome in _OUTCOME_COLORS else "no result"
                 tooltip = f"{setting}: {cell.score.failure or cell.outcome}"
