@@ -149,10 +149,5 @@ from .training.muon import MuonWithAdamW as MuonWithAdamW
 from .training.task.definition import Task as Task
 from .training.user_loop.attach import attach as attach
 from .training.user_loop.attach import attached as attached
-from .user_scripts.check.check import check_script as check_script
-from .user_scripts.check.report import ScriptCheckReport as ScriptCheckReport
-from .user_scripts.result import ScriptRun as ScriptRun
-from .user_scripts.run_script import run_script as run_script
-from .user_scripts.simulate import simulate as simulate
 
 __version__: str

@@ -73,15 +73,6 @@ def left_as_found() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def ample_time_budget() -> Iterator[None]:
-    """What `simulate` and `check` get to see must not depend on how busy the machine is."""
-    with pytest.MonkeyPatch.context() as patches:
-        patches.setattr("geartrain.user_scripts.time_budget.MIN_SECONDS", 600.0)
-        patches.setattr("geartrain.user_scripts.time_budget.MAX_SECONDS", 600.0)
-        yield
-
-
-@pytest.fixture(autouse=True)
 def no_trial(request: pytest.FixtureRequest) -> Iterator[None]:
     """Leave out the trial before `gt.train`, which takes longer than most tests. Other processes keep it."""
     with pytest.MonkeyPatch.context() as patches:

@@ -1,1 +1,0 @@
-"""Checks the invariants of correct distributed training on recorded runs of a script."""

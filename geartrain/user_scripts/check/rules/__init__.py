@@ -1,1 +1,0 @@
-"""The rules that read the records of a script and report how it trains wrongly."""

@@ -1,1 +1,0 @@
-"""This folder is put on a command's PYTHONPATH, so that Python imports `sitecustomize` from it at start-up."""

@@ -1,1 +1,0 @@
-"""Explains why a script failed: what was involved, and which changed setting cures it."""

@@ -1,1 +1,0 @@
-"""Memory of a simulated script: what fills its GPUs, and whether this machine can hold its tensors."""

@@ -1,1 +1,0 @@
-"""Scripts that start their own workers with `torch.multiprocessing.spawn` or `multiprocessing.Process`."""
